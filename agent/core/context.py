@@ -21,7 +21,7 @@ from agent.core.messages import HierarchyReport, Register, Report, VoteRecord
 from agent.core.model import Cluster
 from agent.core.protocol_version import common_version
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import Activity, Goal, NodeState, RemovedHierarchy, ResourceRecord
+from agent.core.state import Activity, Goal, NodeState, RemovedHierarchy, ResourceRecord, RunningAction
 
 
 class NodeContext:
@@ -43,7 +43,8 @@ class NodeContext:
 
         Resources that are no longer configured are forgotten without being stopped, and their running actions
         are cancelled. The state of the resources in `changed` is discarded as well, because they are new
-        resources that reuse a tag.
+        resources that reuse a tag. A new resource starts no action until the cancelled standby probe of its
+        predecessor has ended.
         """
         retained_tags = {
             spec.name: {resource.tag for resource in spec.resources}.difference(changed)
@@ -59,10 +60,16 @@ class NodeContext:
             name: set(hierarchy.resources).difference(changed) for name, hierarchy in in_service.items()
         }
         previous_tags |= {name: set() for name in retained_tags if name not in hierarchies}
+        probes = dict[Tag, RunningAction]()
         for name, hierarchy in self.state.hierarchies.items():
             tags = retained_tags.get(name, set())
-            running = [record.running for tag, record in hierarchy.resources.items() if tag not in tags]
-            effects += [CancelAction(action.id) for action in running if action is not None]
+            running = {
+                tag: record.running
+                for tag, record in hierarchy.resources.items()
+                if tag not in tags and record.running is not None
+            }
+            effects += [CancelAction(action.id) for action in running.values()]
+            probes |= {tag: action for tag, action in running.items() if action.on_standby}
             if hierarchy.trouble is not None and hierarchy.trouble.tag not in tags:
                 hierarchy.trouble = None
             hierarchy.resources = {tag: record for tag, record in hierarchy.resources.items() if tag in tags}
@@ -72,6 +79,8 @@ class NodeContext:
             failure for failure in self.state.failures if failure.hierarchy in retained_tags
         ]
         self.adopt_cluster(cluster)
+        for machine in self.machines.values():
+            machine.inherit_actions(probes)
         for name in previous_tags.keys() & hierarchies.keys():
             for tag in hierarchies[name].resources.keys() - previous_tags[name]:
                 resource = hierarchies[name].resources[tag]

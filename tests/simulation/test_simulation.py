@@ -42,6 +42,8 @@ def test_random_faults_preserve_single_owner_and_cluster_recovers(batch: int) ->
 
 
 REGRESSION_SEEDS = {  # Seeds that once failed, each with the bug that it exposed.
+    101: "core: a renamed hierarchy was probed while its cancelled standby probe was still running",
+    584: "core: a replaced resource was probed while its cancelled standby probe was still running",
     105_246: "simulator: a fault's random number was the upper bound of its range",
     107_791: "simulator: an added replica was considered stale while a removal was not yet committed",
     308_793: "core: a hierarchy released to a node waited for the backoff from its denied campaigns",

@@ -15,7 +15,7 @@ Invariants:
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 
 from agent.core.deadlines import Deadlines
@@ -235,6 +235,13 @@ class HierarchyMachine:
         """
         for tag, record in self.state.resources.items():
             record.retiring = tag in tags
+
+    def inherit_actions(self, actions: Mapping[Tag, RunningAction]) -> None:
+        """Make new resources wait for the cancelled actions of the former resources with the same tags."""
+        for spec, record in self._entries:
+            if (action := actions.get(spec.tag)) is not None:
+                action.cancelled = True
+                record.running, self.running_actions[action.id] = action, spec.tag
 
     def restore_again(self, tags: Collection[Tag], at: Instant) -> None:
         """Schedule an immediate repeat of the restore for each resource in `tags` that is running."""
