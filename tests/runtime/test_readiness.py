@@ -55,6 +55,7 @@ async def pair(home: Path, more: str = "") -> AsyncIterator[tuple[Agent, Agent]]
         await until(lambda: notices_of_kind(owner, "in-service"))
         async with running(standby):
             await until(lambda: not standby.rpc.unavailable_reason(ME))
+            await until(lambda: not owner.rpc.unavailable_reason(PEER))
             await until(
                 lambda: standby.readiness._owner(node(standby), node(standby).state.cluster.hierarchies[0])
             )
