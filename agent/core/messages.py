@@ -165,7 +165,11 @@ class Report:
     hierarchies: tuple[HierarchyReport, ...] = ()
     maintenance: tuple[Maintenance, ...] = ()  # every maintenance record that the node knows
     voter_list: VoterList | None = None  # the voter list that the node uses; None for the initial list
-    lacks_arbiter: bool = False  # whether the node cannot get the arbiter's vote; for display only
+    lacks_arbiter: bool = False  # whether the node cannot get the arbiter's vote
+    # The reasons why other nodes cannot rely on this node's vote; see `agent.core.policy.vote_count`.
+    stopping: bool = False  # the agent is about to stop
+    departing: bool = False  # the host is shutting down, or `kage leave` has run on it
+    store_failed: bool = False  # the node cannot write its state to disk
 
 
 @dataclass(frozen=True, kw_only=True)

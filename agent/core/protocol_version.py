@@ -87,6 +87,9 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (Report, "maintenance"): FIRST_VERSION,
     (Report, "voter_list"): FIRST_VERSION,  # The list changes at run time only if all nodes support it.
     (Report, "lacks_arbiter"): FIRST_VERSION,
+    (Report, "stopping"): FIRST_VERSION,
+    (Report, "departing"): FIRST_VERSION,
+    (Report, "store_failed"): FIRST_VERSION,
 }
 # Message and command types added after the first release, with the version that introduced them.
 NEW_MESSAGE_TYPES: dict[type, int] = {

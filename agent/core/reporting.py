@@ -26,6 +26,9 @@ def build_report(context: NodeContext, at: Instant) -> Report:
         maintenance=tuple(context.state.maintenance),
         voter_list=_voter_list(context),
         lacks_arbiter=bool(arbiter_errors(context.state)),
+        stopping=context.state.stopping,
+        departing=context.state.departing,
+        store_failed=bool(context.state.ownership.store_failed),
     )
 
 

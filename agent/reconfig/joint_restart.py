@@ -26,7 +26,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import message
-from agent.core.reporting import arbiter_errors
+from agent.core.policy.vote_count import count_votes
 from agent.runtime.context import ServiceContext
 from agent.runtime.driver import SHUTDOWN_CONSENT_TIMEOUT_S
 from agent.runtime.result import Rejection
@@ -147,7 +147,7 @@ def vote_need(node_context: NodeContext, voter: NodeId) -> VoteNeed:
     """
     state = node_context.state
     if all(
-        2 * _votes_without(node_context, name, voter) > state.cluster.voters
+        count_votes(node_context, state.stepped_at, without=[voter], hierarchy=name).has_quorum
         for name in _owned_hierarchies(node_context, state.me)
     ):
         return VoteNeed.SPARES_IT
@@ -158,15 +158,6 @@ def vote_need(node_context: NodeContext, voter: NodeId) -> VoteNeed:
 def _owned_hierarchies(node_context: NodeContext, node: NodeId) -> list[HierarchyId]:
     specs = (spec for spec in node_context.state.cluster.hierarchies if spec.resources)
     return [spec.name for spec in specs if node_context.authority.register(spec.name).owner == node]
-
-
-def _votes_without(node_context: NodeContext, name: HierarchyId, voter: NodeId) -> int:
-    """Count the votes that this node holds for a hierarchy, including its own and excluding `voter`'s."""
-    state = node_context.state
-    reports = (node_context.peer_report(peer, name) for peer in _alive_peers(node_context) if peer != voter)
-    votes = (report.stance.vote for report in reports if report is not None and report.stance is not None)
-    peer_votes = sum(vote is not None and vote.candidate == state.me for vote in votes)
-    return 1 + peer_votes + (state.cluster.arbiter and name not in arbiter_errors(state))
 
 
 def _alive_peers(node_context: NodeContext) -> list[NodeId]:

@@ -1,0 +1,202 @@
+"""Counts the votes that the cluster can rely on, now or after some voters have gone.
+
+Every warning, prediction and refusal about quorum uses `count_votes`. Leases and elections do not: they count
+the grants that were actually received (see `agent.core.authority`).
+
+Invariants:
+- A vote counts only with evidence that the voter can grant it and is not about to withdraw it.
+- Counting changes no state and schedules no deadline, so any caller may count at any time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import Enum
+
+from agent.core.authority.election import ARBITER
+from agent.core.authority.voter import promise_duration_ms
+from agent.core.context import NodeContext
+from agent.core.enums import PeerStanding, Quorum
+from agent.core.ids import HierarchyId, Instant, NodeId, later
+from agent.core.messages import VoteState
+from agent.core.model import Cluster
+from agent.core.reporting import arbiter_errors
+
+
+class Absence(Enum):
+    """The reason why a voter's vote does not count."""
+
+    EXCLUDED = "excluded"  # The caller asked for the count without this voter.
+    UNREACHABLE = "unreachable"  # The node is lost or has not reported, or the arbiter has not responded yet.
+    LEFT = "left"  # The node's agent has stopped.
+    STOPPING = "stopping"  # The node's agent is about to stop.
+    DEPARTING = "departing"  # The host is shutting down, or `kage leave` has run on it.
+    STORE_FAILED = "store-failed"  # The node cannot persist a vote or a register.
+    REJOINING = "rejoining"  # The node reports no vote, usually because it is new or has lost its state.
+    BOUND = "bound"  # A promise, such as the one assumed after a restart, keeps the vote from the owner.
+    ARBITER_ERROR = "arbiter-error"
+
+
+@dataclass(frozen=True)
+class VoteCount:
+    """The voters whose votes count, and the reason for each other voter. The arbiter is named `ARBITER`."""
+
+    present: tuple[NodeId, ...]
+    absent: dict[NodeId, Absence]
+    needed: int  # The number of votes that quorum requires; 0 with `quorum = "none"`.
+
+    @property
+    def total(self) -> int:
+        """Return the number of configured voters."""
+        return len(self.present) + len(self.absent)
+
+    @property
+    def spare(self) -> int:
+        """Return how many more votes can be lost without losing quorum. It is negative without quorum."""
+        return len(self.present) - self.needed
+
+    @property
+    def has_quorum(self) -> bool:
+        """Return whether the votes that count are enough to run a hierarchy."""
+        return self.spare >= 0
+
+
+def votes_needed(cluster: Cluster) -> int:
+    """Return the number of votes that quorum requires, which is 0 with `quorum = "none"`."""
+    return cluster.voters // 2 + 1 if cluster.quorum is Quorum.MAJORITY else 0
+
+
+def count_votes(
+    context: NodeContext,
+    at: Instant,
+    *,
+    without: Collection[NodeId] = (),
+    hierarchy: HierarchyId | None = None,
+) -> VoteCount:
+    """Count the votes that remain for `hierarchy` once the voters in `without` have gone.
+
+    If the hierarchy's owner remains, these are the votes that the owner can use. Otherwise they are the votes
+    that a successor can obtain. Without `hierarchy`, return the lowest count of any hierarchy.
+    """
+    if hierarchy is not None:
+        return _count(context, at, without, hierarchy)
+    counts = [_count(context, at, without, name) for name in context.machines]
+    return min(counts or [_count(context, at, without, None)], key=lambda count: count.spare)
+
+
+def _count(
+    context: NodeContext, at: Instant, without: Collection[NodeId], name: HierarchyId | None
+) -> VoteCount:
+    cluster = context.state.cluster
+    absent = dict[NodeId, Absence]()
+    for node in cluster.nodes:
+        if (
+            absence := Absence.EXCLUDED if node in without else _node_absence(context, node, name)
+        ) is not None:
+            absent[node] = absence
+    owner = None if name is None else _remaining_owner(context, name, absent)
+    if name is not None and owner is not None:
+        for node in cluster.nodes:
+            if node not in absent and not _votes_for(context, node, name, owner):
+                absent[node] = Absence.BOUND
+    present = [node for node in cluster.nodes if node not in absent]
+    if cluster.arbiter:
+        if ARBITER in without:
+            absent[ARBITER] = Absence.EXCLUDED
+        elif (absence := _arbiter_absence(context, name, present if owner is None else [owner])) is not None:
+            absent[ARBITER] = absence
+        elif name is not None and owner is not None and _is_arbiter_bound(context, name, owner, at):
+            absent[ARBITER] = Absence.BOUND
+        else:
+            present.append(ARBITER)
+    return VoteCount(tuple(present), absent, votes_needed(cluster))
+
+
+def _node_absence(context: NodeContext, node: NodeId, name: HierarchyId | None) -> Absence | None:
+    """Return the reason why a node's vote counts for no candidate, or None if it can count."""
+    state = context.state
+    if node == state.me:
+        stopping, departing, store_failed = (
+            state.stopping,
+            state.departing,
+            bool(state.ownership.store_failed),
+        )
+    else:
+        peer = state.peers[node]
+        if peer.standing is PeerStanding.LEFT:
+            return Absence.LEFT
+        if peer.standing is not PeerStanding.ALIVE or peer.report is None:
+            return Absence.UNREACHABLE
+        stopping, departing, store_failed = (
+            peer.report.stopping,
+            peer.report.departing,
+            peer.report.store_failed,
+        )
+    if departing:
+        return Absence.DEPARTING
+    if stopping:
+        return Absence.STOPPING
+    if store_failed:
+        return Absence.STORE_FAILED
+    if name is None or state.cluster.quorum is not Quorum.MAJORITY:
+        return None
+    vote_state = _vote_state(context, node, name)
+    return Absence.REJOINING if vote_state is None or vote_state.vote is None else None
+
+
+def _vote_state(context: NodeContext, node: NodeId, name: HierarchyId) -> VoteState | None:
+    if node == context.state.me:
+        return context.authority.vote_state(name)
+    report = context.peer_report(node, name) if node in context.state.peers else None
+    return None if report is None else report.stance
+
+
+def _remaining_owner(context: NodeContext, name: HierarchyId, absent: Collection[NodeId]) -> NodeId | None:
+    """Return the node that claims the hierarchy and is not in `absent`, or None if it needs a new owner."""
+    owner = context.authority.register(name).owner
+    if owner is None or owner in absent:
+        return None
+    vote_state = _vote_state(context, owner, name)
+    return owner if vote_state is not None and vote_state.claims else None
+
+
+def _votes_for(context: NodeContext, node: NodeId, name: HierarchyId, owner: NodeId) -> bool:
+    """Return whether `node` votes for `owner` in a term that the owner has not given up."""
+    vote_state, owner_state = _vote_state(context, node, name), _vote_state(context, owner, name)
+    if vote_state is None or vote_state.vote is None or owner_state is None:
+        return False
+    return vote_state.vote.candidate == owner and vote_state.vote.term > owner_state.gave_up
+
+
+def _arbiter_absence(context: NodeContext, name: HierarchyId | None, users: list[NodeId]) -> Absence | None:
+    """Return the reason why none of `users` can reach the arbiter, or None if one of them can.
+
+    If `users` is empty, use this node's own connection to the arbiter.
+    """
+    state, absence = context.state, Absence.ARBITER_ERROR
+    for node in users or [state.me]:
+        if node != state.me:
+            if (report := state.peers[node].report) is not None and not report.lacks_arbiter:
+                return None
+        elif name not in arbiter_errors(state):
+            if name is None or state.quorum.seats[name].arbiter.read:
+                return None
+            absence = Absence.UNREACHABLE
+    return absence
+
+
+def _is_arbiter_bound(context: NodeContext, name: HierarchyId, owner: NodeId, at: Instant) -> bool:
+    """Return whether `owner` would have to wait for a promise that the arbiter has made to another node."""
+    state = context.state
+    arbiter = state.quorum.seats[name].arbiter
+    record = arbiter.record
+    if record is None or record.candidate is None or record.candidate == owner:
+        return False
+    holder = _vote_state(context, record.candidate, name)
+    vote = None if holder is None else holder.vote
+    if record.is_whole and vote is not None and vote.candidate == owner and vote.term > record.term:
+        return (
+            False  # The holder can never count the record again; see `Election.arbiter_vote_is_superseded`.
+        )
+    return at < later(arbiter.seen_at, promise_duration_ms(max(state.cluster.runs_ms, record.runs_ms)))
