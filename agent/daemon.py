@@ -38,6 +38,7 @@ from agent.reconfig.startup import (
 )
 from agent.reconfig.validation import ChangeValidator
 from agent.runtime.agent import Agent
+from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.supervisor import Job, critical, restartable
 from agent.storage.state import StoreError
 from agent.system import log, sd_notify
@@ -77,22 +78,7 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
     tune_malloc()
     try:
         with lock_directories((state_dir, runtime_dir)):
-            installed = version()
-            startup = select_startup_config(
-                config_path, state_dir, installed, partial(_localize_config, node=node)
-            )
-            config = startup.config
-            me = _resolve_node_name(config, node)
-            keyring = select_startup_keys(config, state_dir)
-            open_agent = partial(
-                Agent.open,
-                me,
-                config,
-                keyring,
-                state_dir=state_dir,
-                runtime_dir=runtime_dir,
-                version=installed,
-            )
+            open_agent, startup = prepare(config_path, node, state_dir, runtime_dir)
             return _run_event_loop(open_agent, startup, runtime_dir / "agent.sock")
     except (
         *(ConfigError, MissingHierarchyError, StartupError, keys.KeyFileError),
@@ -101,6 +87,33 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
         return _fail_startup(str(error))
     except OSError as error:
         return _fail_startup(_describe_os_error(error))
+
+
+def prepare(
+    config_path: Path,
+    node: str | None,
+    state_dir: Path,
+    runtime_dir: Path,
+    *,
+    platform: Platform = REAL_PLATFORM,
+) -> tuple[Callable[[], Awaitable[Agent]], StartupConfig]:
+    """Select the configuration and keys, and return a function that opens the agent with them. Blocks."""
+    installed = version()
+    startup = select_startup_config(config_path, state_dir, installed, partial(_localize_config, node=node))
+    config = startup.config
+    me = _resolve_node_name(config, node)
+    keyring = select_startup_keys(config, state_dir)
+    open_agent = partial(
+        Agent.open,
+        me,
+        config,
+        keyring,
+        state_dir=state_dir,
+        runtime_dir=runtime_dir,
+        version=installed,
+        platform=platform,
+    )
+    return open_agent, startup
 
 
 def build_reloader(agent: Agent, startup: StartupConfig | None = None) -> Reloader:
@@ -237,13 +250,18 @@ def _run_event_loop(
                 # Log now, because the process may be forced to exit while the runner waits for a thread.
                 _report_failure(agent, group)
                 return 1
-        if reloader.rolling_restart.is_restarting:
-            mark_restarting(socket_path.parent)
-            # CLEANUP_TIMEOUT_S still applies, so a hung disk cannot prevent the restart.
-            reloader.rolling_restart.finish()
+        complete_restart(reloader, socket_path.parent)
     finally:
         faulthandler.cancel_dump_traceback_later()
     return 0
+
+
+def complete_restart(reloader: Reloader, runtime_dir: Path) -> None:
+    """Prepare the next start if the agent has stopped for a rolling restart."""
+    if reloader.rolling_restart.is_restarting:
+        mark_restarting(runtime_dir)
+        # CLEANUP_TIMEOUT_S still applies, so a hung disk cannot prevent the restart.
+        reloader.rolling_restart.finish()
 
 
 def _report_failure(agent: Agent, group: ExceptionGroup[Exception]) -> None:

@@ -54,23 +54,22 @@ from agent.executor.probe import address_findings, build_probes
 from agent.executor.replicas import InSyncSets
 from agent.executor.standby_records import StandbyRecords
 from agent.executor.usage import UsageMeter
-from agent.fencing.self_fence import fence_self
 from agent.notify.notifier import Notifier
 from agent.runtime import downtime
 from agent.runtime.context import ServiceContext
 from agent.runtime.driver import SHUTDOWN_CONSENT_TIMEOUT_S, CoreDriver, PendingCommands
 from agent.runtime.external import ExternalRequests
 from agent.runtime.gauges import node_metrics
-from agent.runtime.machine_identity import machine_id, watch_addresses
+from agent.runtime.machine_identity import watch_addresses
 from agent.runtime.notice_replication import NoticeReplicator
+from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.supervisor import Job, Supervisor, critical, restartable
 from agent.runtime.view import ClusterView
-from agent.storage.journal import Journal
 from agent.storage.notice_log import NoticeLog
 from agent.storage.state import LoadedState, StateWriter, Store, StoreError
-from agent.system.clock import Clock, boot_id, boottime_ms, watch_wall_clock
+from agent.system.clock import Clock, boottime_ms, watch_wall_clock
 from recovery_kits.contract import Kit
 
 ACTION_DRAIN_TIMEOUT_S = 4.0  # the time that a stopping agent waits for running kit actions to finish
@@ -93,7 +92,15 @@ class Agent:
 
     @classmethod
     async def open(
-        cls, me: NodeId, config: Config, keyring: Keyring, *, state_dir: Path, runtime_dir: Path, version: str
+        cls,
+        me: NodeId,
+        config: Config,
+        keyring: Keyring,
+        *,
+        state_dir: Path,
+        runtime_dir: Path,
+        version: str,
+        platform: Platform = REAL_PLATFORM,
     ) -> Agent:
         """Load the state of the previous run and construct the agent.
 
@@ -105,7 +112,14 @@ class Agent:
         await notices.load()
         stored = _StoredState(store, loaded, notices, await downtime.previous_run_end(state_dir / "journal"))
         agent = cls(
-            me, config, keyring, stored, state_dir=state_dir, runtime_dir=runtime_dir, version=version
+            me,
+            config,
+            keyring,
+            stored,
+            state_dir=state_dir,
+            runtime_dir=runtime_dir,
+            version=version,
+            platform=platform,
         )
         # Rewrite the first release's state file, so that the next start trusts the saved configuration.
         if loaded.is_from_first_release:
@@ -123,9 +137,10 @@ class Agent:
         state_dir: Path,
         runtime_dir: Path,
         version: str,
+        platform: Platform,
     ) -> None:
         self.me, self.config, self.version = me, config, version
-        self.keyring = keyring
+        self.keyring, self._platform = keyring, platform
         self.state_dir = state_dir
         self._store, self.notices, self._previous_run_end = (
             stored.store,
@@ -148,12 +163,14 @@ class Agent:
         self._agreements = InSyncSets(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
         self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
-        self.external = ExternalRequests(me, config, boottime_ms, self.feed)
-        self.self_fence_timers = SelfFenceTimers(config, runtime_dir, boottime_ms, self.emit)
+        self.external = ExternalRequests(me, config, boottime_ms, self.feed, platform=platform)
+        self.self_fence_timers = SelfFenceTimers(
+            config, runtime_dir, boottime_ms, self.emit, platform=platform
+        )
         self._may_act_until: dict[HierarchyId, Instant] = {}
-        self._journal = Journal(state_dir / "journal", version)
+        self._journal = platform.open_journal(state_dir / "journal", version)
         self._driver = CoreDriver(self._journal, self._after_step, self.stop)
-        self._boot_id = boot_id()
+        self._boot_id = platform.boot_id()
         self.running, self._stop, self._goodbye = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self.report_changed = (
             asyncio.Event()
@@ -176,7 +193,7 @@ class Agent:
             stored.loaded.durable,
             boottime_ms(),
             same_boot=stored.loaded.boot_id == self._boot_id,
-            machine=machine_id(),
+            machine=platform.machine_id(),
         )
         self.readiness = self._make_readiness()
         self.context = self._make_context()
@@ -413,7 +430,7 @@ class Agent:
     def fence_this_node(self, reason: str) -> None:
         """Start to self-fence this node immediately. This cannot be cancelled."""
         if self._fencing is None and self._tasks is not None:
-            fence = fence_self(reason, self.config.self_fence)
+            fence = self._platform.fence_self(reason, self.config.self_fence)
             self._fencing = self._tasks.create_task(fence, name="self-fence")
 
     def _on_notice(self) -> None:

@@ -23,7 +23,6 @@ from agent.arbiters.contract import (
     Version,
     WriteConflictError,
 )
-from agent.arbiters.factory import open_arbiter
 from agent.aws import AwsSession
 from agent.aws.errors import AwsError
 from agent.config.model import Config
@@ -36,6 +35,7 @@ from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import ArbiterRecord
 from agent.fencing.factory import open_levels
 from agent.fencing.levels import NotFencedError
+from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.system.realtime import raise_thread_priority
 
 PROBE_TIMEOUT_S = 2.0
@@ -50,13 +50,19 @@ class ExternalRequests:
     """
 
     def __init__(
-        self, me: NodeId, config: Config, clock_ms: Callable[[], Instant], feed: Callable[[Event], None]
+        self,
+        me: NodeId,
+        config: Config,
+        clock_ms: Callable[[], Instant],
+        feed: Callable[[Event], None],
+        *,
+        platform: Platform = REAL_PLATFORM,
     ) -> None:
         self._me, self._config, self._clock_ms, self._feed = me, config, clock_ms, feed
-        self._arbiters = _open_arbiters(config, config.cluster.heartbeat.dead_after_ms)
+        self._arbiters = _open_arbiters(platform, config, config.cluster.heartbeat.dead_after_ms)
         # The holder of an extended lease has time for slow responses, so it uses clients with a longer
         # timeout. With the normal timeout, it could never renew the lease at a slow arbiter.
-        self._extended_lease_arbiters = _open_arbiters(config, config.cluster.alone_ms)
+        self._extended_lease_arbiters = _open_arbiters(platform, config, config.cluster.alone_ms)
         self._extended_leases = set[HierarchyId]()
         self._aws = AwsSession(config.aws.region)  # A separate session keeps fencing from waiting for kits.
         self._levels = open_levels(config.fencing_levels, me, self._aws.ec2)
@@ -223,13 +229,13 @@ def _core_record(record: Record) -> ArbiterRecord:
     )
 
 
-def _open_arbiters(config: Config, lease_ms: int) -> tuple[Arbiter, ...]:
+def _open_arbiters(platform: Platform, config: Config, lease_ms: int) -> tuple[Arbiter, ...]:
     """Open a client for each configured arbiter, with timeouts derived from the lease duration `lease_ms`.
 
     The arbiters are called in sequence, so the duration is divided among them.
     """
     return tuple(
-        open_arbiter(
+        platform.open_arbiter(
             parameters,
             config.cluster.name,
             region=config.aws.region,

@@ -34,6 +34,7 @@ from agent.fencing import reset_scope
 from agent.fencing.guardian_supervisor import GuardianError, GuardianSupervisor
 from agent.fencing.reset_scope import ResetScope
 from agent.fencing.watchdog import Watchdog, WatchdogError
+from agent.runtime.platform import REAL_PLATFORM, Platform
 
 RETRY_INTERVAL_S = 5.0
 
@@ -52,6 +53,8 @@ class SelfFenceTimers:
         directory: Path,
         clock_ms: Callable[[], Instant],
         emit: Callable[[Kind, Severity, Text], None],
+        *,
+        platform: Platform = REAL_PLATFORM,
     ) -> None:
         self._config, self._clock_ms, self._emit = config, clock_ms, emit
         self._guardian: GuardianSupervisor | None = None
@@ -62,7 +65,7 @@ class SelfFenceTimers:
         self._is_idle = False
         self._left_running = LeftRunningFile(directory / "left-running.json")
         if config.cluster.quorum is Quorum.MAJORITY:
-            self._guardian = GuardianSupervisor(
+            self._guardian = platform.open_guardian(
                 directory / "guard", config.self_fence, config.cluster.takeover_margin_ms
             )
 

@@ -20,7 +20,7 @@ from agent.core.events import Event, Tick
 from agent.core.ids import Instant, Tag
 from agent.core.messages import Recover
 from agent.core.node import Node
-from agent.runtime import agent as agent_module
+from agent.runtime.platform import Platform
 from agent.storage import journal as module
 from agent.storage.journal import MAX_FILES, Journal
 from agent.storage.replay import NOT_COMPARABLE, ReplayError, replay
@@ -253,11 +253,8 @@ def test_hung_disk_bounds_queue_and_leaves_no_gap_within_file(
 
 
 @on_loop
-async def test_journal_of_real_agent_replays_to_same_decisions(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(agent_module, "Journal", partial(Journal, file_bytes=8_000))
-    agent = await make_agent(tmp_path)
+async def test_journal_of_real_agent_replays_to_same_decisions(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path, platform=Platform(open_journal=partial(Journal, file_bytes=8_000)))
     async with running(agent):
         await until(lambda: notices_of_kind(agent, "in-service"))
         for _ in range(100):

@@ -14,6 +14,7 @@ from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId
 from agent.daemon import build_backend, build_reloader, build_services
 from agent.runtime.agent import Agent
+from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.storage.notice_log import LoggedNotice
 from recovery_kits.registry import kits
 from tests.support import reset_guard
@@ -79,11 +80,19 @@ def read_config(path: Path) -> Config:
     return load(path, kits())
 
 
-async def make_agent(home: Path, config: Config | None = None, node: NodeId = ME) -> Agent:
+async def make_agent(
+    home: Path, config: Config | None = None, node: NodeId = ME, platform: Platform = REAL_PLATFORM
+) -> Agent:
     config = config or read_config(write_config(home))
     reset_guard.require_safe_settings(config.self_fence.command, config.watchdog)
     return await Agent.open(
-        node, config, Keyring([KEY]), state_dir=home / "state", runtime_dir=home / "run", version="0.1.0"
+        node,
+        config,
+        Keyring([KEY]),
+        state_dir=home / "state",
+        runtime_dir=home / "run",
+        version="0.1.0",
+        platform=platform,
     )
 
 
