@@ -105,14 +105,16 @@ bench: setup-bench ## Measure outages, cost and route changes
 soak: setup-bench ## Inject random faults into a real cluster for HOURS=1
 	$(PYTHON) -m tests.bench.soak --hours $(HOURS) $(ARGS)
 
-simulate: setup-simulate ## Simulate SEEDS=2000 clusters with random faults
+simulate: setup-simulate ## Simulate SEEDS=2000 clusters with random faults, then real agents in virtual time
 	$(PRIORITY) $(PYTHON) -m tests.simulation.compiled --seeds $(SEEDS) --scale 100 $(ARGS)
+	$(if $(ARGS),,$(PRIORITY) $(PYTHON) -m tests.simulation.services)
 
 search: setup-simulate ## Model-check every order of events in a small cluster, up to a bound
 	$(PYTHON) -m tests.simulation.search
 
 mutants: setup-simulate ## Check that the simulator detects bugs injected into the protocol
 	$(PYTHON) -m tests.simulation.mutants
+	$(PYTHON) -m tests.simulation.services --mutants
 
 docs: setup-docs ## Build the manual in build/docs/site, and check its links
 	$(PYTHON) -m tests.docs.site
