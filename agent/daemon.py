@@ -145,6 +145,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.api.views.services import Services
     from agent.reconfig.apply import ConfigCoordinator
     from agent.reconfig.drift import HierarchyConflicts
+    from agent.reconfig.forced_quorum import ForcedQuorum
     from agent.services.approvals import Approvals
     from agent.services.drill_store import DrillStore
     from agent.services.drills import DrillRunner, Faults
@@ -182,6 +183,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     return Services(
         reloader=reloader,
         config_coordinator=ConfigCoordinator(context, reloader, HierarchyConflicts(context, agent.feed)),
+        forced_quorum=ForcedQuorum(context, agent.node.context, reloader),
         announcements=announcements,
         collision_detector=NameCollisionDetector(
             context, external.arbiter, external.warmed_up, lambda: agent.keyring.ids

@@ -154,6 +154,11 @@ class AgentClient:
         body = msgspec.json.encode({"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name})
         return self._command("/v1/config/apply", body)
 
+    def force_quorum(self, nodes_are_off: list[str], *, dry_run: bool) -> AnswerReport:
+        """Remove a lost majority of the voters. With `dry_run`, only describe the effects and the risk."""
+        body = msgspec.json.encode({"nodes_are_off": nodes_are_off, "dry_run": dry_run})
+        return self._command("/v1/quorum/force", body)
+
     def explain(self, name: str) -> list[ExplanationView]:
         """Return each node's reason for running or not running a hierarchy.
 

@@ -39,6 +39,7 @@ from agent.comm.inbox import Inbox
 from agent.comm.keys import Keyring, key_change_blockers
 from agent.comm.outbox import PeerOutbox
 from agent.comm.paths import PeerSession
+from agent.comm.removal import RemovalNotices
 from agent.comm.stats import CommCounters, CommFailure, PathStats, PeerInfo, Tally
 from agent.comm.wire import INCARNATION_BITS, DropReason, FrameDecryptor, FrameEncryptor, InvalidFrameError
 from agent.config.model import Address, PathAddresses
@@ -82,7 +83,7 @@ class Comm:
 
     The caller may update `config_digest` and `text_digest` after a configuration reload. `runs_ms` is
     `Cluster.runs_ms`, which every heartbeat announces. `rpc_only_peers` has the addresses of the nodes with
-    which this node exchanges RPC messages but no heartbeats.
+    which this node exchanges RPC messages but no heartbeats. `replaced` is `Cluster.replaced`.
     """
 
     def __init__(
@@ -98,6 +99,7 @@ class Comm:
         on_event: Callable[[Event], None],
         runs_ms: int = 0,
         rpc_only_peers: Mapping[NodeId, Mapping[PathId, Address]] = MappingProxyType({}),
+        replaced: Sequence[NodeId] = (),
     ) -> None:
         assert max(len(config_digest), len(version)) <= MAX_LABEL_LENGTH, (config_digest, version)
         self.me, self.config_digest = me, config_digest
@@ -130,6 +132,9 @@ class Comm:
             clock_ms=clock_ms,
             build_heartbeat=self._build_heartbeat,
             on_heartbeat=self._handle_heartbeat,
+            removals=RemovalNotices(
+                me, replaced, keyring, interval_ms=heartbeat.interval_ms, on_event=on_event
+            ),
             tally=self._tally,
         )
         self._inbox = Inbox(

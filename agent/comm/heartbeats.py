@@ -31,6 +31,7 @@ from agent.comm.codec import (
     encode_heartbeat,
 )
 from agent.comm.paths import ClockReading, PeerSession
+from agent.comm.removal import RemovalNotices
 from agent.comm.stats import CommFailure, Tally
 from agent.comm.wire import (
     MAX_DATAGRAM_BYTES,
@@ -67,8 +68,10 @@ class Heartbeats:
         clock_ms: Callable[[], Instant],
         build_heartbeat: HeartbeatBuilder,
         on_heartbeat: HeartbeatHandler,
+        removals: RemovalNotices,
         tally: Tally,
     ) -> None:
+        self._removals = removals
         self._paths, self._me, self._sessions = paths, me, sessions
         self._encryptor, self._decryptor, self._tally = encryptor, decryptor, tally
         self._interval_s, self._clock_ms = interval_ms / 1_000, clock_ms
@@ -151,14 +154,14 @@ class Heartbeats:
         If more datagrams are waiting, the loop calls this method again in its next iteration.
         """
         try:
-            length = sock.recv_into(buffer)
+            length, source = sock.recvfrom_into(buffer)
         except (BlockingIOError, ConnectionRefusedError):
             return  # A refusal only means that the peer's port was closed to an earlier heartbeat.
         except OSError:
             failed.set_result(None)
             return
         try:
-            self._handle_datagram(path, buffer[:length])
+            self._handle_datagram(path, buffer[:length], source)
         except Exception as defect:  # noqa: BLE001 (`listen` re-raises it; the loop would only log it)
             failed.set_exception(defect)
 
@@ -176,7 +179,7 @@ class Heartbeats:
         else:
             self._tally.sent += 1
 
-    def _handle_datagram(self, path: PathId, datagram: memoryview) -> None:
+    def _handle_datagram(self, path: PathId, datagram: memoryview, source: tuple[str, int]) -> None:
         try:
             header = self._decryptor.check_header(datagram, FrameKind.HEARTBEAT, self._path_hashes[path])
             session = self._sessions.get(header.sender)
@@ -187,12 +190,18 @@ class Heartbeats:
                 raise InvalidFrameError(DropReason.MISDIRECTED)
             if not path_session.is_new(header.incarnation, header.counter):
                 raise InvalidFrameError(DropReason.REPLAY)
-            frame = decode_heartbeat(self._decryptor.decrypt(header, datagram))
+            body = self._decryptor.decrypt(header, datagram)
+            if self._removals.receive(header.sender, body, self._clock_ms):
+                return
+            frame = decode_heartbeat(body)
         except InvalidFrameError as error:
             self._tally.drop(error.reason)
+            self._notify_former_host(path, datagram, source)
             return
         now = self._now()
         is_unconfirmed = header.incarnation != session.incarnation or not path_session.is_up(now.at)
+        if is_unconfirmed or source[0] != self._remotes[header.sender, path][0]:
+            self._notify_former_host(path, datagram, source)
         if self._is_suppressed(path, session, now.at):
             # Without echoes the heartbeat looks like one from a one-way link, which the core already handles.
             frame = replace(frame, echoes=())
@@ -217,6 +226,14 @@ class Heartbeats:
         # the wire version from this heartbeat, because the peer may have been downgraded.
         if is_unconfirmed and path_session.allow_immediate_reply(now.at):
             self._send(header.sender, path, frame.opens)
+
+    def _notify_former_host(self, path: PathId, datagram: memoryview, source: tuple[str, int]) -> None:
+        """Send a removal notice to `source` if the datagram is a heartbeat under a former host's name."""
+        if (notice := self._removals.answer(datagram, path, self._encryptor, self._clock_ms())) is not None:
+            try:
+                self._sockets[path].sendto(notice, source)
+            except OSError:
+                self._tally.drop(CommFailure.SEND_FAILED)
 
     def _is_suppressed(self, path: PathId, session: PeerSession, at: Instant) -> bool:
         """Return whether a drill currently suppresses this peer's heartbeats on `path`.

@@ -20,6 +20,7 @@ NEW_KITS: Mapping[str, int] = {
 # Keys by the table that contains them. A table is named by its dotted path, in which "*" matches any name.
 # "resource" stands for the table of any resource, and "kit NAME" for those with that kit.
 NEW_KEYS: Mapping[str, Mapping[str, int]] = {
+    "cluster": {"forced": 3},
     "hierarchy.*": {"unverified_paths": 3},
     "resource": {"health-check": 3},
 }

@@ -1,4 +1,4 @@
-"""Text edits of `cluster.toml` for `kage node`, `kage extend` and arbiter migration.
+"""Text edits of `cluster.toml` for `kage node`, `kage extend`, `kage quorum force` and arbiter migration.
 
 Each `with_` and `without_` function takes a valid configuration text and returns the edited text. It raises
 ConfigEditError if the edit cannot be made.
@@ -14,6 +14,7 @@ from agent.config.aliases import ALIASES, kit_aliases
 from agent.config.schema.arbiter import FORMER
 from agent.config.toml.editor import ConfigEditError, TomlEditor
 from agent.config.toml.positions import KeyPath
+from agent.core.authority.election import ARBITER
 
 
 def with_nodes(text: str, hierarchy: str, nodes: Sequence[str]) -> str:
@@ -96,6 +97,23 @@ def without_node(text: str, node: str) -> str:
     for path, table in _tables_with_overrides(values):
         if node in table.get("node", ()):
             _delete_overrides(editor, path, table, node)
+    return editor.text()
+
+
+def without_lost_voters(text: str, voters: Sequence[str]) -> str:
+    """Remove the `voters` for `kage quorum force`, and append them to `cluster.forced`.
+
+    The arbiter is named `ARBITER`. A hierarchy that only the removed nodes may run is deleted.
+    """
+    for voter in voters:
+        text = text if voter == ARBITER else without_node(text, voter)
+    editor = TomlEditor(text)
+    for name, hierarchy in list(editor.values.get("hierarchy", {}).items()):
+        if hierarchy.get("nodes") == []:
+            editor.delete(("hierarchy", name) if len(editor.values["hierarchy"]) > 1 else ("hierarchy",))
+    if ARBITER in voters:
+        editor.delete(("arbiter",))
+    editor.set_list(("cluster", "forced"), [*editor.values["cluster"].get("forced", ()), *voters])
     return editor.text()
 
 

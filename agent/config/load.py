@@ -354,6 +354,7 @@ def _finish_cluster(draft: _Draft, table: ClusterTable, paths: tuple[PathAddress
             if arbiter
         ),
         replaced=tuple(NodeId(node) for node in table.replaced),
+        forced=tuple(NodeId(voter) for voter in table.forced),
         voters_mark=membership.voter_identity(
             draft.nodes, table.replaced, draft.arbiter, region, former=draft.former_arbiter
         ),

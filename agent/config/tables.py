@@ -110,6 +110,14 @@ class ClusterTable:
             "host cannot vote if it comes back. `kage node replace` adds entries to this list."
         ),
     ] = ()
+    forced: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="The voters that `kage quorum force` removed. Only that command adds entries. While "
+            "the list is not empty, the cluster may have fewer than three votes. You can delete the key once "
+            "the cluster has three votes again."
+        ),
+    ] = ()
     takeover_margin_ms: Annotated[
         int,
         Meta(

@@ -208,6 +208,8 @@ class NodeContext:
             remedies=self_fences,
             spoken=peer_versions,
             machine=self.state.machine,
+            forced=self.state.cluster.forced,
+            removal=self.state.quorum.removal,
             added=self._unverified_resources(),
             came_up=tuple(name for name, hierarchy in unfinished if not hierarchy.past.was_up),
             maintenance=tuple(self.state.maintenance),

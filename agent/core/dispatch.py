@@ -32,6 +32,7 @@ from agent.core.events import (
     Persisted,
     PersistFailed,
     ReachFound,
+    RemovalReported,
     ReplicasChanged,
     ReportHeard,
     RestartRequested,
@@ -44,7 +45,15 @@ from agent.core.events import (
 )
 from agent.core.messages import Forward, Reply, VoteReply, VoteRequest
 from agent.core.phrases import message
-from agent.core.policy import in_sync_set, maintenance, preconditions, reachability, shutdown, tracking
+from agent.core.policy import (
+    in_sync_set,
+    maintenance,
+    preconditions,
+    reachability,
+    removal,
+    shutdown,
+    tracking,
+)
 from agent.core.policy.reconcile import recheck_changed_resources, restart_in_place
 from agent.core.resources import standby_probes
 from agent.core.resources.action_results import apply_result
@@ -78,6 +87,8 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
             return _handle_report(context, event)
         case PeerLeft():
             return context.liveness.handle_peer_left(event)
+        case RemovalReported():
+            return removal.handle_notice(context, event)
         case MessageHeard():
             return _handle_message(context, event)
         case ActionFinished():

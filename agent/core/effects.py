@@ -14,7 +14,7 @@ from enum import Enum
 from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, RequestId, Tag
 from agent.core.messages import ArbiterRecord, Maintenance, Message, Register, Report, VoteRecord
-from agent.core.model import FIRST_VOTERS, VoterList
+from agent.core.model import FIRST_VOTERS, Removal, VoterList
 from agent.core.phrases import Phrase, Text
 
 
@@ -70,6 +70,8 @@ class DurableState:
     maintenance: tuple[Maintenance, ...] = ()
     stopped: tuple[Tag, ...] = ()  # resources that an operator stopped individually
     voter_list: VoterList = FIRST_VOTERS
+    forced: tuple[NodeId, ...] = ()  # the entries of `cluster.forced` that the registers already reflect
+    removal: Removal | None = None
 
 
 @dataclass(frozen=True)
@@ -236,6 +238,8 @@ class Kind(Enum):
     CONFIG_LOADED = "config-loaded"
     CONFIG_REFUSED = "config-refused"
     CONFIG_APART = "config-apart"
+    QUORUM_FORCED = "quorum-forced"
+    NODE_REMOVED = "node-removed"
     MAINTENANCE = "maintenance"
     ANNOUNCED = "announced"
     STANDBY_NOT_READY = "standby-not-ready"

@@ -55,6 +55,15 @@ class PeerLeft:
 
 
 @dataclass(frozen=True)
+class RemovalReported:
+    """A peer answered a heartbeat with the notice that its `cluster.replaced` lists this node."""
+
+    at: Instant
+    peer: NodeId
+    count: int  # how often the list names this node
+
+
+@dataclass(frozen=True)
 class MessageHeard:
     """A message from a peer arrived: a forwarded command, a vote request, or a reply to either."""
 
@@ -293,6 +302,7 @@ Event = (
     HeartbeatHeard
     | ReportHeard
     | PeerLeft
+    | RemovalReported
     | MessageHeard
     | ActionFinished
     | Persisted

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.core.authority import membership
+from agent.core.authority import forced_quorum, membership
 from agent.core.authority.election import initial_election_state
 from agent.core.authority.registers import after_reboot
 from agent.core.authority.state import QuorumState, RejoinState
 from agent.core.authority.voter import promise_duration_ms
 from agent.core.effects import DurableState
-from agent.core.ids import HierarchyId, Instant, NodeId, later
+from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.liveness import initial_peers
 from agent.core.messages import Register, VoteRecord
-from agent.core.model import Cluster, Hierarchy
+from agent.core.model import Cluster, Hierarchy, VoterList
 from agent.core.protocol_version import CURRENT_VERSION
 from agent.core.state import (
     Activity,
@@ -46,9 +46,14 @@ def new_state(
     After a reboot (`same_boot` is false), the node assumes that no earlier agent left anything running, and
     its failure records are discarded.
     """
-    registers, removed = _load_registers(me, cluster, durable, same_boot=same_boot)
+    voter_list = membership.voter_list_at_start(durable.voter_list, cluster.voters_mark)
+    registers, removed = _load_registers(me, cluster, durable, voter_list, same_boot=same_boot)
     machine = _voter_identity(machine, cluster.replaced.count(me))
-    learning = _rejoin_state(durable, machine, cluster, at)
+    learning, removal = _rejoin_state(durable, machine, cluster, at), durable.removal
+    if removal is not None and removal.count > cluster.replaced.count(me):
+        learning = RejoinState(bound_until=FOREVER, tell_at=FOREVER)
+    else:
+        removal = None
     peers = _load_peers(me, cluster, durable, at)
     votes = {name: VoteRecord(hierarchy=name) for name in (*registers, *removed)}
     votes |= {vote.hierarchy: vote for vote in durable.votes if learning is None}
@@ -71,7 +76,8 @@ def new_state(
         quorum=QuorumState(
             elections,
             learning=learning,
-            voter_list=membership.voter_list_at_start(durable.voter_list, cluster.voters_mark),
+            voter_list=voter_list,
+            removal=removal,
         ),
         cluster=cluster,
         stepped_at=at,
@@ -85,12 +91,17 @@ def new_state(
 
 
 def _load_registers(
-    me: NodeId, cluster: Cluster, durable: DurableState, *, same_boot: bool
+    me: NodeId, cluster: Cluster, durable: DurableState, voter_list: VoterList, *, same_boot: bool
 ) -> tuple[dict[HierarchyId, Register], dict[HierarchyId, Register]]:
     """Return the registers of the configured hierarchies, and those of removed hierarchies."""
     stored = {entry.hierarchy: entry for entry in durable.registers}
     if not same_boot:
         stored = {name: after_reboot(register, me) for name, register in stored.items()}
+    lost = forced_quorum.lost_voters(durable.forced, cluster.forced)
+    if lost and durable.voter_list.mark != voter_list.mark:
+        # A lost host that joins again has registers from a history that the survivors have abandoned.
+        valid = {} if me in lost else stored
+        stored = {name: forced_quorum.after_force(entry, lost, voter_list) for name, entry in valid.items()}
     registers = {spec.name: stored.pop(spec.name, first_register(spec)) for spec in cluster.hierarchies}
     if not same_boot:
         on_demand = [spec.name for spec in cluster.hierarchies if spec.on_demand]

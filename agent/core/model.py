@@ -141,6 +141,14 @@ FIRST_VOTERS = VoterList()
 
 
 @dataclass(frozen=True, kw_only=True)
+class Removal:
+    """A peer's notice that this host no longer belongs to the cluster. See `policy.removal`."""
+
+    peer: NodeId
+    count: int  # how often the peer's `cluster.replaced` lists this node
+
+
+@dataclass(frozen=True, kw_only=True)
 class Cluster:
     """The cluster configuration as `agent.core` sees it. It is the same on every node."""
 
@@ -154,6 +162,7 @@ class Cluster:
     arbiter: bool = False  # whether an external vote (DynamoDB or S3) is configured
     arbiters: tuple[str, ...] = ()  # a fingerprint of each arbiter; there are two during an arbiter migration
     replaced: tuple[NodeId, ...] = ()  # nodes whose host was replaced, listed once for each replacement
+    forced: tuple[NodeId, ...] = ()  # the voters that `kage quorum force` removed, oldest first
     voters_mark: str = ""  # fingerprint of the set of voters; see `VoterList`
     takeover_margin_ms: int = 100  # how long a candidate waits after a grant expires before it takes over
     alone_ms: int = 30_000  # how long an owner without reachable peers tolerates an unreachable arbiter

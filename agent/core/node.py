@@ -42,6 +42,7 @@ from agent.core.policy import (
     manual_fence,
     preconditions,
     reachability,
+    removal,
     stop_failure,
     strays,
 )
@@ -158,6 +159,7 @@ class Node:
             *stop_failure.report_past_self_fences(context, at),
             *maintenance.tick(context, at),
             *in_sync_set.tick(context, at),
+            *removal.tick(context, at),
             *self._expire_failures(at),
         ]
 

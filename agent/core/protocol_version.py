@@ -48,6 +48,7 @@ EXTENDED_LEASE_VERSION = 2
 VOTER_LIST_VERSION = 2
 KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
 TAKEOVER_NEEDS_VERSION = 3  # the first version with the RPC `takeover-needs` (`agent.runtime.readiness`)
+FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.

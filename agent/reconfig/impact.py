@@ -16,6 +16,7 @@ from typing import Any
 from agent.config.diff import InService
 from agent.config.model import Config
 from agent.config.toml.durations import format_duration
+from agent.core.authority.forced_quorum import is_forced
 from agent.core.effects import Notice
 from agent.core.enums import RUNS, Action, Health, Outcome, PeerStanding, Phase
 from agent.core.ids import HierarchyId, NodeId, Tag
@@ -117,7 +118,7 @@ def describe_moves(node: Node, after: Cluster) -> list[str]:
 
 def describe_lost_replicas(node: Node, after: Cluster) -> Iterator[str]:
     """Yield an error for each hierarchy from which `after` removes every node with an in-sync replica."""
-    for spec in after.hierarchies:
+    for spec in () if is_forced(node.state.cluster, after) else after.hierarchies:
         if not spec.replicated or (machine := node.context.machines.get(spec.name)) is None:
             continue
         in_sync = [

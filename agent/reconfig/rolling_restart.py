@@ -22,6 +22,7 @@ import msgspec
 
 from agent.config.model import Config
 from agent.config.resolve.membership import rolling_restart_blockers
+from agent.core.authority.forced_quorum import is_forced
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
@@ -214,9 +215,11 @@ class RollingRestart:
 
         The check covers this node and the peers that still have the same configuration. It also covers a
         hierarchy left unattended by a node that this agent has never received a heartbeat from, unless an
-        operator has confirmed that the node is off.
+        operator has confirmed that the node is off. A forced change only removes nodes that are off.
         """
         node = self._node
+        if is_forced(node.state.cluster, config.cluster):
+            return None
         me, active, peer_info = self._context.me, self._context.config, self._context.cluster.peer_info()
         same_config = {
             name

@@ -223,6 +223,7 @@ class Agent:
             on_event=self.feed,
             runs_ms=config.cluster.runs_ms,
             rpc_only_peers=config.guests,
+            replaced=config.cluster.replaced,
         )
         comm.text_digest = config.text_digest
         return comm

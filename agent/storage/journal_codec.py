@@ -34,6 +34,7 @@ _CLASSES: dict[str, type[Any]] = {
     "HeartbeatHeard": events.HeartbeatHeard,
     "ReportHeard": events.ReportHeard,
     "PeerLeft": events.PeerLeft,
+    "RemovalReported": events.RemovalReported,
     "MessageHeard": events.MessageHeard,
     "ActionFinished": events.ActionFinished,
     "Persisted": events.Persisted,

@@ -71,6 +71,9 @@ class FakeAgent:
         self.pool_snapshots: list[list[PoolShown]] = [[]]  # Successive results; the last one is repeated.
         self.start_order_items = list[Together]()
         self.applied = list[str]()  # The configuration texts that were applied.
+        self.forced = list[
+            tuple[list[str], bool]
+        ]()  # The nodes and `dry_run` of each request to force quorum.
         self.calls: list[tuple[str, int, int]] = []
         self.response = AnswerReport(accepted=True, text="begun")
         self.details: dict[str, AnswerReport | None] = {}  # The kit's response by node; None hangs.
@@ -82,6 +85,7 @@ class FakeAgent:
         self.services = Services(
             reloader=_Reloader(self),
             config_coordinator=_ConfigCoordinator(self),
+            forced_quorum=_ForcedQuorum(self),
             pools=_Pools(self),
             tasks=_Tasks(self),
             explainer=_Explainer(self),
@@ -217,6 +221,13 @@ class _ConfigCoordinator(_Service):
 
     async def fetch_text(self, node: str) -> str | Rejection:
         return TEXT.replace("a", "b") if node == "db-02" else Rejection(f"no node is named {node}")
+
+
+class _ForcedQuorum(_Service):
+    async def force(self, nodes: list[str], *, dry_run: bool, user: str) -> Result:
+        await self._agent._start_call()
+        self._agent.forced.append((nodes, dry_run))
+        return Result.from_answer(self._agent.response.accepted, "the risk" if dry_run else "forced")
 
 
 class _Explainer(_Service):

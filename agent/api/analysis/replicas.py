@@ -91,6 +91,7 @@ def replica_set(mirror: MirrorReport) -> ReplicaSet:
             )
             for node, status in mirror.nodes.items()
         ),
+        listed_in_sync=tuple(mirror.in_sync),
         filesystem_on=tuple(
             node
             for node, status in mirror.nodes.items()

@@ -13,6 +13,7 @@ from agent.api.routes.maintenance import MaintenanceEndpoints
 from agent.api.routes.mirrors import MirrorEndpoints
 from agent.api.routes.openapi import Guard, Operation
 from agent.api.routes.plan import PlanEndpoints
+from agent.api.routes.quorum import QuorumEndpoints
 from agent.api.routes.tasks import TaskEndpoints
 
 
@@ -34,6 +35,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
         *BalancerEndpoints(reports, core).operations(with_timeout),
         *InstanceEndpoints(services.pools, privileged=api.privileged).operations(with_timeout),
+        *QuorumEndpoints(services.forced_quorum).operations(),
         *ConfigEndpoints(reports, services.reloader, services.config_coordinator).operations(
             with_timeout, guard
         ),

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from agent.api.views.drills import Drills
 from agent.reconfig.apply import ConfigCoordinator
+from agent.reconfig.forced_quorum import ForcedQuorum
 from agent.reconfig.reload import Reloader
 from agent.services.approvals import Approvals
 from agent.services.explain import Explainer
@@ -23,6 +24,7 @@ class Services:
 
     reloader: Reloader
     config_coordinator: ConfigCoordinator
+    forced_quorum: ForcedQuorum
     announcements: ScheduledEventMonitor
     collision_detector: NameCollisionDetector
     pools: Coordinator | PoolWorker

@@ -12,7 +12,7 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.node import Node
 from agent.core.phrases import message
-from agent.core.policy import strays
+from agent.core.policy import removal, strays
 from agent.i18n import in_english
 from agent.reconfig.reload import Reloader
 
@@ -21,6 +21,8 @@ def status_warnings(
     agent: ReportSource, reloader: Reloader, node: Node, arbiter: ArbiterView | None
 ) -> list[str]:
     """Return a warning, with a fix if known, for each condition that weakens the cluster's protection."""
+    if (removed := removal.describe(node.state)) is not None:
+        return [in_english(removed)]  # The fix for any other warning would not work on a removed node.
     messages = list(agent.config.notes)
     messages += [
         f"self-fencing on {agent.me} is degraded: {problem}" for problem in agent.missing_protections()

@@ -190,7 +190,7 @@ def force(options: Namespace) -> int:
         )
         return exits.REFUSED
     # Check as if the data loss had been accepted; the confirmation is requested below.
-    if reason := replicas.rejection("force", node, lose=list(mirror.nodes)):
+    if reason := replicas.rejection("force", node, lose=[*mirror.nodes, *mirror.in_sync]):
         return print_mirror_response(options, AnswerReport(accepted=False, text=reason))
     given = None if options.lose_writes_of is None else parse_node_list(options.lose_writes_of)
     others = [replica_set(other) for other in _hierarchy_mirrors(client, mirror) if other.tag != mirror.tag]
@@ -204,7 +204,7 @@ def force(options: Namespace) -> int:
         *mirror.in_sync,
         *(name for group in (replicas, *others) for name in group.nodes_at_risk(node)),
     }
-    losers = [name for name in mirror.nodes if name in at_stake]
+    losers = [name for name in (*mirror.nodes, *replicas.removed_in_sync) if name in at_stake]
     if code := _confirm_data_loss(
         warning, expected=mirror.hierarchy, nodes=losers, given=given, option="--lose-writes-of"
     ):

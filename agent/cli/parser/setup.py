@@ -217,6 +217,29 @@ def _node(commands: CommandGroup) -> None:
     add_timeout(parser, "30min")
 
 
+def _quorum(commands: CommandGroup) -> None:
+    actions = commands.add_actions(
+        commands.add(
+            "quorum", "setup.quorum:force", "recover from the permanent loss of a majority of the voters"
+        )
+    )
+    parser = actions.add(
+        "force",
+        "setup.quorum:force",
+        "remove the lost nodes, and an unavailable arbiter, so that the reachable nodes have quorum",
+    )
+    parser.add_argument(
+        "--nodes-are-off",
+        default="",
+        metavar="NODE,...",
+        help="confirm that these nodes are permanently off, and name every unreachable node; if one of them "
+        "is still running, this causes split-brain",
+    )
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation on a terminal")
+    add_dry_run(parser)
+    add_timeout(parser, "3min")
+
+
 def _join(commands: CommandGroup) -> None:
     parser = commands.add(
         "join",
@@ -332,4 +355,17 @@ def _kit(commands: CommandGroup) -> None:
     )
 
 
-SUBCOMMANDS = (_agent, _check, _doctor, _iam_policy, _config, _extend, _node, _join, _notify, _keygen, _kit)
+SUBCOMMANDS = (
+    _agent,
+    _check,
+    _doctor,
+    _iam_policy,
+    _config,
+    _extend,
+    _node,
+    _quorum,
+    _join,
+    _notify,
+    _keygen,
+    _kit,
+)

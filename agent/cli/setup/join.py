@@ -34,10 +34,12 @@ from agent.cli.setup.join_protocol import (
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
+from agent.config.toml.durations import format_duration
 from agent.core.ids import NodeId
 from agent.system.atomic_file import create_file
 from agent.system.hostname import this_node
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
+from agent.system.text import sanitize
 
 ACCEPT_TIMEOUT_S = 1.0
 IO_TIMEOUT_S = 10.0  # The socket timeout for the handshake and the transfer, once a peer has connected.
@@ -105,6 +107,10 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> int:
         )
         return exits.REFUSED
     inviter, saw_mismatch = None, False
+    _print_progress(
+        options,
+        f"Waiting up to {format_duration(options.timeout)} for the inviting node on TCP port {port}.",
+    )
     with listener, ProgressLine(enabled=not options.json) as progress:
         listener.settimeout(ACCEPT_TIMEOUT_S)
         while inviter is None and time.monotonic() < deadline:
@@ -116,6 +122,9 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> int:
                     print_error(f"{mismatch} connected with a different invitation", _STALE_INVITATION_HINT)
                 saw_mismatch = True
     if inviter is not None:
+        _print_progress(
+            options, f"The inviting node has connected. Checking the files for {inviter.invited_node}."
+        )
         with inviter.connection:
             return _install_and_respond(inviter, options)
     unreachable_hint = (
@@ -128,6 +137,13 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> int:
         _STALE_INVITATION_HINT if saw_mismatch else unreachable_hint,
     )
     return exits.TIMED_OUT
+
+
+def _print_progress(options: Namespace, text: str) -> None:
+    """Print a step to stderr. Unlike a `ProgressLine`, the step is also shown without a terminal."""
+    if not options.json:
+        sys.stderr.write(f"{sanitize(text)}\n")
+        sys.stderr.flush()
 
 
 class _InvitationMismatchError(Exception):

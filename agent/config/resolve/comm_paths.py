@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from agent.config.model import Address, PathAddresses
+from agent.config.resolve.membership import was_forced
 from agent.config.tables import ClusterTable, Name, PathTable
 from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Table, parameters_of, read_key, read_known, reject_unknown, subtables
@@ -52,7 +53,7 @@ def read_paths(document: Table, problems: Problems) -> list[PathDraft]:
     for node in nodes:
         first = next(draft for draft in drafts if node in draft.addresses)
         convert(Name, node, first.where(node), problems)
-    if drafts and len(nodes) < 2:
+    if drafts and len(nodes) < (1 if was_forced(document) else 2):
         problems.add(
             ("comm_path",),
             "a cluster needs at least two nodes. List the address of each node in every comm path.",

@@ -15,6 +15,8 @@ from typing import assert_never
 
 from agent.config.model import Config
 from agent.config.schema.arbiter import ArbiterParameters, DynamoDbParameters, S3Parameters
+from agent.config.toml.reader import Table
+from agent.core.enums import Quorum
 
 MIN_HEARTBEATS = 2  # The minimum number of a peer's heartbeats that must fit into `dead_after`.
 
@@ -119,3 +121,9 @@ def _connectivity_blockers(before: Config, after: Config) -> Iterator[str]:
             f"{' and '.join(disconnected)} would lose contact during the change, because no comm path "
             "between them keeps its name, port and addresses. Change one comm path at a time."
         )
+
+
+def was_forced(document: Table) -> bool:
+    """Return whether `kage quorum force` has shrunk the cluster, which may then have one or two votes."""
+    table = document.get("cluster")
+    return isinstance(table, dict) and bool(table.get("forced")) and table.get("quorum") != Quorum.NONE.value

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from agent.config.resolve.comm_paths import check_node_list
+from agent.config.resolve.membership import was_forced
 from agent.config.schema.fencing import FencingDraft
 from agent.config.schema.watchdog import WatchdogSetup, min_dead_after_ms, timeouts_for
 from agent.config.tables import ClusterTable
@@ -50,7 +51,7 @@ def check_votes(
 ) -> None:
     """Report arbiter, witness and fencing settings that are inconsistent with the quorum mode."""
     arbiter = "arbiter" in document
-    if draft.quorum is Quorum.MAJORITY and len(nodes) == 2 and not arbiter:
+    if draft.quorum is Quorum.MAJORITY and len(nodes) == 2 and not arbiter and not was_forced(document):
         problems.add(
             ("cluster", "quorum"),
             "the cluster has only two votes, so the loss of either node would stop all services. Add an "
@@ -88,6 +89,12 @@ def notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
             f"{consequence}."
         )
         return
+    if cluster.forced and cluster.voters < 3:
+        yield (
+            f"Quorum was forced without {', '.join(dict.fromkeys(cluster.forced))}. The cluster has only "
+            f"{'one vote' if cluster.voters == 1 else 'two votes'}, so the loss of any voter stops all "
+            "services. Add voters with `kage node add` or an [arbiter] until there are three."
+        )
     if cluster.voters >= 4 and cluster.voters % 2 == 0:
         extra_voter = "a witness" if cluster.arbiter else "an [arbiter] or a witness"
         yield (

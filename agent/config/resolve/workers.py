@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from agent.config.model import Address, Config
 from agent.config.resolve.comm_paths import PathDraft, check_node_list
+from agent.config.resolve.membership import was_forced
 from agent.config.tables import ClusterTable
 from agent.config.toml.reader import Table, read_key
 from agent.config.toml.values import Problems
@@ -30,7 +31,7 @@ def read_workers(document: Table, nodes: Sequence[NodeId], problems: Problems) -
         else None
     ) or ()
     check_node_list("workers", listed, nodes, problems)
-    if listed and nodes and len(set(nodes).difference(listed)) < 2:
+    if listed and nodes and len(set(nodes).difference(listed)) < (1 if was_forced(document) else 2):
         problems.add(
             ("cluster", "workers"),
             "a cluster needs at least two voting nodes, and workers do not vote. Add a node, or remove one "
@@ -79,6 +80,7 @@ def config_for_node(me: NodeId, config: Config) -> Config:
             arbiter=False,
             arbiters=(),
             replaced=(),
+            forced=(),
             voters_mark="",
             fencing=Fencing.NONE,
             isolation_check=False,
@@ -101,4 +103,4 @@ def config_for_node(me: NodeId, config: Config) -> Config:
 
 def is_worker(me: NodeId, config: Config) -> bool:
     """Return whether `me` is a worker, given the configuration that `config_for_node` returned for it."""
-    return config.cluster.nodes == (me,) and bool(config.guests)
+    return config.cluster.nodes == (me,) and bool(config.guests) and config.cluster.quorum is Quorum.NONE

@@ -128,6 +128,10 @@ class AuthorityMode(ABC):
         """
         return ""
 
+    def force_rejection(self, nodes: tuple[NodeId, ...], at: Instant) -> str:  # noqa: ARG002
+        """Return the reason why this node may not force quorum without `nodes`, or "" if it may."""
+        return 'the cluster needs no majority, because it is configured with quorum = "none"'
+
     def awaited_voters(self) -> tuple[NodeId, ...]:
         """Return the voters that must report before this node, which is new or lost its state, may vote."""
         return ()

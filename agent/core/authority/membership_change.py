@@ -7,7 +7,7 @@ Invariants:
 - A node switches lists only while every remaining node is reachable and either uses the new list, or uses
   this node's list with an agent incarnation that this node has known for one promise duration.
 - One voter is added or removed at a time, or hosts are replaced while enough voters remain
-  (`_majorities_overlap`).
+  (`_majorities_overlap`). The exception is a forced change, which has its own rules (`forced_quorum`).
 - An arbiter is replaced in two steps. In between, both arbiters vote as one (`joint_arbiter`), and the old
   arbiter is removed only once both have the current voter list.
 - A departing node holds no promise from this node, owns nothing, and is not waiting to be fenced. All three
@@ -39,6 +39,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from agent.core.authority import forced_quorum
 from agent.core.authority.election import Election, ElectionContext
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding
@@ -59,6 +60,8 @@ def change_rejection(
     before = shared.cluster
     if before.voters_mark == after.voters_mark:
         return ""
+    if forced_quorum.is_forced(before, after):
+        return forced_quorum.change_rejection(shared, elections, after, at)
     if shared.quorum.learning is not None and any(
         _uses_new_list(shared, name, after) for name in shared.live_peers()
     ):
@@ -281,8 +284,12 @@ def _majorities_overlap(before: Cluster, after: Cluster, *, staying_nodes: int) 
     """Return whether any majority of the old voters and any of the new voters share a remaining voter.
 
     The remaining voters must also suffice for a majority under the new list. A new node does not vote yet,
-    but a new arbiter votes immediately, and a node may still obtain the vote of a removed arbiter.
+    but a new arbiter votes immediately, and a node may still obtain the vote of a removed arbiter. A
+    sole voter is exempt from this, because it could otherwise never add a node. It is in every majority of
+    both lists, and leaves its hierarchies running unattended until the new node votes.
     """
+    if before.voters == staying_nodes == 1:
+        return True
     staying = staying_nodes + (before.arbiter and after.arbiter)
     by_old = before.voters // 2 + 1 - (before.voters - staying)
     by_new = after.voters // 2 + 1 - (after.arbiter and not before.arbiter)

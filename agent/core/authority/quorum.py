@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from agent.core.authority import candidate, membership_change, owner, rejoin, vote_requests
+from agent.core.authority import candidate, forced_quorum, membership_change, owner, rejoin, vote_requests
 from agent.core.authority.contract import AuthorityMode, AuthorityStatus
 from agent.core.authority.election import ARBITER, Election, ElectionContext
 from agent.core.authority.membership import merge_voter_lists
@@ -160,6 +160,10 @@ class QuorumBased(AuthorityMode):
     def membership_change_rejection(self, after: Cluster, at: Instant) -> str:
         """Return the reason why this agent may not restart with the voters of `after`, or "" if it may."""
         return membership_change.change_rejection(self._shared, self._elections.values(), after, at)
+
+    def force_rejection(self, nodes: tuple[NodeId, ...], at: Instant) -> str:
+        """Return the reason why this node may not force quorum without `nodes`, or "" if it may."""
+        return forced_quorum.request_rejection(self._shared, self._elections.values(), nodes, at)
 
     def acquire(self, hierarchy: HierarchyId, at: Instant, trust: Trust = Trust.IN_SYNC) -> list[Effect]:
         """Start a campaign for the hierarchy, unless `campaign_blocker` reports a blocker."""

@@ -30,7 +30,7 @@ from agent.core.phrases import Phrase, message
 def awaited_voters(shared: ElectionContext, elections: Iterable[Election]) -> tuple[NodeId, ...]:
     """Return the voters whose reports the rejoining node still awaits, or () if the node is not rejoining."""
     progress = shared.quorum.learning
-    if progress is None:
+    if progress is None or shared.quorum.removal is not None:
         return ()
     peers = tuple(peer for peer in shared.peers if peer not in progress.heard)
     arbiter_is_current = all(

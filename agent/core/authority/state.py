@@ -11,7 +11,7 @@ from enum import Enum
 from agent.core.enums import Trust
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId
 from agent.core.messages import ArbiterRecord, Register, VoteRecord, VoteReply
-from agent.core.model import FIRST_VOTERS, VoterList
+from agent.core.model import FIRST_VOTERS, Removal, VoterList
 
 
 @dataclass
@@ -138,3 +138,5 @@ class QuorumState:
     voter_list: VoterList = FIRST_VOTERS
     # Nodes that an operator confirmed are off, until they are seen again.
     confirmed_off: tuple[NodeId, ...] = ()
+    removal: Removal | None = None  # Set if a peer has reported that this host was removed.
+    removal_logged: bool = False

@@ -121,6 +121,8 @@ def _candidate(context: NodeContext, node: NodeId, name: HierarchyId, at: Instan
 
 def _node_ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
     """Return the reason why this node cannot take over any hierarchy at all, or ""."""
+    if context.state.quorum.removal is not None:
+        return "the node was removed from the cluster"
     if context.state.stopping:
         return "the node's agent is stopping"
     if context.state.departing:

@@ -125,7 +125,11 @@ def replica_set(context: NodeContext, name: HierarchyId, tag: Tag) -> ReplicaSet
 
     owner = register.owner if register.owner in reachable else None
     return ReplicaSet(
-        hierarchy=name, tag=tag, owner=owner, replicas=tuple(replica_on(node) for node in machine.spec.nodes)
+        hierarchy=name,
+        tag=tag,
+        owner=owner,
+        replicas=tuple(replica_on(node) for node in machine.spec.nodes),
+        listed_in_sync=register.in_sync,
     )
 
 

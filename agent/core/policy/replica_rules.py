@@ -96,6 +96,7 @@ class ReplicaSet:
     owner: str | None  # The hierarchy's owner, if its agent responds.
     replicas: tuple[Replica, ...]  # In priority order.
     filesystem_on: tuple[str, ...] = ()  # Nodes whose disks are known to hold a plain ext4 or XFS filesystem.
+    listed_in_sync: tuple[str, ...] = ()  # The register's in-sync set, which may name removed nodes.
 
     def replica_on(self, node: str) -> Replica:
         """Return the replica on `node`."""
@@ -116,12 +117,21 @@ class ReplicaSet:
             replica for replica in self.replicas if replica.is_unverifiable
         )
 
+    @property
+    def removed_in_sync(self) -> tuple[str, ...]:
+        """Return the in-sync set if all of its nodes were removed, as by `kage quorum force`, or ()."""
+        return () if any(replica.in_sync for replica in self.replicas) else self.listed_in_sync
+
     def nodes_at_risk(self, node: str) -> tuple[str, ...]:
         """Return the nodes whose writes may be lost if the replica on `node` is made authoritative."""
         in_sync_nodes = tuple(
             replica.node for replica in self._possibly_intact_in_sync if replica.node != node
         )
-        return in_sync_nodes if self._possibly_intact_in_sync else self._possibly_complete(node)
+        return (
+            in_sync_nodes
+            if self._possibly_intact_in_sync
+            else (*self.removed_in_sync, *self._possibly_complete(node))
+        )
 
     def recovery_plan(self) -> RecoveryPlan | None:
         """Return the steps that bring the mirror back in service, or None if an in-sync replica is usable."""
@@ -188,9 +198,8 @@ class ReplicaSet:
     def unconfirmed_loss(self, subcommand: str, node: str, lose: Collection[str] | None) -> str:
         """Return a rejection if `force` or `begin` may lose writes of a node not listed in `lose`, or ""."""
         names = self.nodes_at_risk(node)
-        unconfirmed = [
-            name for name in names if (self.replica_on(name).is_usable if lose is None else name not in lose)
-        ]
+        usable = {replica.node for replica in self.replicas if replica.is_usable}
+        unconfirmed = [name for name in names if (name in usable if lose is None else name not in lose)]
         if not unconfirmed:
             return ""
         command = f"kage mirror {'create' if subcommand == 'begin' else subcommand} {self.tag} {node}"
@@ -229,7 +238,7 @@ class ReplicaSet:
             )
         complete = [other for other in self.replicas if other.reachable and other.holds is Holds.WHOLE]
         # With an empty in-sync set, the mirror has no data yet as far as the voters know.
-        if not (initialized := any(other.in_sync for other in self.replicas)):
+        if not (initialized := any(other.in_sync for other in self.replicas) or bool(self.removed_in_sync)):
             complete = [other for other in complete if other.node not in {replica.node, *lose}]
         possibly_complete = self._possibly_complete(replica.node)
         option = f"--lose-writes-of {','.join(possibly_complete)}"

@@ -193,10 +193,10 @@ class Socket(asyncio.Transport):
         data, source = self.datagrams.popleft()
         return data[:size], source
 
-    def recv_into(self, buffer: memoryview) -> int:
-        data, _ = self.recvfrom(len(buffer))
+    def recvfrom_into(self, buffer: memoryview) -> tuple[int, Address]:
+        data, source = self.recvfrom(len(buffer))
         buffer[: len(data)] = data
-        return len(data)
+        return len(data), source
 
     # TCP
 

@@ -1,0 +1,78 @@
+"""Removal notices, which inform a returning host that its node was removed or given to another host.
+
+A node answers a heartbeat from a former host with a notice, which it sends to the heartbeat's source address.
+A notice is encrypted like a heartbeat. Its body is a map, so an older agent drops it as an invalid heartbeat.
+
+Invariants:
+- Only an authentic heartbeat is answered, at most once per heartbeat interval, node and comm path.
+- A notice states how often the sender's `cluster.replaced` lists the receiver. That number never decreases,
+  so a replayed notice is still true, and the node's current host ignores it (`agent.core.policy.removal`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from agent.comm.codec import decode_heartbeat
+from agent.comm.keys import Keyring
+from agent.comm.wire import FrameDecryptor, FrameEncryptor, FrameKind, InvalidFrameError, node_hash, path_hash
+from agent.core.events import RemovalReported
+from agent.core.ids import Instant, NodeId, PathId
+
+_NOTICE_PREFIX = b"\x81"  # A msgpack map with one entry. A heartbeat is an array.
+
+
+class _Notice(msgspec.Struct, frozen=True):
+    """The body of a removal notice. The field name is part of the wire format."""
+
+    removed: int
+
+
+class RemovalNotices:
+    """Builds the notices for former hosts, and passes received notices to the core."""
+
+    def __init__(
+        self,
+        me: NodeId,
+        replaced: Sequence[NodeId],
+        keyring: Keyring,
+        *,
+        interval_ms: int,
+        on_event: Callable[[RemovalReported], None],
+    ) -> None:
+        self._counts = Counter(node for node in replaced if node != me)
+        self._decryptor = FrameDecryptor(keyring, me, self._counts)
+        self._interval_ms, self._on_event = interval_ms, on_event
+        self._answered_at = dict[tuple[NodeId, PathId], Instant]()
+
+    def answer(
+        self, datagram: memoryview, path: PathId, encryptor: FrameEncryptor, at: Instant
+    ) -> bytes | None:
+        """Return the notice that answers a datagram, or None unless it is a former host's heartbeat."""
+        if not self._counts:
+            return None
+        try:
+            header = self._decryptor.check_header(datagram, FrameKind.HEARTBEAT, path_hash(path))
+            answered_at = self._answered_at.get((header.sender, path))
+            if answered_at is not None and at - answered_at < self._interval_ms:
+                return None
+            frame = decode_heartbeat(self._decryptor.decrypt(header, datagram))
+        except InvalidFrameError:
+            return None
+        self._answered_at[header.sender, path] = at
+        notice = msgspec.msgpack.encode(_Notice(self._counts[header.sender]))
+        return encryptor.encrypt(node_hash(header.sender), path_hash(path), notice, peer_version=frame.opens)
+
+    def receive(self, peer: NodeId, body: bytes, clock_ms: Callable[[], Instant]) -> bool:
+        """Pass the decrypted `body` to the core if it is a removal notice, and return whether it is one."""
+        if not body.startswith(_NOTICE_PREFIX):  # This keeps the cost for a heartbeat low.
+            return False
+        try:
+            notice = msgspec.msgpack.decode(body, type=_Notice)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            return False
+        self._on_event(RemovalReported(clock_ms(), peer, notice.removed))
+        return True
