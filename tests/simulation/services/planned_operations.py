@@ -102,7 +102,7 @@ async def _restart_for_change(cluster: VirtualCluster, layout: Layout) -> None:
     )
 
 
-@mutant(planned_operations, "fenced")
+@mutant(planned_operations, "fenced", first_seed=2)
 def agent_exits_without_consent() -> list[Patch]:
     """Make a stopping agent exit without a majority's consent to leave its hierarchies running."""
     return [(Agent, "_shut_down", lambda _agent: asyncio.sleep(0))]

@@ -108,7 +108,7 @@ async def _wait_until_quiet(cluster: VirtualCluster, layout: Layout) -> None:
     )
 
 
-@mutant(plan_predictions, "plan leave")
+@mutant(plan_predictions, "plan leave", first_seed=8)
 def plan_treats_leave_as_agent_stop() -> list[Patch]:
     """Make `kage plan leave` assume that the applications of the node keep running."""
     return [(plan_view, "NodeLeaves", AgentStops)]

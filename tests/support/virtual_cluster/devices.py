@@ -111,6 +111,7 @@ class VirtualParameters:
     id: str
     start_ms: int = 100
     stop_ms: int = 100
+    is_instance: bool = False  # An instance of a pool may run on several hosts.
     note: str = ""  # Changing this value changes the resource without changing its identity.
 
 
@@ -121,13 +122,13 @@ class VirtualKit(Kit[VirtualParameters]):
 
     @classmethod
     def touches(cls, parameters: VirtualParameters) -> tuple[Thing]:
-        return (Thing(f"application {parameters.id}"),)
+        return (Thing(f"application {parameters.id}", local=parameters.is_instance),)
 
     async def restore(self) -> None:
         host = await _live_host()
         if self.parameters.id in host.broken:
             raise KitError(f"{self.parameters.id} is broken on {host.name}")
-        host.start_resource(self.parameters.id)
+        host.start_resource(self.parameters.id, is_exclusive=not self.parameters.is_instance)
         await asyncio.sleep(self.parameters.start_ms / 1_000)
 
     async def remove(self) -> None:

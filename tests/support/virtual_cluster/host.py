@@ -253,9 +253,9 @@ class Host:
 
     # Calls from the simulated devices
 
-    def start_resource(self, resource: str) -> None:
+    def start_resource(self, resource: str, *, is_exclusive: bool = True) -> None:
         if resource not in self.running:
-            if others := self.cluster.hosts_running(resource):
+            if is_exclusive and (others := self.cluster.hosts_running(resource)):
                 self.cluster.fail(f"{resource} starts on {self.name} while it runs on {others[0]}")
             self.running.add(resource)
             self.cluster.record("started", self.name, resource)

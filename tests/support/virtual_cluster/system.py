@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from unittest.mock import patch
 from urllib.parse import unquote
 
+import psutil
+
 from agent.api import server
 from agent.api.client import AgentClient
 from agent.api.routes.backend import Backend
@@ -43,6 +45,7 @@ WORK_UNIT_S = 0.000_02  # `time.perf_counter` advances this much per call, so th
 @contextmanager
 def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
     clock, random, work = cluster.clock, cluster.random, count()
+    cpu_times = psutil.cpu_times()
 
     def wall_s() -> float:
         process = PROCESS.get()
@@ -69,6 +72,7 @@ def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
         "sqlite3.connect": partial(_connect_database, sqlite3.connect),
         "faulthandler.dump_traceback_later": lambda timeout_s, **_: _agent_process().limit_exit(timeout_s),
         "faulthandler.cancel_dump_traceback_later": lambda: _agent_process().limit_exit(None),
+        "psutil.cpu_times": lambda: cpu_times,  # Every virtual host is idle.
         "signal.signal": lambda *_: None,
         "threading.Thread.start": forbid,
         "subprocess.Popen.__init__": forbid,
