@@ -54,7 +54,9 @@ if TYPE_CHECKING:
     from agent.api.routes.backend import Backend
     from agent.api.views.services import Services
 
-SHUTDOWN_TIMEOUT_S = 8.4  # This long after SIGTERM or SIGINT, the process dumps its stack traces and exits.
+# This long after SIGTERM or SIGINT, or the last extension, the process dumps its stack traces and exits.
+SHUTDOWN_TIMEOUT_S = 8.4
+EXTEND_INTERVAL_S = 1.0  # the interval at which an agent that waits to stop extends its shutdown timeouts
 CLEANUP_TIMEOUT_S = (
     1.5  # the time for cleanup after the agent has stopped, before the process is forced to exit
 )
@@ -293,12 +295,26 @@ async def _run(agent: Agent, reloader: Reloader, signals: _Signals, socket_path:
     async def stop_on_signal() -> None:
         await signals.stop.wait()
         agent.stop()
+        await _extend_shutdown_timeouts(agent)
 
     try:
         await run_agent(agent, reloader, signals.changes, socket_path, critical("signals", stop_on_signal))
     finally:
         # Force the exit if a kit ignores its cancellation or a disk hangs.
         faulthandler.dump_traceback_later(CLEANUP_TIMEOUT_S, exit=True)
+
+
+async def _extend_shutdown_timeouts(agent: Agent) -> None:
+    """Postpone the forced exit and systemd's SIGKILL for as long as the agent waits to say goodbye.
+
+    The agent limits that wait by the configured timeouts. If its event loop hangs, the extensions cease.
+    """
+    while True:
+        await asyncio.sleep(EXTEND_INTERVAL_S)
+        if not agent.awaits_goodbye:
+            return
+        faulthandler.dump_traceback_later(SHUTDOWN_TIMEOUT_S, exit=True)
+        sd_notify.notify(f"EXTEND_TIMEOUT_USEC={round(2 * SHUTDOWN_TIMEOUT_S * 1_000_000)}")
 
 
 async def run_agent(

@@ -382,14 +382,14 @@ class NodeContext:
     def was_left_running(self, name: HierarchyId) -> bool:
         """Return whether this node owns the hierarchy and has marked it as unattended.
 
-        An agent sets the mark when it stops and leaves the services running. The mark may come from a
-        previous run of the agent.
+        An agent sets the mark when it stops and leaves the services running, or when the voters that it needs
+        stop. The mark may come from a previous run of the agent.
         """
         register = self.authority.register(name)
         return register.owner == self.state.me and register.unattended
 
     def is_lease_exempt(self, name: HierarchyId) -> bool:
-        """Return whether the hierarchy is still unattended as a previous run left it, and needs no lease.
+        """Return whether the hierarchy is unattended or pinned (`policy.departure`), and needs no lease.
 
         This applies if the peers agreed to the unattended mark, or if no self-fence timer was running when
         this agent started.

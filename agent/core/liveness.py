@@ -36,11 +36,12 @@ class Liveness:
 
     def handle_heartbeat(self, event: HeartbeatHeard) -> list[Effect]:
         """Mark the path as up and the peer as alive if the heartbeat echoes one of this node's."""
-        if event.answers is None:
-            return []
         peer, effects = self._peers[event.peer], list[Effect]()
         if peer.standing is PeerStanding.LEFT and event.incarnation == peer.incarnation:
             return []  # This is a late heartbeat from the run that already announced its stop.
+        if event.answers is None:
+            peer.unconfirmed_at = event.at
+            return []
         path = peer.paths[event.path]
         path.heard_at = max(path.heard_at, event.at)
         if path.state is PathState.DOWN:
@@ -75,7 +76,7 @@ class Liveness:
         peer = self._peers[event.peer]
         if peer.incarnation != event.incarnation or peer.standing is PeerStanding.LEFT:
             return []
-        peer.standing, peer.since = PeerStanding.LEFT, event.at
+        peer.standing, peer.since, peer.unconfirmed_at = PeerStanding.LEFT, event.at, NEVER
         for path in peer.paths.values():
             path.state = PathState.DOWN
         return [notify(event.at, Kind.PEER_LEFT, Severity.WARNING, message("left"), peer=event.peer)]

@@ -29,7 +29,7 @@ class Register:
     previous: NodeId | None = None  # the owner before a release, which is preferred at a cold start
     successor: NodeId | None = None  # the node to which a release hands the hierarchy
     held: bool = False  # taken out of service by an operator; no node starts it without a command
-    unattended: bool = False  # the owner's agent was stopped cleanly, and its services keep running
+    unattended: bool = False  # it keeps running while the owner's agent, or a majority, is stopped
     # Former owners that lost it in a takeover and are not known to be fenced.
     suspects: tuple[NodeId, ...] = ()
     # Nodes whose replica has every acknowledged write; empty if there is no replica.
@@ -170,6 +170,7 @@ class Report:
     stopping: bool = False  # the agent is about to stop
     departing: bool = False  # the host is shutting down, or `kage leave` has run on it
     store_failed: bool = False  # the node cannot write its state to disk
+    dismissed: tuple[NodeId, ...] = ()  # stopping peers that the node can spare; see `policy.departure`
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -108,6 +108,15 @@ class Hierarchy:
         return self.nodes.index(node)
 
     @property
+    def remove_ms(self) -> int:
+        """Return the longest time for a graceful stop: the largest sum of remove timeouts along a chain."""
+        chain_ms: dict[Tag, int] = {}  # For each resource, the time to stop it and all of its dependencies.
+        for resource in self.resources:
+            dependencies_ms = max([chain_ms[child] for child in resource.depends_on], default=0)
+            chain_ms[resource.tag] = resource.limits.remove_ms + dependencies_ms
+        return max(chain_ms.values(), default=0)
+
+    @property
     def replicated(self) -> tuple[Tag, ...]:
         """Return the tags of the resources whose data is replicated to each node."""
         return tuple(resource.tag for resource in self.resources if resource.replicated)

@@ -37,6 +37,7 @@ from agent.core.messages import Report
 from agent.core.model import Cluster
 from agent.core.phrases import message
 from agent.core.policy import (
+    departure,
     in_sync_set,
     maintenance,
     manual_fence,
@@ -47,7 +48,7 @@ from agent.core.policy import (
     strays,
 )
 from agent.core.policy.reconcile import clear_failures, reconcile, reconcile_stopping
-from agent.core.policy.shutdown import clear_initial_deadline, may_say_goodbye
+from agent.core.policy.shutdown import clear_initial_deadline, may_say_goodbye, warn_of_awaited_owners
 from agent.core.protocol_version import CURRENT_VERSION, downgrade, downgrade_message
 from agent.core.reporting import build_report
 from agent.core.resources.standby_probes import is_routine_probe
@@ -118,7 +119,7 @@ class Node:
         effects += self._publish(event.at)
         if self.state.stopping and not self.state.said_goodbye and may_say_goodbye(self._context):
             self.state.said_goodbye = True
-            effects.append(SayGoodbye())
+            effects += [*warn_of_awaited_owners(self._context, event.at), SayGoodbye()]
         if decided or self.state.stopping:
             deadlines.mark_dirty()
         return sort_effects(self._prepare_outgoing(effects)) if effects else effects
@@ -166,12 +167,13 @@ class Node:
     def _reconcile(self, at: Instant) -> list[Effect]:
         """Decide the next steps for each hierarchy.
 
-        An agent that is exiting only stops hierarchies for which it has lost authority, and releases those
-        that are stopped.
+        An agent that is exiting only finishes the stops in progress, stops hierarchies for which it has lost
+        authority, and releases those that are stopped.
         """
         clear_initial_deadline(self._context)
         effects = list[Effect]()
         for name in self._context.machines:
+            departure.update_exemption(self._context, name)
             if self.state.stopping:
                 effects += reconcile_stopping(self._context, name, at)
             else:
@@ -180,6 +182,7 @@ class Node:
                 was_delayed = strays.prepare(self._context, name, at)
                 effects += reconcile(self._context, name, at)
                 effects += strays.advance(self._context, name, at, was_delayed=was_delayed)
+        self.state.dismissed = departure.dismissed_peers(self._context, at)
         return effects
 
     def _update_startup_grace(self, name: HierarchyId, at: Instant) -> None:

@@ -46,6 +46,7 @@ MAINTENANCE_VERSION = 2  # the first version that supports maintenance
 EXTENDED_LEASE_VERSION = 2
 # The first version that checks the voter list in the arbiter's record (`authority.membership`).
 VOTER_LIST_VERSION = 2
+DEPARTURE_VERSION = 3  # the first version that dismisses stopping voters (`policy.departure`)
 KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
 TAKEOVER_NEEDS_VERSION = 3  # the first version with the RPC `takeover-needs` (`agent.runtime.readiness`)
 FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
@@ -88,6 +89,7 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (Report, "maintenance"): FIRST_VERSION,
     (Report, "voter_list"): FIRST_VERSION,  # The list changes at run time only if all nodes support it.
     (Report, "lacks_arbiter"): FIRST_VERSION,
+    (Report, "dismissed"): FIRST_VERSION,
     (Report, "stopping"): FIRST_VERSION,
     (Report, "departing"): FIRST_VERSION,
     (Report, "store_failed"): FIRST_VERSION,

@@ -25,6 +25,7 @@ def build_report(context: NodeContext, at: Instant) -> Report:
         hierarchies=hierarchies,
         maintenance=tuple(context.state.maintenance),
         voter_list=_voter_list(context),
+        dismissed=context.state.dismissed,
         lacks_arbiter=bool(arbiter_errors(context.state)),
         stopping=context.state.stopping,
         departing=context.state.departing,

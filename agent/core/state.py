@@ -51,6 +51,12 @@ class PeerState:
     vocabulary: int = FIRST_VERSION  # last announced protocol version, possibly stored by a previous run
     runs_ms: int = 0  # the longest `Cluster.runs_ms` that the peer announced and may still rely on
     runs_until: Instant = NEVER  # until when `runs_ms` applies
+    unconfirmed_at: Instant = NEVER  # when a heartbeat last arrived that echoed none of this node's
+
+    @property
+    def is_stopping(self) -> bool:
+        """Return whether the peer's agent still runs, but has announced that it is about to stop."""
+        return self.standing is PeerStanding.ALIVE and self.report is not None and self.report.stopping
 
 
 class Activity(Enum):
@@ -264,6 +270,8 @@ class HierarchyState:
     # This node's replicas, as last reported by the local kits.
     copies: dict[Tag, ReplicaReport] = field(default_factory=dict)
     strays: StrayState = field(default_factory=StrayState)
+    pinned: bool = False  # whether it is marked as unattended because voters left; see `policy.departure`
+    short_of_votes_since: Instant | None = None  # since when its lease has depended on a stopping voter
 
     @property
     def settled(self) -> bool:
@@ -386,5 +394,6 @@ class NodeState:
     addressed: bool = True  # whether this host has one of the node's comm path addresses
     departing: bool = False  # whether the host is shutting down
     stopping: bool = False
-    stopped_at: Instant = NEVER  # when the agent was asked to exit
+    stopped_at: Instant = NEVER  # when the agent was asked to exit, or has since finished a move
     said_goodbye: bool = False
+    dismissed: tuple[NodeId, ...] = ()  # the stopping peers that this node no longer needs

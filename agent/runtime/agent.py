@@ -57,7 +57,7 @@ from agent.executor.usage import UsageMeter
 from agent.notify.notifier import Notifier
 from agent.runtime import downtime
 from agent.runtime.context import ServiceContext
-from agent.runtime.driver import SHUTDOWN_CONSENT_TIMEOUT_S, CoreDriver, PendingCommands
+from agent.runtime.driver import CoreDriver, PendingCommands, wait_for_goodbye
 from agent.runtime.external import ExternalRequests
 from agent.runtime.gauges import node_metrics
 from agent.runtime.machine_identity import watch_addresses
@@ -184,6 +184,7 @@ class Agent:
         )
         self._tasks: asyncio.TaskGroup | None = None
         self._fencing: asyncio.Task[None] | None = None
+        self.awaits_goodbye = False  # whether the stopping agent waits for resources, owners or consent
         self._before_goodbye: Callable[[], Awaitable[None]] | None = None
         self._kits.make(config)
         # The core is created after the slow steps above, which it would otherwise report as a pause.
@@ -516,10 +517,10 @@ class Agent:
         """
         assert self._executor is not None
         self.feed(Stopping(boottime_ms()))
-        try:
-            async with asyncio.timeout(SHUTDOWN_CONSENT_TIMEOUT_S):
-                await self._goodbye.wait()
-        except TimeoutError:
+        self.awaits_goodbye = True
+        has_consent = await wait_for_goodbye(self.node.context, self._goodbye)
+        self.awaits_goodbye = False
+        if not has_consent:
             self.emit(Kind.UNGUARDED, Severity.ALARM, message("stops-unagreed"))
         else:
             if self._before_goodbye is not None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 
@@ -19,11 +20,32 @@ from agent.core.events import ActionFinished, CommandGiven, Event, Tick
 from agent.core.ids import NEVER, RequestId, later
 from agent.core.messages import Command
 from agent.core.node import Node
+from agent.core.policy.shutdown import departure_deadline, is_waiting
 from agent.storage.journal import Journal
 from agent.system.clock import boottime_ms
 
-# The time that a stopping agent waits for a majority to record the hierarchies that it leaves running.
+# The minimum time that a stopping agent waits for a majority to record what it leaves running.
 SHUTDOWN_CONSENT_TIMEOUT_S = 2.0
+GOODBYE_POLL_INTERVAL_S = 0.25
+
+
+async def wait_for_goodbye(context: NodeContext, goodbye: asyncio.Event) -> bool:
+    """Wait until the stopping core sets `goodbye`. Return False if it obtains no consent in time.
+
+    The timeout starts only when the core no longer waits for resources and owners, which the core limits.
+    """
+    timeout_ms = max(SHUTDOWN_CONSENT_TIMEOUT_S * 1_000, context.state.cluster.heartbeat.dead_after_ms // 2)
+    since = boottime_ms()
+    while not goodbye.is_set():
+        now = boottime_ms()
+        if now < departure_deadline(context) and is_waiting(context):
+            since = now
+        elif now - since >= timeout_ms:
+            return False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GOODBYE_POLL_INTERVAL_S):
+                await goodbye.wait()
+    return True
 
 
 class CoreDriver:

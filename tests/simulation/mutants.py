@@ -16,11 +16,13 @@ from unittest.mock import patch
 
 from tests.simulation import (
     directed,
+    directed_departure,
     directed_reach,
     directed_self_fencing,
     directed_strays,
     directed_voters,
     faults,
+    mutations_departure,
     mutations_operator,
     mutations_reach,
     mutations_self_fencing,
@@ -34,11 +36,13 @@ from tests.simulation.mutations import MUTANTS
 SCALE = 100
 SCHEDULES = directed.SCHEDULES | directed_voters.SCHEDULES | directed_reach.SCHEDULES
 SCHEDULES |= directed_self_fencing.SCHEDULES | directed_strays.SCHEDULES
+SCHEDULES |= directed_departure.SCHEDULES
 # Importing these modules registers their mutants in MUTANTS.
 MUTANT_MODULES = (
     mutations_operator,
     mutations_voters,
     mutations_reach,
+    mutations_departure,
     mutations_self_fencing,
     mutations_strays,
 )

@@ -150,6 +150,7 @@ def test_agent_with_full_disk_says_goodbye_after_switchover() -> None:
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
     assert scene.run_until(lambda: scene.in_service(SERVICE) == [CANDIDATE], 10 * GRANT_MS)
     scene.stop(OWNER)
+    scene.run(DELIVERY_MS)  # The new owner dismisses this voter.
     assert scene.counts["goodbyes"] == 1
 
 

@@ -19,8 +19,8 @@ from agent.config.toml.durations import format_duration
 from agent.config.toml.reader import Table, parameters_of, read_key
 from agent.config.toml.values import Problems, show
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum
-from agent.core.ids import NodeId, Tag
-from agent.core.model import Cluster, Hierarchy
+from agent.core.ids import NodeId
+from agent.core.model import Cluster
 
 _REMOVE_OR_USE_MAJORITY = 'Remove this setting, or set quorum = "majority".'
 
@@ -164,7 +164,7 @@ def _self_fence_notes(cluster: Cluster) -> Iterator[str]:
     if cluster.on_authority_lost is not OnAuthorityLost.STOP:
         return
     for hierarchy in cluster.hierarchies:
-        remove_ms = _remove_ms(hierarchy)
+        remove_ms = hierarchy.remove_ms
         if remove_ms > cluster.stop_within_ms:
             yield (
                 f"Stopping {hierarchy.name} can take up to {format_duration(remove_ms)} "
@@ -172,15 +172,3 @@ def _self_fence_notes(cluster: Cluster) -> Iterator[str]:
                 f"which exceeds stop_timeout = {show(format_duration(cluster.stop_within_ms))}. A node that "
                 "loses quorum may therefore reboot before all resources have stopped."
             )
-
-
-def _remove_ms(hierarchy: Hierarchy) -> int:
-    """Return the worst-case time to stop a hierarchy.
-
-    This is the largest sum of remove timeouts along any chain of dependencies.
-    """
-    chain_ms: dict[Tag, int] = {}  # For each resource, the time to stop it and all of its dependencies.
-    for resource in hierarchy.resources:
-        dependencies_ms = max((chain_ms[child] for child in resource.depends_on), default=0)
-        chain_ms[resource.tag] = resource.limits.remove_ms + dependencies_ms
-    return max(chain_ms.values(), default=0)

@@ -117,6 +117,10 @@ class AuthorityMode(ABC):
         """
         return FOREVER
 
+    def outlasts_departures(self, hierarchy: HierarchyId, at: Instant) -> bool:  # noqa: ARG002
+        """Return whether the lease is valid without the peers whose agents are stopping or have stopped."""
+        return True
+
     def ineligibility_reason(self) -> str:
         """Return the reason why this node cannot take over any hierarchy, or "" if none is known."""
         return f"the node cannot write its state to disk: {self._store.error}" if self._store.error else ""

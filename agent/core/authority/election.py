@@ -68,6 +68,11 @@ class ElectionContext:
         """Return the peers whose heartbeats this node currently receives."""
         return [name for name, peer in self.peers.items() if peer.standing is PeerStanding.ALIVE]
 
+    def leaving_peers(self) -> tuple[NodeId, ...]:
+        """Return the peers whose agents are stopping or have stopped, so that their grants will expire."""
+        peers = self.peers.items()
+        return tuple([name for name, peer in peers if peer.standing is PeerStanding.LEFT or peer.is_stopping])
+
     def peer_states(self, peer: NodeId) -> PeerStates:
         """Return the register and the vote state of each hierarchy from the peer's latest report.
 

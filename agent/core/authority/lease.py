@@ -40,12 +40,12 @@ class Lease:
         """Discard the grant of a voter that no longer votes for this node's claim."""
         self.state.until.pop(voter, None)
 
-    def expires_at(self, without: NodeId | None = None) -> Instant:
-        """Return when the unexpired grants stop forming a majority, ignoring the voter `without`."""
+    def expires_at(self, without: NodeId | None = None, leaving: tuple[NodeId, ...] = ()) -> Instant:
+        """Return when the grants stop forming a majority, ignoring the voters `without` and `leaving`."""
         needed = self._others_needed
         if needed == 0:
             return FOREVER
-        times = [at for voter, at in self.state.until.items() if voter != without]
+        times = [at for voter, at in self.state.until.items() if voter != without and voter not in leaving]
         return sorted(times)[-needed] if len(times) >= needed else NEVER
 
     def grant_expiry(self, voter: NodeId) -> Instant:

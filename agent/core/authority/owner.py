@@ -60,10 +60,12 @@ def _renewal_at(election: Election, claim: Claim) -> Instant:
 
     A write is due when the peers' grants are close to expiry and the arbiter's grant has reached its renewal
     age. The second condition is waived if the arbiter lacks the current register, because a caller may be
-    waiting for that register to be committed.
+    waiting for that register to be committed. Grants of stopping peers are ignored, so that the arbiter's
+    vote replaces theirs before they exit.
     """
     lease, grant_ms = election.lease(claim), election.shared.grant_ms
-    peers_expiring_at = later(lease.expires_at(without=ARBITER), -_renewal_lead_ms(election))
+    peers_expire_at = lease.expires_at(without=ARBITER, leaving=election.shared.leaving_peers())
+    peers_expiring_at = later(peers_expire_at, -_renewal_lead_ms(election))
     record = election.arbiter.record if election.arbiter is not None else None
     if record is not None and record.register != election.reported_register:
         return peers_expiring_at

@@ -137,6 +137,17 @@ class QuorumBased(AuthorityMode):
             return NEVER
         return later(election.lease(claim).expires_at(), self._cluster.margin_ms)
 
+    def outlasts_departures(self, hierarchy: HierarchyId, at: Instant) -> bool:
+        """Return whether the lease is valid without the peers whose agents are stopping or have stopped."""
+        election, deadlines = self._elections[hierarchy], self._shared.deadlines
+        if (claim := election.state.claim) is None:
+            return False
+        expiry = election.lease(claim).expires_at(leaving=self._shared.leaving_peers())
+        if not deadlines.passed(expiry, at):
+            return True
+        deadlines.reevaluate_on_heartbeat()
+        return False
+
     def is_committed(self, hierarchy: HierarchyId) -> bool:
         """Return whether the register is durable on a majority, so that any later owner learns of it."""
         return owner.is_committed(self._elections[hierarchy])

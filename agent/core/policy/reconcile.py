@@ -27,6 +27,7 @@ from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.phrases import Phrase, Text, message
 from agent.core.policy import (
     adoption,
+    departure,
     maintenance,
     preconditions,
     reachability,
@@ -64,31 +65,40 @@ def reconcile(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effe
         return stop_failure.handle_stop_failure(context, machine, at)
     if probing:
         return machine.advance(at)
-    match status:
-        case AuthorityStatus.SEEKING | AuthorityStatus.EXPIRED:
-            return _remove_leftovers(context, machine, at)
-        case AuthorityStatus.HELD:
-            return [] if context.is_lease_too_short(name, at) else _reconcile_as_owner(context, machine, at)
-        # The previous run left the hierarchy running, so reacquire it without touching its resources.
-        case AuthorityStatus.NONE if context.was_left_running(name):
-            return context.authority.acquire(name, at)
-        case AuthorityStatus.NONE:
-            return _reconcile_without_authority(context, machine, at)
+    if status is AuthorityStatus.HELD:
+        return [] if context.is_lease_too_short(name, at) else _reconcile_as_owner(context, machine, at)
+    return _reconcile_without_lease(context, machine, status, at)
+
+
+def _reconcile_without_lease(
+    context: NodeContext, machine: HierarchyMachine, status: AuthorityStatus, at: Instant
+) -> list[Effect]:
+    """Return the next actions for a hierarchy for which this node holds no valid lease."""
+    name, checks = machine.spec.name, list[Effect]()
+    if context.is_lease_exempt(name):
+        if machine.state.leaving is not None or (context.state.departing and not _is_clone(context, machine)):
+            return _stop_without_lease(context, machine, at)
+        checks = machine.monitor(at)
+    if status is not AuthorityStatus.NONE:
+        return checks + _remove_leftovers(context, machine, at)
+    if _may_run_unattended(context, name):
+        return checks + context.authority.acquire(name, at)  # Reacquire it without changing its resources.
+    return _reconcile_without_authority(context, machine, at)
 
 
 def reconcile_stopping(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """Reconcile one hierarchy while the agent is stopping.
 
-    Release the hierarchy if it is stopped. If it runs without authority, stop it or self-fence.
+    Release the hierarchy if it is stopped. If it runs without authority, stop it or self-fence. Otherwise
+    mark it as unattended, and continue a stop that is in progress.
     """
     machine = context.machines[name]
+    if not machine.is_down and _has_lost_authority(context, name, at):
+        return [] if machine.state.ending else _stop_or_self_fence(context, machine, at)
+    effects = machine.set_goal(Goal.DOWN, at) if shutdown.finishes_move(context, name) else []
     if machine.is_down:
-        return shutdown.release_if_stopped(context, name, at)
-    return (
-        _stop_or_self_fence(context, machine, at)
-        if _has_lost_authority(context, name, at) and not machine.state.ending
-        else []
-    )
+        effects += shutdown.release_if_stopped(context, name, at)
+    return effects + shutdown.mark_unattended(context, name, at)
 
 
 def fail_over(
@@ -243,9 +253,35 @@ def _reconcile_as_owner(context: NodeContext, machine: HierarchyMachine, at: Ins
     # The register of this term supersedes the candidacy. Only an operator's confirmations that former owners
     # are off remain valid, until those nodes are seen again.
     hierarchy.harmless_by, hierarchy.candidacy = None, Candidacy(vouched_off=hierarchy.candidacy.vouched_off)
-    if context.was_left_running(name):
-        return context.authority.update_register(replace(context.authority.register(name), unattended=False))
-    return preconditions.clear_suspects(context, name, at) + _next_owner_actions(context, machine, at)
+    effects = departure.update_pin(context, name, at)
+    if effects and not hierarchy.pinned:
+        return effects
+    if not context.authority.outlasts_departures(name, at):
+        is_released = context.state.departing or (hierarchy.leaving is not None and hierarchy.leaving.held)
+        if machine.is_down and not is_released:
+            return effects
+        replica = departure.departing_replica(context, name) if hierarchy.pinned else None
+        if replica is not None and hierarchy.leaving is None and not is_released:
+            return effects + start_move(context, name, at, message("replica-departs", node=replica), to=None)
+    effects += preconditions.clear_suspects(context, name, at)
+    return effects + _next_owner_actions(context, machine, at)
+
+
+def _stop_without_lease(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+    """Stop a hierarchy that is exempt from its lease, for a move or a host shutdown, and then release it."""
+    name, leaving = machine.spec.name, machine.state.leaving
+    if leaving is None and not machine.is_down:
+        return _apply_on_shutdown(context, machine, at)
+    effects, leaving = machine.set_goal(Goal.DOWN, at), leaving or PendingRelease()
+    if not machine.is_down or (_waits_for_reboot(context, machine) and not leaving.held):
+        return effects
+    machine.state.leaving = None
+    return effects + context.authority.release(name, at, successor=leaving.successor, held=leaving.held)
+
+
+def _is_clone(context: NodeContext, machine: HierarchyMachine) -> bool:
+    """Return whether this host may be a clone of the owner's, which must not start or release anything."""
+    return machine.state.goal is not Goal.UP and not context.state.addressed and not machine.some_active
 
 
 def _next_owner_actions(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
@@ -253,10 +289,10 @@ def _next_owner_actions(context: NodeContext, machine: HierarchyMachine, at: Ins
     hierarchy = machine.state
     if hierarchy.leaving is not None:
         return _continue_move(context, machine, hierarchy.leaving, at)
+    if _is_clone(context, machine):
+        return []
     if context.state.departing:
         return _apply_on_shutdown(context, machine, at)
-    if hierarchy.goal is not Goal.UP and not context.state.addressed and not machine.some_active:
-        return []  # A clone of the owner's host has its register, but must not start or release anything.
     if effects := _apply_maintenance(context, machine, at) or _apply_tracking(context, machine, at):
         return effects
     if hierarchy.goal is not Goal.UP:
@@ -461,7 +497,14 @@ def _has_lost_authority(context: NodeContext, name: HierarchyId, at: Instant) ->
     a clean agent stop is exempt.
     """
     authority_lost = context.authority.status(name, at) is AuthorityStatus.NONE and context.needs_lease(name)
-    return authority_lost and not context.was_left_running(name)
+    return authority_lost and not _may_run_unattended(context, name)
+
+
+def _may_run_unattended(context: NodeContext, name: HierarchyId) -> bool:
+    """Return whether the hierarchy is marked as unattended, other than by a pin that was never committed."""
+    return context.was_left_running(name) and (
+        context.is_lease_exempt(name) or not context.machines[name].state.pinned
+    )
 
 
 def _stop_or_self_fence(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:

@@ -4,6 +4,8 @@ Invariants:
 - An agent sends its goodbye message only once the other nodes know the fate of each hierarchy that it ran.
 - A hierarchy that stays in service is marked as unattended, so that no other node takes it over.
 - A hierarchy that does not stay in service is released, so that another node takes it over.
+- A stopping agent finishes a graceful stop that is in progress, and keeps voting while an owner needs its
+  vote (`policy.departure`). Both waits end at `departure_deadline`.
 """
 
 from __future__ import annotations
@@ -13,12 +15,13 @@ from dataclasses import replace
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import CancelAction, Effect, Kind, Severity, notify
-from agent.core.enums import Quorum
+from agent.core.enums import REMOVALS, OnShutdown, Quorum
 from agent.core.events import SelfFenceTimersReady
 from agent.core.ids import NEVER, HierarchyId, Instant, later
 from agent.core.messages import Register
 from agent.core.phrases import message
-from agent.core.state import Goal, PendingRelease
+from agent.core.policy import departure
+from agent.core.state import Goal, PendingRelease, ResourceRecord
 
 RELEASE_TIMEOUT_MS = (
     1_000  # The longest that the goodbye waits for a stopped hierarchy's register to reach the disk.
@@ -34,10 +37,9 @@ def handle_host_shutdown(context: NodeContext, at: Instant) -> list[Effect]:
 
 
 def handle_agent_stop(context: NodeContext, at: Instant) -> list[Effect]:
-    """Start to stop the agent: cancel running actions and mark the hierarchies that it owns as unattended.
+    """Start to stop the agent: cancel the running actions, except those that stop a resource.
 
-    The applications keep running, and cancelled actions are repeated later. Actions that stop a hierarchy
-    after a loss of authority are not cancelled.
+    The applications keep running, and the next run of the agent repeats the cancelled actions.
     """
     context.state.stopping, context.state.stopped_at = True, at
     # Any other hierarchy may be left running only with the consent of a majority.
@@ -46,29 +48,79 @@ def handle_agent_stop(context: NodeContext, at: Instant) -> list[Effect]:
         resource.running
         for hierarchy in context.state.hierarchies.values()
         for resource in hierarchy.resources.values()
-        if hierarchy.harmless_by is None and resource.running is not None and not resource.running.cancelled
+        if hierarchy.harmless_by is None
+        and resource.running is not None
+        and not (resource.running.cancelled or _is_being_removed(resource))
     ]
     for action in running:
         action.cancelled = True
-    effects: list[Effect] = [CancelAction(action.id) for action in running]
+    return [CancelAction(action.id) for action in running]
+
+
+def mark_unattended(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
+    """Mark a hierarchy that stays with this stopping agent as unattended, once the agent holds its lease."""
     authority = context.authority
-    for name in context.machines:
-        if _stays_on_this_node(context, name) and authority.status(name, at) is AuthorityStatus.HELD:
-            effects += authority.update_register(replace(authority.register(name), unattended=True))
-    return effects
+    if context.state.said_goodbye or not _stays_on_this_node(context, name):
+        return []
+    is_held = authority.status(name, at) is AuthorityStatus.HELD
+    return authority.update_register(replace(authority.register(name), unattended=True)) if is_held else []
+
+
+def finishes_move(context: NodeContext, name: HierarchyId) -> bool:
+    """Return whether the stopping agent continues to stop a hierarchy, other than for a restart in place."""
+    hierarchy = context.machines[name].state
+    if hierarchy.leaving is None or hierarchy.stuck or context.state.said_goodbye:
+        return False
+    return hierarchy.leaving.successor != context.state.me
+
+
+def is_stopping_resources(context: NodeContext) -> bool:
+    """Return whether a resource that may have run on this node is being stopped."""
+    hierarchies = context.state.hierarchies.values()
+    return any(_is_being_removed(record) for state in hierarchies for record in state.resources.values())
+
+
+def _is_being_removed(record: ResourceRecord) -> bool:
+    running = record.running
+    return (
+        running is not None and running.action in REMOVALS and record.is_busy and record.started is not False
+    )
+
+
+def departure_deadline(context: NodeContext) -> Instant:
+    """Return when a stopping agent ceases to wait for its own resources to stop and for the owners.
+
+    An owner needs less than a lease duration and a disk write to dismiss this node. The time to stop a
+    hierarchy is added while this node stops one, and during a host shutdown, when an owner may do so.
+    """
+    state = context.state
+    wait_ms = state.cluster.heartbeat.dead_after_ms + RELEASE_TIMEOUT_MS
+    if state.departing or is_stopping_resources(context):
+        # Each remove may time out and be followed by a forced remove.
+        wait_ms += 2 * max([spec.remove_ms for spec in state.cluster.hierarchies], default=0)
+    return later(state.stopped_at, wait_ms)
 
 
 def release_if_stopped(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """Release a stopped hierarchy that the stopping agent owns, so that other nodes can take it over.
 
-    Ownership is kept if the host is shutting down, or if the hierarchy is meant to start on this node.
+    Ownership is kept if the hierarchy is meant to start on this node, now or after the host's reboot.
     """
-    hierarchy = context.machines[name].state
+    machine = context.machines[name]
+    hierarchy = machine.state
     hierarchy.harmless_by = None
     context.authority.confirm_stopped(name, at)
     is_held = context.authority.status(name, at) is AuthorityStatus.HELD
-    if not is_held or hierarchy.goal is not Goal.DOWN or context.state.departing:
+    is_moving = hierarchy.leaving is not None
+    if not (is_held or (is_moving and context.is_lease_exempt(name))) or hierarchy.goal is not Goal.DOWN:
         return []
+    is_handed_over = hierarchy.leaving is not None and (
+        hierarchy.leaving.held or machine.spec.on_shutdown is OnShutdown.SWITCH_OVER
+    )
+    if context.state.departing and not is_handed_over:
+        return []
+    if is_moving:
+        context.state.stopped_at = at  # The stop may have used up the time that the release has to be saved.
     leaving, hierarchy.leaving = hierarchy.leaving or PendingRelease(successor=None), None
     return context.authority.release(name, at, successor=leaving.successor, held=leaving.held)
 
@@ -81,8 +133,34 @@ def may_say_goodbye(context: NodeContext) -> bool:
     - It stays on this node, and its register is committed as unattended.
     - It needs no lease, has not lost its authority, and has no unreported release to wait for. If it stays on
       this node, it must also be down, the wait must have timed out, and the host must not be shutting down.
+
+    In addition, `is_waiting` must be false.
     """
+    return has_consent(context) and not is_waiting(context)
+
+
+def has_consent(context: NodeContext) -> bool:
+    """Return whether every hierarchy of this node may be left as it is; see `may_say_goodbye`."""
     return all(_permits_goodbye(context, name) for name in context.machines)
+
+
+def is_waiting(context: NodeContext) -> bool:
+    """Return whether the stopping agent still waits for a resource to stop, or for an owner's dismissal."""
+    state = context.state
+    # A host that shuts down must persist the release that it has waited for.
+    store = state.ownership
+    is_writing = state.departing and store.durable_serial < store.serial and not store.store_failed
+    if not (is_writing or is_stopping_resources(context) or departure.awaited_owners(context)):
+        return False
+    return not context.deadlines.passed(departure_deadline(context), state.stepped_at)
+
+
+def warn_of_awaited_owners(context: NodeContext, at: Instant) -> list[Effect]:
+    """Return a warning for each owner that has not dismissed this node before its goodbye."""
+    return [
+        notify(at, Kind.PEER_LEFT, Severity.WARNING, message("not-dismissed", node=owner))
+        for owner in departure.awaited_owners(context)
+    ]
 
 
 def unattended_registers(context: NodeContext) -> tuple[Register, ...]:

@@ -6,7 +6,7 @@ Invariants:
 - A failed check first leads to a local recovery, as far as the resource's policy allows. The resource's
   dependencies are checked and recovered before it, because they may have caused the failure.
 - A failed remove leads to a forced remove. If that fails too, `policy.stop_failure` decides whether the node
-  self-fences.
+  self-fences. A cancelled remove has not failed, and is repeated.
 - A check result or a failure that was obtained with parameters that are no longer active is ignored.
 - A fault that is the same on every node causes no failover.
 - A resource whose program is missing was not started by this attempt. A previous agent may still have started
@@ -365,7 +365,7 @@ def _apply_while_stopping(
             record.activity = Activity.UNKNOWN
         return []
     _apply_remove(record, result)
-    if record.activity is Activity.INACTIVE:
+    if record.activity is Activity.INACTIVE or result.outcome is Outcome.CANCELLED:
         return []
     if action is Action.REMOVE:
         return [machine.start_action(spec, Action.FORCE_REMOVE, result.at)]

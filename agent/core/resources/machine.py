@@ -228,6 +228,10 @@ class HierarchyMachine:
             case Goal.DOWN:
                 return self._advance_down(at)
 
+    def monitor(self, at: Instant) -> list[Effect]:
+        """Start the checks that are due under the goal UP, and no action that changes anything."""
+        return self._check_due(self._due_resources(at), at) if self.state.goal is Goal.UP else []
+
     def retire(self, tags: Collection[Tag]) -> None:
         """Keep exactly the resources in `tags` stopped for a pending configuration change.
 
