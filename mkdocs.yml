@@ -81,6 +81,7 @@ nav:
       - Change the configuration: docs/how-to/change-configuration.md
       - Add, remove or replace a node: docs/how-to/manage-nodes.md
       - Reboot a node: docs/how-to/reboot-a-node.md
+      - Order hierarchies and keep them apart: docs/how-to/relate-hierarchies.md
       - Use maintenance mode: docs/how-to/maintenance-mode.md
       - Stop and start all services: docs/how-to/stop-the-cluster.md
       - Upgrade a cluster: docs/how-to/upgrade.md

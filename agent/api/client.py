@@ -206,14 +206,21 @@ class AgentClient:
         return self._command("/v1/depart")
 
     def bring_in_service(
-        self, name: str, node: str | None = None, owner_is_off: str | None = None
+        self,
+        name: str,
+        node: str | None = None,
+        owner_is_off: str | None = None,
+        *,
+        ignore_order: bool = False,
     ) -> AnswerReport:
         """Start a hierarchy on `node`, or move it there. If `node` is None, the cluster chooses the node.
 
         `name` is the name of the hierarchy or the tag of one of its resources. `owner_is_off` names a node
-        that the operator confirms to be powered off.
+        that the operator confirms to be powered off. With `ignore_order`, the hierarchy starts even if those
+        in its `waits_for` are not in service.
         """
-        body = msgspec.json.encode({"node": node, "owner_is_off": owner_is_off})
+        override = {"ignore_order": True} if ignore_order else {}  # An older agent rejects the key.
+        body = msgspec.json.encode({"node": node, "owner_is_off": owner_is_off, **override})
         return self._command(f"/v1/hierarchies/{_path_segment(name)}/in-service", body)
 
     def take_out_of_service(self, name: str, *, with_all: bool = False) -> AnswerReport:

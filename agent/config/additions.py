@@ -21,7 +21,7 @@ NEW_KITS: Mapping[str, int] = {
 # "resource" stands for the table of any resource, and "kit NAME" for those with that kit.
 NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "cluster": {"forced": 3},
-    "hierarchy.*": {"unverified_paths": 3},
+    "hierarchy.*": {"unverified_paths": 3, "waits_for": 3, "avoid": 3},
     "resource": {"health-check": 3},
 }
 

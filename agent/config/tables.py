@@ -317,7 +317,23 @@ class HierarchyTable:
         tuple[str, ...],
         Meta(
             description="Hierarchies that `kage in-service --all` starts before this hierarchy, and that "
-            "`kage out-of-service --all` stops after it. Failovers ignore this order."
+            "`kage out-of-service --all` stops after it. Failovers ignore this order; see `waits_for`."
+        ),
+    ] = ()
+    waits_for: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="Hierarchies that must be in service, on any node, before this hierarchy starts, "
+            "also at boot and in a failover. If they are stopped together with this hierarchy, they stop "
+            "after it. This hierarchy keeps running if they stop or fail."
+        ),
+    ] = ()
+    avoid: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="Hierarchies with which this hierarchy should not share a node. Whenever the cluster "
+            "chooses a node, it prefers one that does not run them. This never prevents a takeover, and "
+            "never moves a running hierarchy."
         ),
     ] = ()
 

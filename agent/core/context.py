@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 
 from agent.core import identity_conflicts
 from agent.core.authority.contract import AuthorityMode, AuthorityStatus
@@ -213,6 +214,10 @@ class NodeContext:
             added=self._unverified_resources(),
             came_up=tuple(name for name, hierarchy in unfinished if not hierarchy.past.was_up),
             maintenance=tuple(self.state.maintenance),
+            maintenance_timers=tuple(
+                replace(timer, since=self.state.stepped_at)
+                for timer in self.state.maintenance_timers.values()
+            ),
             stopped=tuple(
                 tag
                 for _, hierarchy in active

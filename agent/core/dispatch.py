@@ -48,6 +48,7 @@ from agent.core.phrases import message
 from agent.core.policy import (
     in_sync_set,
     maintenance,
+    maintenance_timers,
     preconditions,
     reachability,
     removal,
@@ -119,8 +120,8 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
         case SelfFenceTimersReady():
             context.state.watchdog_ms = event.watchdog_ms
             shutdown.resume_unattended(context, event)
-        case ClockRead(unix_ms=unix_ms):
-            context.state.epoch_ms = unix_ms - event.at
+        case ClockRead():
+            return maintenance_timers.handle_clock_read(context, event)
         case _:
             assert_never(event)
     return []
@@ -150,6 +151,7 @@ def _handle_report(context: NodeContext, event: ReportHeard) -> list[Effect]:
         return []
     identity_conflicts.compare_with_peer(context.state.peers[event.peer], context.state.cluster)
     effects = maintenance.merge_records(context, event.report.maintenance)
+    effects += maintenance_timers.merge(context, event.report)
     effects += context.merge_registers(event.report, event.at)
     return [*effects, *context.authority.step(event)]
 

@@ -51,6 +51,17 @@ class PeerVersion:
     runs_ms: int = 0
 
 
+@dataclass(frozen=True)
+class MaintenanceTimer:
+    """This node's timer for one active maintenance record. See `agent.core.policy.maintenance_timers`."""
+
+    key: str
+    since: Instant  # when the timer was set or, on disk, written
+    ends_at: Instant  # for an estimate, the latest possible end
+    until_ms: int  # the end in Unix milliseconds, by this node's wall clock
+    measured: bool = False  # False if the end is estimated from the wall clock
+
+
 @dataclass(frozen=True, kw_only=True)
 class DurableState:
     """The part of a node's state that is written to disk and survives a restart of the agent."""
@@ -72,6 +83,7 @@ class DurableState:
     voter_list: VoterList = FIRST_VOTERS
     forced: tuple[NodeId, ...] = ()  # the entries of `cluster.forced` that the registers already reflect
     removal: Removal | None = None
+    maintenance_timers: tuple[MaintenanceTimer, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -241,6 +253,7 @@ class Kind(Enum):
     QUORUM_FORCED = "quorum-forced"
     NODE_REMOVED = "node-removed"
     MAINTENANCE = "maintenance"
+    ORDER_WAIT = "order-wait"
     ANNOUNCED = "announced"
     STANDBY_NOT_READY = "standby-not-ready"
     STANDBY_READY = "standby-ready"

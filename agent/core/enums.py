@@ -183,6 +183,8 @@ class Reason(Enum):
     ARBITER_BOUND = "the arbiter's vote belongs to another until its time is over"
     CAMPAIGNING = "this node is asking for votes"
     MAINTENANCE = "it is in maintenance"
+    START_ORDER = "start-order"
+    STOP_ORDER = "stop-order"
 
     @property
     def word(self) -> str:
@@ -213,4 +215,6 @@ REASONS = {
     Reason.ARBITER_BOUND: "waiting for the lease that the arbiter granted to the former owner to expire",
     Reason.CAMPAIGNING: "requesting votes to take over the hierarchy",
     Reason.MAINTENANCE: "the hierarchy is in maintenance",
+    Reason.START_ORDER: "waiting for other hierarchies to be in service",
+    Reason.STOP_ORDER: "waiting for other hierarchies to stop",
 }

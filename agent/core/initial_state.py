@@ -9,7 +9,7 @@ from agent.core.authority.election import initial_election_state
 from agent.core.authority.registers import after_reboot
 from agent.core.authority.state import QuorumState, RejoinState
 from agent.core.authority.voter import promise_duration_ms
-from agent.core.effects import DurableState
+from agent.core.effects import DurableState, MaintenanceTimer
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.liveness import initial_peers
 from agent.core.messages import Register, VoteRecord
@@ -85,9 +85,19 @@ def new_state(
         hierarchies=hierarchies,
         ownership=OwnershipState(registers=registers, former=former),
         maintenance=list(durable.maintenance),
+        maintenance_timers={
+            timer.key: _load_timer(timer, at, same_boot=same_boot) for timer in durable.maintenance_timers
+        },
         failures=[failure for failure in durable.failures if same_boot],
         remedies=_load_self_fences(cluster, durable, at, same_boot=same_boot),
     )
+
+
+def _load_timer(timer: MaintenanceTimer, at: Instant, *, same_boot: bool) -> MaintenanceTimer:
+    """Restore a maintenance timer. After a reboot it is an estimate, because the downtime is unknown."""
+    if same_boot and timer.since <= at:  # An earlier release preserves the timers, even across a reboot.
+        return replace(timer, since=at)
+    return replace(timer, since=at, ends_at=later(at, timer.ends_at - timer.since), measured=False)
 
 
 def _load_registers(

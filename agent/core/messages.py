@@ -62,6 +62,15 @@ class Maintenance:
 
 
 @dataclass(frozen=True, kw_only=True)
+class MaintenanceTimeLeft:
+    """The time that remains of a maintenance period. See `agent.core.policy.maintenance_timers`."""
+
+    key: str
+    left_ms: int  # at some instant before the report was sent; 0 if the timer has expired
+    measured: bool  # False if the sender estimates the end from its wall clock
+
+
+@dataclass(frozen=True, kw_only=True)
 class ArbiterRecord:
     """The arbiter's stored record for one hierarchy: its vote, and the latest register the writer knew."""
 
@@ -152,6 +161,8 @@ class HierarchyReport:
     strays: tuple[Tag, ...] = ()  # resources that run on this standby; see `agent.core.policy.strays`
     unswept: bool = False  # whether this standby has yet to rule out strays from the hierarchy's maintenance
     awaits_standbys: bool = False  # whether this owner delays a start because of a standby
+    awaited: tuple[HierarchyId, ...] = ()  # the hierarchies for which this owner delays a start or a stop
+    leaving: bool = False  # whether this owner is about to stop it; see `agent.core.policy.ordering`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -166,6 +177,7 @@ class Report:
     maintenance: tuple[Maintenance, ...] = ()  # every maintenance record that the node knows
     voter_list: VoterList | None = None  # the voter list that the node uses; None for the initial list
     lacks_arbiter: bool = False  # whether the node cannot get the arbiter's vote
+    maintenance_left: tuple[MaintenanceTimeLeft, ...] = ()  # for each active record in `maintenance`
     # The reasons why other nodes cannot rely on this node's vote; see `agent.core.policy.vote_count`.
     stopping: bool = False  # the agent is about to stop
     departing: bool = False  # the host is shutting down, or `kage leave` has run on it
@@ -180,6 +192,7 @@ class BringInService:
     hierarchy: HierarchyId
     node: NodeId | None = None
     owner_is_off: NodeId | None = None  # an owner whose host the operator confirms to be running nothing
+    ignore_order: bool = False  # whether to start it without the hierarchies in its `waits_for`
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -102,6 +102,8 @@ class Hierarchy:
     # For an on-demand hierarchy: it counts as running only if one of these resources runs. If empty, any
     # resource counts.
     applications: tuple[Tag, ...] = ()
+    waits_for: tuple[HierarchyId, ...] = ()  # started before and stopped after it; see `policy.ordering`
+    avoid: tuple[HierarchyId, ...] = ()  # preferably run on other nodes; see `policy.avoidance`
 
     def rank(self, node: NodeId) -> int:
         """Return the position of `node` in the priority order, where 0 is the highest priority."""

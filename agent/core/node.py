@@ -172,12 +172,14 @@ class Node:
         """
         clear_initial_deadline(self._context)
         effects = list[Effect]()
+        # The placement of one hierarchy may depend on the grace period of another, so update all first.
+        for name in () if self.state.stopping else self._context.machines:
+            self._update_startup_grace(name, at)
         for name in self._context.machines:
             departure.update_exemption(self._context, name)
             if self.state.stopping:
                 effects += reconcile_stopping(self._context, name, at)
             else:
-                self._update_startup_grace(name, at)
                 manual_fence.expire(self._context, name)
                 was_delayed = strays.prepare(self._context, name, at)
                 effects += reconcile(self._context, name, at)

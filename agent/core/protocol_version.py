@@ -28,6 +28,7 @@ from typing import Any, Final, TypeVar, cast
 
 from agent.core.enums import Action, Holds, Phase, Reason, ResourceState
 from agent.core.messages import (
+    BringInService,
     Forward,
     HierarchyReport,
     Maintain,
@@ -70,6 +71,8 @@ NEW_ENUM_MEMBERS: dict[Enum, NewEnumMember] = {
     Reason.ARBITER_BOUND: NewEnumMember(since=2, fallback=Reason.VOTES),
     Reason.CAMPAIGNING: NewEnumMember(since=2, fallback=None),
     Reason.MAINTENANCE: NewEnumMember(since=2, fallback=None),
+    Reason.START_ORDER: NewEnumMember(since=3, fallback=None),
+    Reason.STOP_ORDER: NewEnumMember(since=3, fallback=None),
 }
 # Fields added after the first release, with the lowest cluster version in which they are sent. A field with
 # `FIRST_VERSION` is always sent, so it must be safe for an older agent to ignore it.
@@ -83,10 +86,15 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (HierarchyReport, "strays"): FIRST_VERSION,
     (HierarchyReport, "unswept"): FIRST_VERSION,
     (HierarchyReport, "awaits_standbys"): FIRST_VERSION,
+    # An older agent cannot load a configuration with `waits_for`, so it has no order to observe or ignore.
+    (HierarchyReport, "awaited"): FIRST_VERSION,
+    (HierarchyReport, "leaving"): FIRST_VERSION,
+    (BringInService, "ignore_order"): FIRST_VERSION,
     (TrustReplica, "lose_writes_of"): FIRST_VERSION,
     (Forward, "user"): FIRST_VERSION,
     # Maintenance starts only if all nodes support it, but any node that supports it may end it.
     (Report, "maintenance"): FIRST_VERSION,
+    (Report, "maintenance_left"): FIRST_VERSION,
     (Report, "voter_list"): FIRST_VERSION,  # The list changes at run time only if all nodes support it.
     (Report, "lacks_arbiter"): FIRST_VERSION,
     (Report, "dismissed"): FIRST_VERSION,

@@ -8,7 +8,7 @@ from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
 from agent.core.messages import HierarchyReport, Report, shorten_reason
 from agent.core.model import VoterList
-from agent.core.policy import reachability, strays
+from agent.core.policy import maintenance_timers, ordering, reachability, strays
 from agent.core.policy.eligibility import active_failure, ineligibility_reason
 from agent.core.protocol_version import VOTER_LIST_VERSION
 from agent.core.state import NodeState
@@ -24,6 +24,7 @@ def build_report(context: NodeContext, at: Instant) -> Report:
         revision=published.revision if published else 0,
         hierarchies=hierarchies,
         maintenance=tuple(context.state.maintenance),
+        maintenance_left=maintenance_timers.time_left(context.state, at),
         voter_list=_voter_list(context),
         dismissed=context.state.dismissed,
         lacks_arbiter=bool(arbiter_errors(context.state)),
@@ -78,4 +79,6 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         strays=machine.strays,
         unswept=strays.is_unswept(machine),
         awaits_standbys=machine.state.strays.delays_start,
+        awaited=machine.state.candidacy.awaited,
+        leaving=ordering.is_leaving(context, name),
     )

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from agent.core.authority.state import QuorumState
-from agent.core.effects import Failure, SelfFenceRecord
+from agent.core.effects import Failure, MaintenanceTimer, SelfFenceRecord
 from agent.core.enums import Action, Fault, PathState, PeerStanding, Reason, Trust
 from agent.core.ids import NEVER, ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
 from agent.core.messages import (
@@ -163,6 +163,7 @@ class PendingRelease:
 
     successor: NodeId | None = None
     held: bool = False
+    since: Instant | None = None  # since when the stop has waited for dependent hierarchies
 
 
 @dataclass
@@ -193,6 +194,17 @@ class Candidacy:
     vouched_term: int = 0  # the register's term at the latest such confirmation
     confirming: PendingConfirmation | None = None
     waits_for: Reason | None = None  # why this node, although first in line, does not take over or start it
+    awaited: tuple[HierarchyId, ...] = ()  # the hierarchies for which this owner delays a start or a stop
+
+
+@dataclass
+class OrderWait:
+    """An owner's wait for other hierarchies before it starts its own. See `policy.ordering`."""
+
+    since: Instant | None = None  # None if the owner is not waiting
+    term: int = 0  # the term in which the wait started
+    alarmed: bool = False
+    ignored_until: Instant = NEVER  # until when an operator's override permits one start
 
 
 @dataclass
@@ -272,6 +284,7 @@ class HierarchyState:
     strays: StrayState = field(default_factory=StrayState)
     pinned: bool = False  # whether it is marked as unattended because voters left; see `policy.departure`
     short_of_votes_since: Instant | None = None  # since when its lease has depended on a stopping voter
+    order: OrderWait = field(default_factory=OrderWait)
 
     @property
     def settled(self) -> bool:
@@ -390,6 +403,7 @@ class NodeState:
     left_alone: tuple[HierarchyId, ...] = ()
     # The latest record for each hierarchy and node, including ended ones.
     maintenance: list[Maintenance] = field(default_factory=list)
+    maintenance_timers: dict[str, MaintenanceTimer] = field(default_factory=dict)  # by their keys
     epoch_ms: int | None = None  # Unix time in milliseconds at instant 0, from the latest clock reading
     addressed: bool = True  # whether this host has one of the node's comm path addresses
     departing: bool = False  # whether the host is shutting down

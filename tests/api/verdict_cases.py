@@ -491,6 +491,39 @@ CASES = {
         ],
         ("kage in-service groupware --owner-is-off db-02",),
     ),
+    "it waits for another hierarchy to start": Case(
+        waiting_status("start_order", hierarchies=["db"]),
+        "down",
+        [verdict_message("start-order", node="db-01", names=["db"])],
+        ("kage in-service groupware --ignore-order",),
+    ),
+    "it waits for another hierarchy to stop": Case(
+        waiting_status("stop_order", hierarchies=["web"]),
+        "moving",
+        [verdict_message("stop-order", node="db-01", names=["web"])],
+    ),
+    "a failover would wait for another hierarchy": Case(
+        status(structs.replace(hierarchy(), awaited=["db"])),
+        "warning",
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("standby", nodes=["db-02"]),
+            verdict_message("awaited-down", names=["db"]),
+        ],
+        ("kage explain db",),
+    ),
+    "it runs beside a hierarchy that it avoids": Case(
+        structs.replace(
+            status(hierarchy()),
+            hierarchies=[structs.replace(hierarchy(), avoid=["db"]), structs.replace(hierarchy(), name="db")],
+        ),
+        "ok",
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("standby", nodes=["db-02"]),
+            verdict_message("shares-node", names=["db"]),
+        ],
+    ),
     "the next node is cut off": Case(
         waiting_status("isolated"),
         "unknown",

@@ -18,9 +18,9 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from tests.simulated.world import World
-from tests.simulation import faults, options, run, voters
+from tests.simulation import faults, options, relations, run, voters
 
-WORLDS = ("all", "changing", "voters")
+WORLDS = ("all", "changing", "voters", "relations")
 MAX_FAILURES_SHOWN = 5
 BATCH_SIZE = 10  # The number of seeds that a worker process runs at a time.
 
@@ -43,7 +43,8 @@ def main() -> int:
         choices=WORLDS,
         default="all",
         help="changing: only the seeds with configuration changes; "
-        "voters: a separate set of clusters in which voters are added, removed and replaced",
+        "voters: a separate set of clusters in which voters are added, removed and replaced; "
+        "relations: a separate set with hierarchies that wait for and avoid each other",
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--replay", type=Path, help="replay this scenario file instead of running seeds")
@@ -58,7 +59,7 @@ def main() -> int:
     started_at, cpu = time.monotonic(), os.times()
     step = 2 if args.worlds == "changing" else 1  # Only even seeds change the configuration (see `faults`).
     seeds = range(args.first, args.first + step * args.seeds, step)
-    run_one = voters.run_seed if args.worlds == "voters" else _run_seed
+    run_one = {"voters": voters.run_seed, "relations": relations.run_seed}.get(args.worlds, _run_seed)
     total, failed = run_seeds(seeds, args.scale, args.jobs, run_one)
     after = os.times()
     cpu_s = after.children_user + after.children_system - cpu.children_user - cpu.children_system
@@ -66,6 +67,9 @@ def main() -> int:
     for seed in failed[:MAX_FAILURES_SHOWN]:
         if run_one is _run_seed:
             report_failure(seed, args.scale, args.into)
+        elif args.worlds == "relations":
+            violation = relations.find_violation(seed, args.scale)
+            print(f"\nSeed {seed} fails: {violation}", *getattr(violation, "__notes__", ()), sep="\n")
         else:
             _report_voter_failure(seed, args.scale)
     print(f"{len(failed)} of {args.seeds} seeds failed: {failed}" if failed else "No invariant was violated.")

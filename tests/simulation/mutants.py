@@ -25,10 +25,12 @@ from tests.simulation import (
     mutations_departure,
     mutations_operator,
     mutations_reach,
+    mutations_relations,
     mutations_self_fencing,
     mutations_strays,
     mutations_voters,
     options,
+    relations,
     run,
 )
 from tests.simulation.mutations import MUTANTS
@@ -72,13 +74,19 @@ def find_detecting_seed(name: str, seeds: Iterable[int]) -> tuple[int, int, str]
     Return the seed, the number of seeds tried and the violation, or None if the mutant survives all seeds.
     """
     for tried, seed in enumerate(seeds, start=1):
-        chosen = options.generate(seed, scale=SCALE)
-        schedule = faults.generate(chosen, operator_faults=name in NEED_OPERATOR_FAULTS)
         with apply_mutant(name):
-            violation = run.find_violation(chosen, schedule)
-        if violation is not None and run.find_violation(chosen, schedule) is None:
+            violation = _find_violation(name, seed)
+        if violation is not None and _find_violation(name, seed) is None:
             return seed, tried, str(violation).splitlines()[0]
     return None
+
+
+def _find_violation(name: str, seed: int) -> AssertionError | None:
+    """Run a seed in the kind of cluster in which the named mutant has an effect."""
+    if name in mutations_relations.MUTANT_NAMES:
+        return relations.find_violation(seed, SCALE)
+    chosen = options.generate(seed, scale=SCALE)
+    return run.find_violation(chosen, faults.generate(chosen, operator_faults=name in NEED_OPERATOR_FAULTS))
 
 
 def detect_mutant(name: str, seeds: Iterable[int]) -> str:

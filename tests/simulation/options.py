@@ -74,7 +74,7 @@ def generate(seed: int, *, scale: int = 0, max_faults: int = 25) -> Options:
         nodes=nodes,
         paths=paths,
         hierarchies=tuple(
-            _hierarchy(f"h{i}", nodes, witnesses, grant_ms, random)
+            random_hierarchy(f"h{i}", nodes, witnesses, grant_ms, random)
             for i in range(random.choice((1, 1, 1, 1, 2)))
         ),
         heartbeat=Heartbeat(interval_ms=interval_ms, dead_after_ms=grant_ms),
@@ -148,9 +148,10 @@ def _replicated(cluster: Cluster) -> Cluster:
     return replace(cluster, hierarchies=tuple(map(on_replicas, cluster.hierarchies)))
 
 
-def _hierarchy(
+def random_hierarchy(
     name: str, nodes: tuple[NodeId, ...], witnesses: tuple[NodeId, ...], grant_ms: int, random: Random
 ) -> Hierarchy:
+    """Generate a hierarchy with one or two resources and random policies."""
     eligible = [node for node in nodes if node not in witnesses]
     random.shuffle(eligible)
     limits = Limits(

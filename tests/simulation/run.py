@@ -229,6 +229,9 @@ def _must_survive(world: World, spec: Hierarchy, dead: NodeId) -> bool:
     automatically.
     """
     may_move = len(spec.nodes) > 1 and (spec.confirm is None or spec.confirm.default)
+    may_move = may_move and all(
+        _must_survive(world, world.cluster.hierarchy(name), dead) for name in spec.waits_for
+    )
     return any(may_move or node != dead for node in world.in_service(spec.name))
 
 
@@ -246,7 +249,8 @@ def _was_moved(world: World, name: HierarchyId, since: int) -> bool:
 def is_healthy(world: World, name: HierarchyId) -> bool:
     """Return whether all nodes agree on the hierarchy's register, and the hierarchy runs exactly as it says.
 
-    The hierarchy must be in service only on its owner, or be held out of service and run nowhere. The result
+    The hierarchy must be in service only on its owner, or be held out of service and run nowhere. It may
+    also wait on its owner for a hierarchy that is held. The result
     is False while fencing is pending, because fencing also resets a host that has returned in the meantime.
     """
     if world.last_fence_at >= world.now:
@@ -260,7 +264,14 @@ def is_healthy(world: World, name: HierarchyId) -> bool:
         return not running and not any(_will_start(agent.node, name) for agent in agents if agent is not None)
     if registers[0].suspects:
         return False
+    if not running and any(_stays_down(world, other) for other in world.cluster.hierarchy(name).waits_for):
+        return world.holders(name) == [registers[0].owner]
     return running == world.in_service(name) == world.holders(name) == [registers[0].owner]
+
+
+def _stays_down(world: World, name: HierarchyId) -> bool:
+    """Return whether the hierarchy is rightly stopped: it is held, or waits for one that is."""
+    return not world.occupied(name) and is_healthy(world, name)
 
 
 def _will_start(node: Node, name: HierarchyId) -> bool:

@@ -21,6 +21,9 @@ SEEDS = int(os.environ.get("KAGE_SIMULATION_SEEDS", "4"))  # Per batch.
 
 # A seed that detects each of these mutants. `make mutants` tests all mutants over many seeds.
 DETECTING_SEEDS = {
+    "start_ignores_order": 2,
+    "stop_ignores_order": 2,
+    "avoidance_predicts_no_placement": 2,
     "register_reported_before_persist": 0,
     "vote_sent_before_persist": 0,
     "votes_are_not_persisted": 0,

@@ -54,8 +54,30 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     if hierarchy.maintenance is not None:
         return _in_maintenance(hierarchy, hierarchy.maintenance, verdict)
     node = next((view for view in status.nodes if view.name == hierarchy.owner), None)
+    if verdict.id == "in-service":
+        verdict = _with_relations(status, hierarchy, verdict)
     if verdict.id == "in-service" and node is not None and node.maintenance is not None:
         return _on_node_in_maintenance(node.name, node.maintenance, verdict)
+    return verdict
+
+
+def _with_relations(status: StatusReport, hierarchy: HierarchyView, verdict: Verdict) -> Verdict:
+    """Extend an in-service verdict if a failover would wait, or the owner runs an avoided hierarchy."""
+    if hierarchy.awaited:
+        reason = Saying(id="awaited-down", values={"names": hierarchy.awaited})
+        advice = Advice(
+            id="start-awaited", values=reason.values, command=f"kage explain {hierarchy.awaited[0]}"
+        )
+        verdict = replace(
+            verdict, tone="warning", why=[*verdict.why, reason], advice=[*verdict.advice, advice]
+        )
+    beside = [
+        other.name
+        for other in status.hierarchies
+        if other.name in hierarchy.avoid and other.owner == hierarchy.owner
+    ]
+    if beside:
+        verdict = replace(verdict, why=[*verdict.why, Saying(id="shares-node", values={"names": beside})])
     return verdict
 
 
@@ -444,6 +466,17 @@ def _waiting_verdict(hierarchy: HierarchyView, node: str, waits: WaitView) -> Ve
         case "maintenance":
             start = Advice(id="start", command=f"kage in-service {hierarchy.name}")
             return Verdict(id="not-in-service", tone="down", values={}, advice=[start])
+        case "start_order":
+            override = Advice(
+                id="ignore-order",
+                values={"names": waits.hierarchies},
+                command=f"kage in-service {hierarchy.name} --ignore-order",
+            )
+            values = {"node": node, "names": waits.hierarchies}
+            return Verdict(id="start-order", tone="down", values=values, advice=[override])
+        case "stop_order":
+            values = {"node": node, "names": waits.hierarchies}
+            return Verdict(id="stop-order", tone="moving", values=values, advice=[WAIT])
         case "isolated":
             reason_id, advice = (
                 "isolated",

@@ -77,7 +77,9 @@ class ResourceView(msgspec.Struct, frozen=True, kw_only=True):
 class WaitView(msgspec.Struct, frozen=True, kw_only=True):
     """The condition that the next node in line is waiting for before it starts or takes over a hierarchy."""
 
-    reason: str  # "isolated" | "confirming" | "fencing" | "votes" | "promised" | "maintenance"
+    # "isolated" | "confirming" | "fencing" | "votes" | "promised" | "maintenance"
+    # | "start_order" | "stop_order"
+    reason: str
     # The nodes that the failover confirmation is about, or that must be fenced.
     lost: list[str] = msgspec.field(default_factory=list)
     # Only the waiting node itself reports the next four fields.
@@ -88,6 +90,8 @@ class WaitView(msgspec.Struct, frozen=True, kw_only=True):
     # For "votes": "unreached" if too few voters are reachable, "arbiter_bound" if the former owner holds the
     # arbiter's vote until it expires, or "" if no majority votes for the node.
     lack: str = ""
+    # For "start_order" and "stop_order": the hierarchies that must start or stop first.
+    hierarchies: list[str] = msgspec.field(default_factory=list)
 
 
 class CopyView(msgspec.Struct, frozen=True, kw_only=True):
@@ -197,6 +201,11 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     in_sync: list[str] = msgspec.field(default_factory=list)
     verdict: Verdict | None = None  # None in a report from an older agent.
     maintenance: MaintenanceView | None = None  # None if the hierarchy is not in maintenance.
+    # The hierarchies in its `waits_for` that are not in service. A start, also on a standby, waits for them.
+    awaited: list[str] = msgspec.field(default_factory=list)
+    avoid: list[str] = msgspec.field(
+        default_factory=list
+    )  # The hierarchies that it prefers to run apart from.
 
 
 class ArbiterView(msgspec.Struct, frozen=True, kw_only=True):

@@ -71,6 +71,7 @@ class InServiceBody(msgspec.Struct, forbid_unknown_fields=True):
     owner_is_off: str | None = None
     # The term that the caller last saw. The request is rejected if the term has changed.
     term: int | None = None
+    ignore_order: bool = False  # Start the hierarchy even if those in its `waits_for` are not in service.
 
 
 class StoppedBody(msgspec.Struct):
@@ -237,7 +238,12 @@ class ClusterEndpoints:
             return command_response(AnswerReport(accepted=False, text=text))
         node = None if body.node is None else NodeId(body.node)
         powered_off = None if body.owner_is_off is None else NodeId(body.owner_is_off)
-        command = BringInService(hierarchy=HierarchyId(hierarchy.name), node=node, owner_is_off=powered_off)
+        command = BringInService(
+            hierarchy=HierarchyId(hierarchy.name),
+            node=node,
+            owner_is_off=powered_off,
+            ignore_order=body.ignore_order,
+        )
         return command_response(await self._await_with_timeout(self._core.command(command)))
 
     async def out_of_service(self, request: Request) -> Response:

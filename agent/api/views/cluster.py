@@ -24,7 +24,7 @@ from agent.core.ids import NodeId, Tag
 from agent.core.messages import HierarchyReport, Maintenance, ResourceReport
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.policy import maintenance
+from agent.core.policy import maintenance, maintenance_timers, ordering
 from agent.core.policy.placement import UNREACHABLE_REASONS, UNREPORTED
 from agent.core.state import NodeState, PeerState
 from agent.executor.probe import is_negative_result
@@ -138,6 +138,8 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         authority=authority_view(node, spec.name, at),
         in_sync=list(register.in_sync),
         maintenance=maintenance_view(node.state, maintenance.hierarchy_record(node.state, spec.name)),
+        awaited=list(ordering.not_running(node.context, spec.name)),
+        avoid=list(spec.avoid),
     )
 
 
@@ -178,7 +180,7 @@ def maintenance_view(state: NodeState, record: Maintenance | None) -> Maintenanc
         return None
     peers = {name: peer for name, peer in state.peers.items() if peer.standing is PeerStanding.ALIVE}
     return MaintenanceView(
-        until_time=record.until_ms / 1_000,
+        until_time=maintenance_timers.until_ms(state, record) / 1_000,
         since_time=record.since_ms / 1_000,
         why=record.why,
         stops=record.stops,

@@ -81,7 +81,7 @@ def wait_view(
     if report.waits_for in {Reason.UNREACHED, Reason.ARBITER_BOUND}:
         return WaitView(reason="votes", lack=reason)
     if report.waits_for not in {Reason.CONFIRMING, Reason.FENCING}:
-        return WaitView(reason=reason)
+        return WaitView(reason=reason, hierarchies=list(report.awaited))
     lost = _awaited_nodes(node, node.context.authority.register(spec.name), spec, waiter)
     if report.waits_for is Reason.FENCING:
         fences = node.state.fences if waiter == me else {}

@@ -29,7 +29,9 @@ def bring_in_service(options: Namespace) -> int:
     if options.all or options.name is None:
         return _run_for_all(options, service_all.start)
     client = AgentClient(options.socket)
-    response = client.bring_in_service(options.name, options.node, options.owner_is_off)
+    response = client.bring_in_service(
+        options.name, options.node, options.owner_is_off, ignore_order=options.ignore_order
+    )
     return await_result(client, options, response, in_service_on(options.node))
 
 
@@ -76,7 +78,9 @@ def _run_for_all(options: Namespace, run: Callable[[Namespace], int]) -> int:
     if options.name is not None or not options.all:
         print_error("specify either a hierarchy or --all", "`kage status` lists the hierarchies")
         return exits.USAGE
-    if options.no_wait or getattr(options, "node", None) or getattr(options, "owner_is_off", None):
+    if options.no_wait or any(
+        getattr(options, name, None) for name in ("node", "owner_is_off", "ignore_order")
+    ):
         text = "--all handles the hierarchies in dependency order and accepts only the option --timeout"
         print_error(text, "to use options other than --timeout, specify a single hierarchy instead of --all")
         return exits.USAGE

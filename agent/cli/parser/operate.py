@@ -29,6 +29,11 @@ def _in_service(commands: CommandGroup) -> None:
         help="confirm that NODE, which owns the hierarchy or is waiting to be fenced, is powered off "
         "and runs no resources",
     )
+    parser.add_argument(
+        "--ignore-order",
+        action="store_true",
+        help="start the hierarchy this once even if the hierarchies in its waits_for are not in service",
+    )
     all_help = "start all pools and hierarchies that `kage out-of-service --all` stopped, in dependency order"
     add_hierarchy_or_all(parser, all_help)
     add_wait_options(parser)

@@ -101,6 +101,8 @@ def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
         failure_timeout_ms=draft.settings.failure_timeout_ms,
         on_shutdown=draft.settings.on_shutdown,
         confirm=confirm.confirmation() if (confirm := draft.settings.confirm_failover) else None,
+        waits_for=tuple(map(HierarchyId, draft.settings.waits_for)),
+        avoid=tuple(map(HierarchyId, draft.settings.avoid)),
     )
 
 

@@ -32,11 +32,12 @@ from agent.core.policy import (
     in_sync_set,
     maintenance,
     manual_fence,
+    ordering,
     preconditions,
     reachability,
     stop_failure,
 )
-from agent.core.policy.eligibility import candidates, ineligibility_reason, replica_trust
+from agent.core.policy.eligibility import ineligibility_reason, placement_candidates, replica_trust
 from agent.core.policy.placement import UNREPORTED, describe_unreachable
 from agent.core.policy.reconcile import clear_failures, record_failure, retry_failed_resources, start_move
 from agent.core.policy.replica_rules import DESYNC_SUBCOMMANDS
@@ -130,7 +131,15 @@ def _bring_in_service(context: NodeContext, command: BringInService, at: Instant
             if _is_alive(context, target)
             else _reject(_describe_unreachable(context, target))
         )
-    return _take_over(context, name, at)
+    decision = _take_over(context, name, at)
+    if decision.accepted and command.ignore_order:
+        _ignore_order(context, name, at)
+    return decision
+
+
+def _ignore_order(context: NodeContext, name: HierarchyId, at: Instant) -> None:
+    """Let the next start of the hierarchy on this node proceed without the hierarchies that it waits for."""
+    context.machines[name].state.order.ignored_until = later(at, COMMAND_RETRY_MS)
 
 
 def _confirm_powered_off(context: NodeContext, name: HierarchyId, off: NodeId) -> Decision | None:
@@ -157,6 +166,12 @@ def _handle_live_owner(
     name, node, me = command.hierarchy, command.node, context.state.me
     if owner != me and command.owner_is_off in context.authority.register(name).suspects:
         return ForwardTo(owner)  # The owner is waiting for this confirmation.
+    if node in {None, owner} and command.ignore_order and owner != me:
+        return ForwardTo(owner)
+    candidacy = context.machines[name].state.candidacy
+    if node in {None, me} and command.ignore_order and candidacy.waits_for is Reason.START_ORDER:
+        _ignore_order(context, name, at)
+        return _accept(f"starting {name} on {me} without waiting for {', '.join(candidacy.awaited)}")
     if node in {None, owner}:
         return _accept(f"{owner} already owns {name}")
     return _move_to(context, name, node, at) if owner == me and node is not None else ForwardTo(owner)
@@ -207,6 +222,11 @@ def _move_to(context: NodeContext, name: HierarchyId, node: NodeId, at: Instant)
         lost = preconditions.nodes_to_fence(context, name)[0]
         hint = f"If {lost} is powered off, run: kage in-service {name} --owner-is-off {lost}"
         return _reject(f"{node} cannot start {name} until {lost} is fenced. {hint}")
+    if context.machines[name].state.goal is Goal.UP and (obstacle := ordering.move_obstacle(context, name)):
+        return _reject(
+            f"{obstacle}. To move it anyway, run: kage out-of-service {name}; "
+            f"kage in-service {name} --node {node} --ignore-order"
+        )
     text, effects = f"moving {name} from {context.state.me} to {node}", list[Effect]()
     # Record a move to a node that reaches fewer targets, or the hierarchy would move back immediately.
     if reachability.lead(context, name, node) < 0:
@@ -444,9 +464,10 @@ def _describe_unreachable(context: NodeContext, node: NodeId) -> str:
 
 
 def _first_eligible(context: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
-    return next(
-        (candidate.node for candidate in candidates(context, name, at) if candidate.can_take_over), None
-    )
+    """Return the eligible node with the fewest hierarchies to avoid and then the best priority, or None."""
+    candidates = placement_candidates(context, context.machines[name].spec, at)
+    avoided = {candidate.node: candidate.avoided for candidate in candidates if candidate.can_take_over}
+    return min(avoided, key=lambda node: avoided[node], default=None)
 
 
 def _needs_recover(context: NodeContext, peer: NodeId, name: HierarchyId) -> bool:

@@ -10,7 +10,8 @@ from agent.core.context import NodeContext
 from agent.core.effects import Failure
 from agent.core.enums import RUNS, PeerStanding, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId
-from agent.core.policy import maintenance, reachability, tracking
+from agent.core.model import Hierarchy
+from agent.core.policy import avoidance, maintenance, reachability, tracking
 from agent.core.policy.placement import Candidate, reported_ineligibility
 from agent.core.policy.replica_rules import REPLACED_DISK, REPLICA_DEFECTS
 
@@ -81,16 +82,24 @@ def candidates(context: NodeContext, name: HierarchyId, at: Instant) -> tuple[Ca
     return tuple(_candidate(context, node, name, at) for node in context.machines[name].spec.nodes)
 
 
+def placement_candidates(context: NodeContext, spec: Hierarchy, at: Instant) -> tuple[Candidate, ...]:
+    """Return the hierarchy's `candidates`, each with the number of hierarchies to avoid on that node."""
+    if not spec.avoid:
+        return candidates(context, spec.name, at)
+    return avoidance.count_avoided(context, spec, lambda name: candidates(context, name, at))
+
+
 def best_successor(context: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
     """Return the best peer to take over from this node, or None if no peer is eligible.
 
-    The peer that reaches the most targets wins, and priority breaks ties.
+    The peer that reaches the most targets wins. Ties are broken by `avoid`, and then by priority.
     """
-    return max(
-        eligible_peers(context, name, at),
-        key=lambda node: reachability.lead(context, name, node),
-        default=None,
-    )
+    scores = {
+        candidate.node: (reachability.lead(context, name, candidate.node), -candidate.avoided)
+        for candidate in placement_candidates(context, context.machines[name].spec, at)
+        if candidate.node != context.state.me and candidate.can_take_over
+    }
+    return max(scores, key=lambda node: scores[node], default=None)
 
 
 def eligible_peers(context: NodeContext, name: HierarchyId, at: Instant) -> list[NodeId]:

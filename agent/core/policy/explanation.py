@@ -8,8 +8,9 @@ from agent.core.context import NodeContext
 from agent.core.enums import REASONS, Reason
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import shorten_reason
-from agent.core.policy import maintenance, reachability, strays, takeover
-from agent.core.policy.eligibility import ineligibility_reason
+from agent.core.policy import maintenance, ordering, reachability, strays, takeover
+from agent.core.policy.eligibility import ineligibility_reason, placement_candidates
+from agent.core.state import Candidacy, Goal
 
 MAX_NAMED_FAILURES = 5  # This bounds the length of an explanation, which is sent to peers.
 
@@ -47,6 +48,8 @@ def explain(context: NodeContext, name: HierarchyId, at: Instant) -> NodeExplana
             obstacle,
             reachability.describe_difference(context, name, owner),
         ]
+    elif blocker.reason is Reason.NOT_FIRST:
+        clauses = [REASONS[blocker.reason], _describe_avoidance(context, name, at)]
     else:
         clauses = [REASONS[blocker.reason], obstacle]
     if context.machines[name].state.hands_off and blocker.reason is not Reason.MAINTENANCE:
@@ -55,11 +58,28 @@ def explain(context: NodeContext, name: HierarchyId, at: Instant) -> NodeExplana
     return NodeExplanation(owns=False, reason=blocker.reason, text=text, until=blocker.until)
 
 
+def _describe_avoidance(context: NodeContext, name: HierarchyId, at: Instant) -> str:
+    me, spec = context.state.me, context.machines[name].spec
+    if any(
+        candidate.avoided for candidate in placement_candidates(context, spec, at) if candidate.node == me
+    ):
+        return f"{me} runs, or is about to run, a hierarchy that {name} avoids ({', '.join(spec.avoid)})"
+    return ""
+
+
+def _describe_wait(candidacy: Candidacy) -> str:
+    """Return the clause that says what an owner waits for, or ""."""
+    if candidacy.waits_for is None:
+        return ""
+    action = "stopped" if candidacy.waits_for is Reason.STOP_ORDER else "started"
+    awaited = f" ({', '.join(candidacy.awaited)})" if candidacy.awaited else ""
+    return f", but has not {action} it yet: {REASONS[candidacy.waits_for]}{awaited}"
+
+
 def _explain_as_owner(context: NodeContext, name: HierarchyId) -> NodeExplanation:
     """Explain a hierarchy that this node owns, including anything that keeps its resources from running."""
     me, hierarchy = context.state.me, context.machines[name].state
     waits_for = hierarchy.candidacy.waits_for
-    wait_note = f", but has not started it yet: {REASONS[waits_for]}" if waits_for is not None else ""
     failed = [
         f"{tag} failed: {shorten_reason(resource.failed_why)}"
         for tag, resource in hierarchy.resources.items()
@@ -71,7 +91,8 @@ def _explain_as_owner(context: NodeContext, name: HierarchyId) -> NodeExplanatio
         else ""
     )
     clauses = (
-        f"{me} owns {name}{wait_note}",
+        f"{me} owns {name}{_describe_wait(hierarchy.candidacy)}",
+        ordering.move_obstacle(context, name) if hierarchy.goal is Goal.UP else "",
         *failed[:MAX_NAMED_FAILURES],
         maintenance_note,
         f"{me} is in maintenance" if maintenance.node_record(context.state, me) is not None else "",

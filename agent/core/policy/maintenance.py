@@ -1,6 +1,6 @@
 """Maintenance mode, in which an operator suspends automatic actions for a hierarchy or a node.
 
-A maintenance record also expires automatically, by the clock of one node. Every node stores every record and
+A maintenance record also expires automatically (`maintenance_timers`). Every node stores every record and
 gossips it to its peers. The newest record for a hierarchy or node wins.
 
 Invariants:
@@ -21,11 +21,10 @@ from dataclasses import replace
 
 from agent.core.context import NodeContext
 from agent.core.effects import AskArbiter, Effect, Kind, Severity, notify
-from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import Maintenance
 from agent.core.phrases import message
-from agent.core.protocol_version import MAINTENANCE_VERSION
+from agent.core.policy import maintenance_timers
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, NodeState
 
@@ -68,7 +67,9 @@ def must_move_away(state: NodeState, name: HierarchyId) -> bool:
 def submit(context: NodeContext, record: Maintenance) -> list[Effect]:
     """Store a maintenance record that an operator submitted on this node, numbered above all known ones."""
     number = 1 + max((stored.number for stored in context.state.maintenance), default=0)
-    return _store_record(context, replace(record, number=number, by=context.state.me))
+    numbered = replace(record, number=number, by=context.state.me)
+    maintenance_timers.start(context.state, numbered)
+    return _store_record(context, numbered)
 
 
 def merge_records(context: NodeContext, records: Iterable[Maintenance]) -> list[Effect]:
@@ -117,8 +118,10 @@ def takeover_suppressed_alarm(name: HierarchyId, owner: NodeId | None, at: Insta
 def tick(context: NodeContext, at: Instant) -> list[Effect]:
     """End expired maintenance, and recheck each hierarchy whose maintenance has started or ended."""
     state, effects = context.state, list[Effect]()
+    if state.maintenance:
+        maintenance_timers.synchronize(state)  # An earlier release stored its records without timers.
     for record in tuple(state.maintenance):
-        if _has_expired(context, record, at) and _is_timekeeper(context, record):
+        if record.until_ms and maintenance_timers.has_expired(context, record, at):
             effects += _store_record(context, replace(record, until_ms=0, why=""))
             text = message("maintenance-over", name=str(record.hierarchy or record.node))
             if record.hierarchy in {None, *context.machines}:  # Otherwise the hierarchy has been renamed.
@@ -152,6 +155,7 @@ def _store_record(context: NodeContext, record: Maintenance) -> list[Effect]:
         if (stored.hierarchy, stored.node) != (record.hierarchy, record.node)
     ]
     context.state.maintenance[:] = [*others, record]
+    maintenance_timers.synchronize(context.state)
     return [context.authority.persist()]
 
 
@@ -162,32 +166,6 @@ def _sort_key(record: Maintenance) -> tuple[int, str, bool]:
     the same one. An ended record is newer than its active version.
     """
     return record.number, record.by or "", not record.until_ms
-
-
-def _has_expired(context: NodeContext, record: Maintenance, at: Instant) -> bool:
-    """Return whether an active maintenance record has expired, or False if the wall clock is not known."""
-    if not record.until_ms or (epoch_ms := context.state.epoch_ms) is None:
-        return False
-    return context.deadlines.passed(Instant(record.until_ms - epoch_ms), at)
-
-
-def _is_timekeeper(context: NodeContext, record: Maintenance) -> bool:
-    """Return whether this node's clock decides when the maintenance record expires.
-
-    The node that received the operator's command decides. If that node is unreachable, the first reachable
-    node that supports maintenance decides.
-    """
-    state = context.state
-    supports_maintenance = {
-        name: peer.vocabulary >= MAINTENANCE_VERSION for name, peer in state.peers.items()
-    }
-    reachable = (None, PeerStanding.ALIVE)  # None is the status of this node itself.
-    capable = [
-        node
-        for node in state.cluster.nodes
-        if context.peer_status(node) in reachable and supports_maintenance.get(node, True)
-    ]
-    return state.me == (record.by if record.by in capable else capable[0])
 
 
 def _recheck_resources(machine: HierarchyMachine, at: Instant) -> None:

@@ -5,9 +5,10 @@ is held out of service stays stopped, and a live owner keeps its hierarchy. Othe
 ranked in this order:
 
 1. The successor named in the release.
-2. The last owner, if no successor was named.
-3. A node on which some of the resources already run.
-4. The configured priority.
+2. The nodes with the fewest hierarchies to avoid (`avoidance`).
+3. The last owner, if no successor was named.
+4. A node on which some of the resources already run.
+5. The configured priority.
 
 A node waits one `dead_after` for each node ranked before it, so that a preferred node that never takes over
 cannot keep the hierarchy down. The wait starts when the first node is able to obtain votes.
@@ -42,6 +43,7 @@ class Candidate:
     has_active_resources: bool = (
         False  # Whether some of the hierarchy's resources are in service on the node.
     )
+    avoided: int = 0  # The number of hierarchies in `avoid` that the node runs or is about to run.
 
     @property
     def is_eligible(self) -> bool:
@@ -88,7 +90,8 @@ def placement_blocker(view: PlacementView) -> Blocker | None:
     # Before the first start, also give all nodes the time to report that they are eligible.
     if register.term == 0 and view.at < view.votes_free_at:
         return Blocker(Reason.WAITING, until=view.votes_free_at)
-    position = [candidate.node for candidate in rank_candidates(view)].index(view.me)
+    ranked = rank_candidates(view.hierarchy, register, view.candidates)
+    position = [candidate.node for candidate in ranked].index(view.me)
     turn_at = later(max(view.free_since, view.votes_free_at), position * view.turn_delay_ms)
     return Blocker(Reason.NOT_FIRST, until=turn_at) if position and view.at < turn_at else None
 
@@ -104,19 +107,21 @@ def takeover_reason(view: PlacementView) -> Reason:
     return Reason.LAST_OWNER if view.register.previous == view.me else Reason.RELEASED
 
 
-def rank_candidates(view: PlacementView) -> list[Candidate]:
+def rank_candidates(
+    hierarchy: Hierarchy, register: Register, candidates: Iterable[Candidate]
+) -> list[Candidate]:
     """Return the live, eligible candidates, starting with the node that should run the hierarchy."""
-    register, order = view.register, view.hierarchy.nodes
 
-    def key(candidate: Candidate) -> tuple[bool, bool, bool, int]:
+    def key(candidate: Candidate) -> tuple[bool, int, bool, bool, int]:
         return (
             candidate.node != register.successor,
+            candidate.avoided,
             register.successor is not None or candidate.node != register.previous,
             not candidate.has_active_resources,
-            order.index(candidate.node),
+            hierarchy.rank(candidate.node),
         )
 
-    return sorted((candidate for candidate in view.candidates if candidate.can_take_over), key=key)
+    return sorted((candidate for candidate in candidates if candidate.can_take_over), key=key)
 
 
 def owner_blocker(

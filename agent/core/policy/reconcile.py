@@ -29,6 +29,7 @@ from agent.core.policy import (
     adoption,
     departure,
     maintenance,
+    ordering,
     preconditions,
     reachability,
     shutdown,
@@ -152,7 +153,7 @@ def start_move(
     `to` is this node, the hierarchy is restarted in place.
     """
     machine = context.machines[name]
-    machine.state.leaving = PendingRelease(successor=to, held=held)
+    machine.state.leaving = leaving = PendingRelease(successor=to, held=held)
     is_stopped = held or (to is None and (machine.state.hands_off or _waits_for_reboot(context, machine)))
     text = (
         message("move-out", why=reason)
@@ -161,7 +162,7 @@ def start_move(
     )
     text = message("move-restart", why=reason) if to == context.state.me else text
     notice = notify(at, Kind.MOVE_BEGUN, Severity.INFO, text, hierarchy=name)
-    return [notice, *machine.set_goal(Goal.DOWN, at)]
+    return [notice, *ordering.stop_in_order(context, machine, leaving, at)]
 
 
 def restart_rejection(context: NodeContext, name: HierarchyId, at: Instant) -> str:
@@ -184,7 +185,7 @@ def restart_rejection(context: NodeContext, name: HierarchyId, at: Instant) -> s
     if preconditions.runs_without_fencing(context, name):
         return "once stopped, the hierarchy could not be started again until its former owner is fenced"
     return (
-        ""
+        ordering.move_obstacle(context, name)
         if context.authority.status(name, at) is AuthorityStatus.HELD
         else "this node may be about to lose ownership of the hierarchy"
     )
@@ -307,7 +308,7 @@ def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
         return machine.advance(at)
     if hierarchy.trouble is not None:
         return fail_over(context, machine, hierarchy.trouble, at)
-    if preconditions.runs_without_fencing(context, name):
+    if preconditions.runs_without_fencing(context, name) or ordering.not_running(context, name):
         return machine.advance(at)
     if hierarchy.arrived and (target := reachability.handover_target(context, name, at)) is not None:
         reason = reachability.describe_difference(context, name, target)
@@ -356,7 +357,8 @@ def _apply_maintenance(context: NodeContext, machine: HierarchyMachine, at: Inst
         return start_move(context, name, at, message("stopped-for-maintenance"), to=None)
     if not maintenance.must_move_away(state, name) or preconditions.runs_without_fencing(context, name):
         return None
-    if (to := best_successor(context, name, at)) is None:
+    is_stranded = machine.state.goal is Goal.UP and bool(ordering.not_running(context, name))
+    if is_stranded or (to := best_successor(context, name, at)) is None:
         return None
     return start_move(context, name, at, message("in-maintenance", node=state.me), to=to)
 
@@ -377,6 +379,8 @@ def _bring_in_service(context: NodeContext, machine: HierarchyMachine, at: Insta
     # A tracked check may likewise have stopped passing since this node became the owner.
     if machine.is_down and (out_of_sync_reason(context, name) or tracking.ineligibility_reason(machine)):
         return context.authority.release(name, at, successor=best_successor(context, name, at), held=False)
+    if (waiting := ordering.delay_start(context, machine, at)) is not None:
+        return waiting
     if strays.delays_own_start(context, machine, at):
         return []
     if machine.all_active:
@@ -396,7 +400,7 @@ def _continue_move(
     context: NodeContext, machine: HierarchyMachine, leaving: PendingRelease, at: Instant
 ) -> list[Effect]:
     """Continue stopping the hierarchy, then release it, or restart it if no other node can take over."""
-    effects = machine.set_goal(Goal.DOWN, at)
+    effects = ordering.stop_in_order(context, machine, leaving, at)
     if not machine.is_down:
         return effects
     machine.state.leaving = None

@@ -6,20 +6,29 @@ from agent.core.context import NodeContext
 from agent.core.enums import Switchback
 from agent.core.ids import Instant, NodeId, later
 from agent.core.model import Hierarchy
-from agent.core.policy import reachability
-from agent.core.policy.eligibility import candidates
+from agent.core.policy import ordering, reachability
+from agent.core.policy.eligibility import placement_candidates
 from agent.core.resources.machine import HierarchyMachine
 
 
 def preferred_node(context: NodeContext, spec: Hierarchy, at: Instant) -> NodeId | None:
     """Return the highest-priority eligible node that outranks this node, or None if no switchback applies.
 
+    A hierarchy does not switch back to a node with more hierarchies to avoid, or while it could not start.
     `spec` may come from a configuration that is not active yet.
     """
     if spec.switchback is not Switchback.AUTOMATIC or context.state.me not in spec.nodes:
         return None
     higher_priority = spec.nodes[: spec.rank(context.state.me)]
-    eligible = [candidate.node for candidate in candidates(context, spec.name, at) if candidate.can_take_over]
+    if not higher_priority or ordering.not_running(context, spec.name):
+        return None
+    candidates = placement_candidates(context, spec, at)
+    avoided_here = sum(candidate.avoided for candidate in candidates if candidate.node == context.state.me)
+    eligible = [
+        candidate.node
+        for candidate in candidates
+        if candidate.can_take_over and candidate.avoided <= avoided_here
+    ]
     return next(
         (
             node

@@ -24,7 +24,7 @@ from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.phrases import message
 from agent.core.policy import maintenance, preconditions
-from agent.core.policy.eligibility import candidates, ineligibility_reason, replica_trust
+from agent.core.policy.eligibility import ineligibility_reason, placement_candidates, replica_trust
 from agent.core.policy.placement import PlacementView, placement_blocker, takeover_reason
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Candidacy
@@ -34,6 +34,7 @@ from agent.core.state import Candidacy
 REPORTED_BLOCKERS = (
     *(Reason.MAINTENANCE, Reason.ISOLATED, Reason.CONFIRMING, Reason.FENCING),
     *(Reason.VOTES, Reason.UNREACHED, Reason.ARBITER_BOUND, Reason.PROMISED),
+    *(Reason.START_ORDER, Reason.STOP_ORDER),  # An owner reports these two (`ordering`).
 )
 
 
@@ -79,7 +80,7 @@ def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> lis
     newly_blocked = waits_for is Reason.MAINTENANCE is not candidacy.waits_for
     if newly_blocked and not maintenance.keeps_stopped(context.state, name):
         effects.append(maintenance.takeover_suppressed_alarm(name, owner, at))
-    candidacy.waits_for = waits_for
+    candidacy.waits_for, candidacy.awaited = waits_for, ()
     if blocker is not None and not blocker.lacks_votes:
         return effects + preconditions.resolve_blocker(context, name, blocker.reason, at)
     # If votes are missing, this call refreshes the arbiter's record instead of starting a campaign.
@@ -118,13 +119,22 @@ def _placement_view(context: NodeContext, name: HierarchyId, at: Instant) -> Pla
         at=at,
         hierarchy=context.machines[name].spec,
         register=register,
-        candidates=candidates(context, name, at),
+        candidates=placement_candidates(context, context.machines[name].spec, at),
         owner_status=_owner_status(context, owner, hierarchy.told_at, at) if owner is not None else None,
-        grace_until=context.grace_until(name),
+        grace_until=_grace_until(context, name),
         free_since=free_since if free_since is not None else at,
         votes_free_at=later(settled_at, runs_ms) if cluster.quorum is Quorum.MAJORITY else NEVER,
         turn_delay_ms=cluster.heartbeat.dead_after_ms,
     )
+
+
+def _grace_until(context: NodeContext, name: HierarchyId) -> Instant | None:
+    """Return the end of the startup wait for the reports that the placement depends on, or None."""
+    until = context.grace_until(name)
+    if until is not None or context.authority.register(name).owner is not None:
+        return until
+    waits = (context.grace_until(other) for other in context.machines[name].spec.avoid)
+    return next((wait for wait in waits if wait is not None), None)
 
 
 def _owner_status(

@@ -21,7 +21,7 @@ from tests.support.messages import english
 @pytest.mark.parametrize("name", CASES)
 def test_verdict_has_expected_headline_reasons_tone_and_commands(name: str) -> None:
     case = CASES[name]
-    (hierarchy,) = with_verdicts(case.report).hierarchies
+    hierarchy = with_verdicts(case.report).hierarchies[0]
     assert hierarchy.verdict is not None
     headline = Saying(id=hierarchy.verdict.id, values=hierarchy.verdict.values)
     assert [headline, *hierarchy.verdict.why] == case.messages
@@ -94,6 +94,7 @@ SUPPLEMENTARY_REASONS = {
     "answer-yes",
     "answer-no",
     "to-move",
+    "shares-node",
 }  # These messages only accompany another reason.
 
 

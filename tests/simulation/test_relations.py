@@ -1,0 +1,14 @@
+"""Tests of random clusters whose hierarchies wait for and avoid each other."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation import relations
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.long) for n in range(3, 100))]
+)
+def test_relations_hold_under_random_faults(seed: int) -> None:
+    assert relations.find_violation(seed, 0) is None
