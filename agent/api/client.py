@@ -212,14 +212,17 @@ class AgentClient:
         owner_is_off: str | None = None,
         *,
         ignore_order: bool = False,
+        use_local_config: bool = False,
     ) -> AnswerReport:
         """Start a hierarchy on `node`, or move it there. If `node` is None, the cluster chooses the node.
 
         `name` is the name of the hierarchy or the tag of one of its resources. `owner_is_off` names a node
         that the operator confirms to be powered off. With `ignore_order`, the hierarchy starts even if those
-        in its `waits_for` are not in service.
+        in its `waits_for` are not in service. `use_local_config` starts the hierarchy on the agent's node
+        although that node missed a configuration change.
         """
-        override = {"ignore_order": True} if ignore_order else {}  # An older agent rejects the key.
+        flags = {"ignore_order": ignore_order, "use_local_config": use_local_config}
+        override = {key: True for key, is_set in flags.items() if is_set}  # An older agent rejects the keys.
         body = msgspec.json.encode({"node": node, "owner_is_off": owner_is_off, **override})
         return self._command(f"/v1/hierarchies/{_path_segment(name)}/in-service", body)
 

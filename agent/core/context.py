@@ -20,7 +20,7 @@ from agent.core.initial_state import first_register, new_hierarchy_state
 from agent.core.liveness import Liveness
 from agent.core.messages import HierarchyReport, Register, Report, VoteRecord
 from agent.core.model import Cluster
-from agent.core.protocol_version import common_version
+from agent.core.protocol_version import DEFINITION_VERSION, common_version
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, NodeState, RemovedHierarchy, ResourceRecord, RunningAction
 
@@ -130,6 +130,12 @@ class NodeContext:
             )
             for spec in cluster.hierarchies
         }
+        has_versions = cluster.quorum is Quorum.MAJORITY and state.speaks >= DEFINITION_VERSION
+        self.local_definitions = {
+            spec.name: identity_conflicts.local_definition(spec)
+            for spec in cluster.hierarchies
+            if has_versions and not spec.on_demand
+        }
         # The number of resources that this node probes if it is a standby for all of its hierarchies.
         self.probed_resources = sum(
             len(machine.standby_entries)
@@ -217,6 +223,11 @@ class NodeContext:
             maintenance_timers=tuple(
                 replace(timer, since=self.state.stepped_at)
                 for timer in self.state.maintenance_timers.values()
+            ),
+            definitions=tuple(
+                hierarchy.known_definition
+                for hierarchy in self.state.hierarchies.values()
+                if hierarchy.known_definition is not None
             ),
             stopped=tuple(
                 tag

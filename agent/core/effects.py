@@ -13,7 +13,7 @@ from enum import Enum
 
 from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, RequestId, Tag
-from agent.core.messages import ArbiterRecord, Maintenance, Message, Register, Report, VoteRecord
+from agent.core.messages import ArbiterRecord, Definition, Maintenance, Message, Register, Report, VoteRecord
 from agent.core.model import FIRST_VOTERS, Removal, VoterList
 from agent.core.phrases import Phrase, Text
 
@@ -63,6 +63,16 @@ class MaintenanceTimer:
 
 
 @dataclass(frozen=True, kw_only=True)
+class KnownDefinition:
+    """The last version of a hierarchy that this node's configuration matched. See `policy.definitions`."""
+
+    hierarchy: HierarchyId
+    definition: Definition
+    objects: tuple[str, ...] | None = None  # their fingerprints; None if this node never had the definition
+    uncommitted: bool = False  # True if this node created the version, and a majority may still lack it
+
+
+@dataclass(frozen=True, kw_only=True)
 class DurableState:
     """The part of a node's state that is written to disk and survives a restart of the agent."""
 
@@ -84,6 +94,7 @@ class DurableState:
     forced: tuple[NodeId, ...] = ()  # the entries of `cluster.forced` that the registers already reflect
     removal: Removal | None = None
     maintenance_timers: tuple[MaintenanceTimer, ...] = ()
+    definitions: tuple[KnownDefinition, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -252,6 +263,7 @@ class Kind(Enum):
     CONFIG_APART = "config-apart"
     QUORUM_FORCED = "quorum-forced"
     NODE_REMOVED = "node-removed"
+    CONFIG_MISSED = "config-missed"
     MAINTENANCE = "maintenance"
     ORDER_WAIT = "order-wait"
     ANNOUNCED = "announced"

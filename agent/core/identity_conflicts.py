@@ -10,7 +10,8 @@ Invariants:
   every node, because a majority of votes for a new name proves nothing.
 - A node does not take over a hierarchy that it defines differently from the last owner, for example with
   another disk.
-- Other differences between configurations neither move nor stop anything.
+- Other differences between configurations neither move nor stop anything. A node that missed a change is
+  handled by `policy.definitions`.
 """
 
 from __future__ import annotations
@@ -18,12 +19,32 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterable
 from functools import cache
+from typing import NamedTuple
 
 from agent.core.enums import RUNS, PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import HierarchyReport, Report
 from agent.core.model import Cluster, Hierarchy, Thing
 from agent.core.state import NodeState, PeerState
+
+
+class LocalDefinition(NamedTuple):
+    """The objects that a hierarchy manages in this node's configuration. See `policy.definitions`."""
+
+    objects: tuple[str, ...]  # the sorted fingerprints of each object together with its kit
+    digest: str
+
+
+def local_definition(spec: Hierarchy) -> LocalDefinition:
+    """Return the fingerprints of the objects that the hierarchy manages, and one digest of them all."""
+    objects = sorted(
+        {
+            _hash(f"{resource.kit} {_fingerprint(managed)}")
+            for resource in spec.resources
+            for managed in resource.touches
+        }
+    )
+    return LocalDefinition(tuple(objects), _hash(" ".join(objects)))
 
 
 def compare_with_peer(peer: PeerState, cluster: Cluster) -> None:
@@ -155,5 +176,8 @@ def _fingerprints(spec: Hierarchy) -> tuple[str, ...]:
 @cache
 def _fingerprint(managed: Thing) -> str:
     """Return a 48-bit hash of a managed object, short enough for heartbeats and unlikely to collide."""
-    text = f"{'local ' if managed.local else ''}{managed.name}"
+    return _hash(f"{'local ' if managed.local else ''}{managed.name}")
+
+
+def _hash(text: str) -> str:
     return hashlib.blake2b(text.encode(), digest_size=6, person=b"kage thing").hexdigest()

@@ -69,6 +69,9 @@ def new_state(
         if same_boot and (register.owner == me or name in durable.unfinished):
             _mark_possibly_running(me, hierarchy, register, durable)
         hierarchy.past.unknown = learning is not None
+    for known in durable.definitions:
+        if known.hierarchy in hierarchies:
+            hierarchies[known.hierarchy].known_definition = known
     return NodeState(
         me=me,
         speaks=protocol_version,

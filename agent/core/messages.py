@@ -16,6 +16,15 @@ MAX_REASON_LENGTH = 200  # characters
 
 
 @dataclass(frozen=True, kw_only=True)
+class Definition:
+    """The version of the set of objects that a hierarchy manages. See `agent.core.policy.definitions`."""
+
+    version: int  # incremented at each change that drops an object
+    origin: str  # the digest when the version was created; it distinguishes concurrent changes
+    digest: str  # the digest including the objects that were added since
+
+
+@dataclass(frozen=True, kw_only=True)
 class Register:
     """The replicated ownership record of a hierarchy. The one with the highest (term, revision) is valid.
 
@@ -34,6 +43,7 @@ class Register:
     suspects: tuple[NodeId, ...] = ()
     # Nodes whose replica has every acknowledged write; empty if there is no replica.
     in_sync: tuple[NodeId, ...] = ()
+    definition: Definition | None = None  # None until it is recorded, or if an older agent dropped it
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -163,6 +173,8 @@ class HierarchyReport:
     awaits_standbys: bool = False  # whether this owner delays a start because of a standby
     awaited: tuple[HierarchyId, ...] = ()  # the hierarchies for which this owner delays a start or a stop
     leaving: bool = False  # whether this owner is about to stop it; see `agent.core.policy.ordering`
+    # The node's own digest and the last version that it matched, if the register has another digest.
+    differs: Definition | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -193,6 +205,7 @@ class BringInService:
     node: NodeId | None = None
     owner_is_off: NodeId | None = None  # an owner whose host the operator confirms to be running nothing
     ignore_order: bool = False  # whether to start it without the hierarchies in its `waits_for`
+    use_local_config: bool = False  # start on the receiving node although it missed a configuration change
 
 
 @dataclass(frozen=True, kw_only=True)

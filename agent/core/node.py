@@ -37,6 +37,7 @@ from agent.core.messages import Report
 from agent.core.model import Cluster
 from agent.core.phrases import message
 from agent.core.policy import (
+    definitions,
     departure,
     in_sync_set,
     maintenance,
@@ -181,6 +182,7 @@ class Node:
                 effects += reconcile_stopping(self._context, name, at)
             else:
                 manual_fence.expire(self._context, name)
+                effects += definitions.advance(self._context, name, at)
                 was_delayed = strays.prepare(self._context, name, at)
                 effects += reconcile(self._context, name, at)
                 effects += strays.advance(self._context, name, at, was_delayed=was_delayed)

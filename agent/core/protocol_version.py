@@ -10,8 +10,9 @@ Invariants:
   field's default.
 - A message or command is not sent to a node that does not know its type.
 - A register is always sent unchanged, because nodes compare registers. Code that sets a newer field of a
-  register must first check that all nodes know it (`NodeContext.protocol_version`). The field's default must
-  be safe, because a node that does not know the field drops it.
+  register must first check that all nodes know it (`NodeContext.protocol_version`), or compare registers
+  without it (`registers.is_copy`). The field's default must be safe, because a node that does not know the
+  field drops it.
 
 Register every addition that peers can receive in the tables below, under `CURRENT_VERSION`. Increment that
 constant with the first addition after a release. `tests/released/test_protocol_version.py` fails if an
@@ -48,6 +49,7 @@ EXTENDED_LEASE_VERSION = 2
 # The first version that checks the voter list in the arbiter's record (`authority.membership`).
 VOTER_LIST_VERSION = 2
 DEPARTURE_VERSION = 3  # the first version that dismisses stopping voters (`policy.departure`)
+DEFINITION_VERSION = 3  # the first version that records definitions in registers (`policy.definitions`)
 KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
 TAKEOVER_NEEDS_VERSION = 3  # the first version with the RPC `takeover-needs` (`agent.runtime.readiness`)
 FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
@@ -90,6 +92,10 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (HierarchyReport, "awaited"): FIRST_VERSION,
     (HierarchyReport, "leaving"): FIRST_VERSION,
     (BringInService, "ignore_order"): FIRST_VERSION,
+    # An older agent drops the definition, and the others restore it (`registers.inherit_definition`).
+    (Register, "definition"): FIRST_VERSION,
+    (HierarchyReport, "differs"): FIRST_VERSION,
+    (BringInService, "use_local_config"): FIRST_VERSION,  # It applies only to the node that receives it.
     (TrustReplica, "lose_writes_of"): FIRST_VERSION,
     (Forward, "user"): FIRST_VERSION,
     # Maintenance starts only if all nodes support it, but any node that supports it may end it.

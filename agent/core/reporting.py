@@ -8,7 +8,7 @@ from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
 from agent.core.messages import HierarchyReport, Report, shorten_reason
 from agent.core.model import VoterList
-from agent.core.policy import maintenance_timers, ordering, reachability, strays
+from agent.core.policy import definitions, maintenance_timers, ordering, reachability, strays
 from agent.core.policy.eligibility import active_failure, ineligibility_reason
 from agent.core.protocol_version import VOTER_LIST_VERSION
 from agent.core.state import NodeState
@@ -81,4 +81,5 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         awaits_standbys=machine.state.strays.delays_start,
         awaited=machine.state.candidacy.awaited,
         leaving=ordering.is_leaving(context, name),
+        differs=definitions.differing_definition(context, name),
     )

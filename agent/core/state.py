@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from agent.core.authority.state import QuorumState
-from agent.core.effects import Failure, MaintenanceTimer, SelfFenceRecord
+from agent.core.effects import Failure, KnownDefinition, MaintenanceTimer, SelfFenceRecord
 from agent.core.enums import Action, Fault, PathState, PeerStanding, Reason, Trust
 from agent.core.ids import NEVER, ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
 from agent.core.messages import (
@@ -285,6 +285,8 @@ class HierarchyState:
     pinned: bool = False  # whether it is marked as unattended because voters left; see `policy.departure`
     short_of_votes_since: Instant | None = None  # since when its lease has depended on a stopping voter
     order: OrderWait = field(default_factory=OrderWait)
+    known_definition: KnownDefinition | None = None
+    reported_superseded: bool = False  # whether the alarm about a missed configuration change is raised
 
     @property
     def settled(self) -> bool:

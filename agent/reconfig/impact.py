@@ -22,6 +22,7 @@ from agent.core.enums import RUNS, Action, Health, Outcome, PeerStanding, Phase
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Cluster, Hierarchy, Resource
 from agent.core.node import Node
+from agent.core.policy.definitions import is_missed_change
 from agent.core.policy.switchback import preferred_node
 from agent.core.resources.machine import action_timeout_ms
 from agent.core.state import Activity, Goal
@@ -269,6 +270,19 @@ def in_service(node: Node) -> dict[HierarchyId, InService]:
     """Return the node and the resources of every hierarchy that is or may be running in the cluster."""
     locations = {spec.name: _locate(node, spec) for spec in node.state.cluster.hierarchies}
     return {name: service for name, service in locations.items() if service is not None}
+
+
+def exposed_to_change(node: Node, after: Cluster) -> dict[HierarchyId, InService]:
+    """Return the result of `in_service` without the hierarchies that already run elsewhere as in `after`.
+
+    This lets a node activate a change that it missed, even if the owner is unreachable.
+    """
+    missed = {spec.name for spec in after.hierarchies if is_missed_change(node.context, spec)}
+    return {
+        name: service
+        for name, service in in_service(node).items()
+        if name not in missed or service.node == node.state.me
+    }
 
 
 def _locate(node: Node, spec: Hierarchy) -> InService | None:

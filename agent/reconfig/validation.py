@@ -28,6 +28,7 @@ from agent.reconfig.impact import (
     describe_lost_replicas,
     describe_moves,
     describe_stopped_pools,
+    exposed_to_change,
     find_disruptions,
     in_service,
 )
@@ -257,7 +258,7 @@ class ChangeValidator:
 
     def plan(self, config: Config) -> Plan:
         """Compare `config` with the active configuration, given the resources that are now in service."""
-        return plan(self._context.config, config, in_service(self._node))
+        return plan(self._context.config, config, exposed_to_change(self._node, config.cluster))
 
     async def _reject_exposed_secrets(self, config: Config) -> None:
         """Raise ConfigRejectedError if `config` introduces a fencing secret that other users can read."""

@@ -16,12 +16,14 @@ from unittest.mock import patch
 
 from tests.simulation import (
     directed,
+    directed_definitions,
     directed_departure,
     directed_reach,
     directed_self_fencing,
     directed_strays,
     directed_voters,
     faults,
+    mutations_definitions,
     mutations_departure,
     mutations_operator,
     mutations_reach,
@@ -39,8 +41,10 @@ SCALE = 100
 SCHEDULES = directed.SCHEDULES | directed_voters.SCHEDULES | directed_reach.SCHEDULES
 SCHEDULES |= directed_self_fencing.SCHEDULES | directed_strays.SCHEDULES
 SCHEDULES |= directed_departure.SCHEDULES
+SCHEDULES |= directed_definitions.SCHEDULES
 # Importing these modules registers their mutants in MUTANTS.
 MUTANT_MODULES = (
+    mutations_definitions,
     mutations_operator,
     mutations_voters,
     mutations_reach,

@@ -72,6 +72,7 @@ class InServiceBody(msgspec.Struct, forbid_unknown_fields=True):
     # The term that the caller last saw. The request is rejected if the term has changed.
     term: int | None = None
     ignore_order: bool = False  # Start the hierarchy even if those in its `waits_for` are not in service.
+    use_local_config: bool = False  # Start on this node although it missed a configuration change.
 
 
 class StoppedBody(msgspec.Struct):
@@ -230,6 +231,12 @@ class ClusterEndpoints:
                 "the web console is not allowed to confirm that a host is powered off",
                 "use `kage in-service --owner-is-off` on a node",
             )
+        if body.use_local_config and not self.privileged:
+            raise HttpError(
+                403,
+                "the web console is not allowed to start a superseded configuration",
+                "use `kage in-service --use-local-config` on the node",
+            )
         if body.term not in {None, hierarchy.term}:
             text = (
                 f"the ownership of {hierarchy.name} has changed since you read its status: the term is now "
@@ -243,6 +250,7 @@ class ClusterEndpoints:
             node=node,
             owner_is_off=powered_off,
             ignore_order=body.ignore_order,
+            use_local_config=body.use_local_config,
         )
         return command_response(await self._await_with_timeout(self._core.command(command)))
 

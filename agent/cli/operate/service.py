@@ -30,7 +30,11 @@ def bring_in_service(options: Namespace) -> int:
         return _run_for_all(options, service_all.start)
     client = AgentClient(options.socket)
     response = client.bring_in_service(
-        options.name, options.node, options.owner_is_off, ignore_order=options.ignore_order
+        options.name,
+        options.node,
+        options.owner_is_off,
+        ignore_order=options.ignore_order,
+        use_local_config=options.use_local_config,
     )
     return await_result(client, options, response, in_service_on(options.node))
 
@@ -79,7 +83,7 @@ def _run_for_all(options: Namespace, run: Callable[[Namespace], int]) -> int:
         print_error("specify either a hierarchy or --all", "`kage status` lists the hierarchies")
         return exits.USAGE
     if options.no_wait or any(
-        getattr(options, name, None) for name in ("node", "owner_is_off", "ignore_order")
+        getattr(options, name, None) for name in ("node", "owner_is_off", "ignore_order", "use_local_config")
     ):
         text = "--all handles the hierarchies in dependency order and accepts only the option --timeout"
         print_error(text, "to use options other than --timeout, specify a single hierarchy instead of --all")

@@ -29,13 +29,19 @@ def _in_service(commands: CommandGroup) -> None:
         help="confirm that NODE, which owns the hierarchy or is waiting to be fenced, is powered off "
         "and runs no resources",
     )
+    all_help = "start all pools and hierarchies that `kage out-of-service --all` stopped, in dependency order"
+    add_hierarchy_or_all(parser, all_help)
+    parser.add_argument(
+        "--use-local-config",
+        action="store_true",
+        help="start the hierarchy on this node although the node missed a configuration change, "
+        "which may start resources that the change replaced or deleted",
+    )
     parser.add_argument(
         "--ignore-order",
         action="store_true",
         help="start the hierarchy this once even if the hierarchies in its waits_for are not in service",
     )
-    all_help = "start all pools and hierarchies that `kage out-of-service --all` stopped, in dependency order"
-    add_hierarchy_or_all(parser, all_help)
     add_wait_options(parser)
 
 

@@ -29,6 +29,7 @@ from agent.core.messages import (
 )
 from agent.core.phrases import message
 from agent.core.policy import (
+    definitions,
     in_sync_set,
     maintenance,
     manual_fence,
@@ -87,7 +88,8 @@ def execute_command(
         )
     match command:
         case BringInService():
-            return _bring_in_service(context, command, at)
+            start = _use_local_config if command.use_local_config else _bring_in_service
+            return start(context, command, at)
         case TakeOutOfService(hierarchy=name):
             return _take_out_of_service(context, name, at)
         case Recover():
@@ -122,9 +124,11 @@ def _bring_in_service(context: NodeContext, command: BringInService, at: Instant
         return _reject(reason)
     target = node or _first_eligible(context, name, at)
     if target is None:
+        missed = definitions.ineligibility_reason(context, name)
         prefix = f"{me} has recorded that {off} is powered off, but " if off is not None else ""
         status_command = "kage mirror status" if spec.replicated else "kage status"
-        return _reject(f"{prefix}no node is eligible to run {name}. Run `{status_command}` to see why")
+        advice = f"On {me}, {missed}" if missed else f"Run `{status_command}` to see why"
+        return _reject(f"{prefix}no node is eligible to run {name}. {advice}")
     if target != me:
         return (
             ForwardTo(target)
@@ -140,6 +144,33 @@ def _bring_in_service(context: NodeContext, command: BringInService, at: Instant
 def _ignore_order(context: NodeContext, name: HierarchyId, at: Instant) -> None:
     """Let the next start of the hierarchy on this node proceed without the hierarchies that it waits for."""
     context.machines[name].state.order.ignored_until = later(at, COMMAND_RETRY_MS)
+
+
+def _use_local_config(context: NodeContext, command: BringInService, at: Instant) -> Decision | ForwardTo:
+    """Start a hierarchy on this node although the node missed a change to the hierarchy's resources."""
+    name, me = command.hierarchy, context.state.me
+    hierarchy, owner = context.machines[name].state, context.authority.register(name).owner
+    if command.node not in {None, me}:
+        return _reject(f"--use-local-config applies only to the local node. Run it on {command.node}")
+    plain = replace(command, node=me, use_local_config=False)
+    if not definitions.is_superseded(context, name):
+        return _bring_in_service(context, plain, at)
+    if owner is not None and _is_alive(context, owner):
+        return _reject(
+            f"{name} is in service on {owner}, so {me} can get the current configuration from that node. "
+            f"To see the differences, run: kage config diff {owner}"
+        )
+    known = hierarchy.known_definition
+    definitions.accept_local(context, name)
+    decision = _bring_in_service(context, plain, at)
+    assert isinstance(decision, Decision), decision
+    if not decision.accepted:
+        hierarchy.known_definition = known
+        return decision
+    text = message("definition-overridden", node=me, hierarchy=name)
+    notice = notify(at, Kind.CONFIG_MISSED, Severity.ALARM, text, hierarchy=name)
+    effects = (*decision.effects, context.authority.persist(), notice)
+    return _accept(f"{decision.text} with its local configuration", effects)
 
 
 def _confirm_powered_off(context: NodeContext, name: HierarchyId, off: NodeId) -> Decision | None:

@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from agent.core.authority import extended_lease
 from agent.core.authority.election import ARBITER, Election
+from agent.core.authority.registers import is_copy
 from agent.core.authority.state import Claim, Stage
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.ids import Instant, later
@@ -99,7 +100,7 @@ def is_committed(election: Election) -> bool:
     votes = 1
     for peer in election.shared.peers:
         reported = election.peer_state(peer)
-        if reported is not None and reported[0] == election.register:
+        if reported is not None and is_copy(reported[0], election.register):
             votes += election.is_granted_by(reported[1])
     record = election.arbiter.record if election.arbiter is not None else None
     if record is not None and record.is_whole and record.register == election.register:

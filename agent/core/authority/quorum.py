@@ -19,7 +19,7 @@ from agent.core.authority.contract import AuthorityMode, AuthorityStatus
 from agent.core.authority.election import ARBITER, Election, ElectionContext
 from agent.core.authority.membership import merge_voter_lists
 from agent.core.authority.persistence import StoreTracker
-from agent.core.authority.registers import after_hold, after_release, is_newer
+from agent.core.authority.registers import after_hold, after_release, inherit_definition, is_newer
 from agent.core.authority.state import Claim, PendingEcho, QuorumState, Stage
 from agent.core.authority.voter import promise_duration_ms
 from agent.core.blocker import Blocker
@@ -214,7 +214,7 @@ class QuorumBased(AuthorityMode):
         election = self._elections[register.hierarchy]
         if register == election.register:
             return []
-        assert election.state.claim is not None, election.register
+        assert election.state.claim is not None or election.register.held, election.register
         return [election.set_register(replace(register, revision=election.register.revision + 1))]
 
     # Event handlers
@@ -358,7 +358,7 @@ class QuorumBased(AuthorityMode):
         election, spec = self._elections[register.hierarchy], self._cluster.hierarchy(register.hierarchy)
         if not is_newer(register, election.register, spec):
             return []
-        claim = election.state.claim
+        register, claim = inherit_definition(register, election.register), election.state.claim
         if register.owner is not None and register.term > election.register.term:
             self._clear_confirmed_off(register.owner)
             if claim is not None:

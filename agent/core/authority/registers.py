@@ -22,10 +22,32 @@ def is_newer(register: Register, other: Register, hierarchy: Hierarchy) -> bool:
     return _sort_key(register, hierarchy) > _sort_key(other, hierarchy)
 
 
-def _sort_key(register: Register, hierarchy: Hierarchy) -> tuple[int, int, bool, int, str]:
+def _sort_key(register: Register, hierarchy: Hierarchy) -> tuple[int, int, bool, int, str, int, str]:
     last = len(hierarchy.nodes)
     rank = hierarchy.rank(register.owner) if register.owner in hierarchy.nodes else last
-    return (register.term, register.revision, register.held, last - rank, register.owner or "")
+    definition = register.definition
+    version, digest = (definition.version, definition.digest) if definition is not None else (0, "")
+    return (
+        register.term,
+        register.revision,
+        register.held,
+        last - rank,
+        register.owner or "",
+        version,
+        digest,
+    )
+
+
+def inherit_definition(received: Register, local: Register) -> Register:
+    """Return a received register, with the local definition if an older agent has dropped that field."""
+    if received.definition is not None or local.definition is None:
+        return received
+    return replace(received, definition=local.definition)
+
+
+def is_copy(reported: Register, register: Register) -> bool:
+    """Return whether a peer's register equals `register`, apart from a definition that the peer dropped."""
+    return inherit_definition(reported, register) == register
 
 
 def after_takeover(

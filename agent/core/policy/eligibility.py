@@ -11,7 +11,7 @@ from agent.core.effects import Failure
 from agent.core.enums import RUNS, PeerStanding, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.model import Hierarchy
-from agent.core.policy import avoidance, maintenance, reachability, tracking
+from agent.core.policy import avoidance, definitions, maintenance, reachability, tracking
 from agent.core.policy.placement import Candidate, reported_ineligibility
 from agent.core.policy.replica_rules import REPLACED_DISK, REPLICA_DEFECTS
 
@@ -29,7 +29,7 @@ def ineligibility_reason(context: NodeContext, name: HierarchyId, at: Instant) -
         return "a resource cannot be removed on the node"
     if reason := maintenance.ineligibility_reason(context, name):
         return reason
-    if reason := identity_conflicts.conflict_reason(
+    if reason := definitions.ineligibility_reason(context, name) or identity_conflicts.conflict_reason(
         context.state, machine.spec, machine.state.candidacy.vouched_off
     ):
         return reason

@@ -27,6 +27,7 @@ from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.phrases import Phrase, Text, message
 from agent.core.policy import (
     adoption,
+    definitions,
     departure,
     maintenance,
     ordering,
@@ -375,10 +376,8 @@ def _bring_in_service(context: NodeContext, machine: HierarchyMachine, at: Insta
         return adoption.probe_again(context, machine, at)
     if machine.state.goal is Goal.PROBE and machine.running_actions:
         return adoption.cancel_probes(machine)
-    # The hierarchy may have kept running after this node's own replica left the in-sync set.
-    # A tracked check may likewise have stopped passing since this node became the owner.
-    if machine.is_down and (out_of_sync_reason(context, name) or tracking.ineligibility_reason(machine)):
-        return context.authority.release(name, at, successor=best_successor(context, name, at), held=False)
+    if (declined := _decline_start(context, machine, at)) is not None:
+        return declined
     if (waiting := ordering.delay_start(context, machine, at)) is not None:
         return waiting
     if strays.delays_own_start(context, machine, at):
@@ -394,6 +393,22 @@ def _bring_in_service(context: NodeContext, machine: HierarchyMachine, at: Insta
         if adoption.is_assumed_running(machine, spec):
             resource.activity = Activity.ACTIVE
     return effects + machine.set_goal(Goal.UP, at)
+
+
+def _decline_start(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
+    """Release the hierarchy or wait if this owner may not start it after all. Return None if it may."""
+    name = machine.spec.name
+    # The hierarchy may have kept running after this node's own replica left the in-sync set.
+    # A tracked check may likewise have stopped passing since this node became the owner.
+    # The votes may also have revealed a configuration change that this node missed.
+    is_superseded = definitions.is_superseded(context, name)
+    if machine.is_down and (
+        is_superseded or out_of_sync_reason(context, name) or tracking.ineligibility_reason(machine)
+    ):
+        return context.authority.release(name, at, successor=best_successor(context, name, at), held=False)
+    if is_superseded and not adoption.needs_no_start(machine):
+        return adoption.probe_again(context, machine, at)
+    return None
 
 
 def _continue_move(

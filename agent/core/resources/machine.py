@@ -331,7 +331,9 @@ class HierarchyMachine:
         return effects
 
     def _start_unless_delayed(self, spec: Resource, action: Action, at: Instant) -> list[Effect]:
-        """Start a restore or recovery, unless the resource may be running on a standby (`policy.strays`)."""
+        """Start a restore or recovery, unless it must wait for `policy.definitions` or `policy.strays`."""
+        if self.state.known_definition is not None and self.state.known_definition.uncommitted:
+            return []
         if self.state.strays.awaited:
             self.state.strays.delays_start = True
             return []
