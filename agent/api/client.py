@@ -24,6 +24,7 @@ from agent.api.errors import ApiError, NotOffered, Unreachable
 from agent.api.reports import (
     AnswerReport,
     AvailabilityReport,
+    ChangeReport,
     ConfigReport,
     ConfigText,
     ConsoleReport,
@@ -133,9 +134,9 @@ class AgentClient:
         """Return the settings and signing secrets that the web console needs to authenticate users."""
         return self._get("/v1/console", ConsoleReport)
 
-    def reload_config(self) -> AnswerReport:
+    def reload_config(self) -> ChangeReport:
         """Make the agent reload its configuration file."""
-        return self._command("/v1/config/reload")
+        return self._post_command("/v1/config/reload", None, ChangeReport)
 
     def preview_config(self) -> AnswerReport:
         """Describe the changes that `reload_config` would make, without making them.
@@ -144,15 +145,24 @@ class AgentClient:
         """
         return self._command("/v1/config/preview")
 
-    def apply_config(self, text: str, *, dry_run: bool, instead_of: str = "", name: str = "") -> AnswerReport:
+    def apply_config(
+        self, text: str, *, dry_run: bool, instead_of: str = "", name: str = "", force: bool = False
+    ) -> ChangeReport:
         """Activate the configuration `text` on all nodes or on none (two-phase commit).
 
         With `dry_run`, only validate the text and describe the changes. If `instead_of` is given, the change
         is rejected unless it equals the digest of the active configuration's text. `name` is the name of the
-        file that the text came from. The request can take up to `APPLIED_WITHIN_S` seconds.
+        file that the text came from. `force` overwrites versions that the agent has missed. The request can
+        take up to `APPLIED_WITHIN_S` seconds. Follow a pending change with `config_change`.
         """
-        body = msgspec.json.encode({"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name})
-        return self._command("/v1/config/apply", body)
+        body = {"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name}
+        if force:  # An agent of an earlier release rejects the field.
+            body["force"] = True
+        return self._post_command("/v1/config/apply", msgspec.json.encode(body), ChangeReport)
+
+    def config_change(self, change: str) -> ChangeReport:
+        """Return the current result of the configuration change with this id, or of the "latest" one."""
+        return self._get(f"/v1/config/changes/{_path_segment(change)}", ChangeReport)
 
     def force_quorum(self, nodes_are_off: list[str], *, dry_run: bool) -> AnswerReport:
         """Remove a lost majority of the voters. With `dry_run`, only describe the effects and the risk."""
@@ -362,11 +372,14 @@ class AgentClient:
         return self._decode(data, report)
 
     def _command(self, target: str, body: bytes | None = None) -> AnswerReport:
+        return self._post_command(target, body, AnswerReport)
+
+    def _post_command(self, target: str, body: bytes | None, report_type: type[T]) -> T:
         status, data = self._exchange("POST", target, body)
         # A 409 response also carries an `AnswerReport`, with the reason for the rejection.
         if status not in (200, 409):
             raise self._response_error(status, data)
-        return self._decode(data, AnswerReport)
+        return self._decode(data, report_type)
 
     def _exchange(self, method: str, target: str, body: bytes | None) -> tuple[int, bytes]:
         connection = _UnixConnection(self._path, self._timeout_s)

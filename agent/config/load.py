@@ -169,6 +169,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         # The order of the nodes is significant, so it is hashed separately from the sorted keys.
         digest=digest_of(json.dumps([document, draft.nodes], sort_keys=True)),
         text_digest=digest_of(text),
+        order=_order_digest(document),
         cluster=cluster,
         key_file=draft.cluster.key_file,
         paths=paths,
@@ -252,6 +253,20 @@ def _voter_count_violations(nodes: Collection[NodeId]) -> _Violations:
             f"{reason}. {_SPLIT_ADVICE}, or list some of the nodes in cluster.workers.",
         )
     }
+
+
+def _order_digest(document: dict[str, Any]) -> str:
+    """Hash the order of the rules, request classes and resources in a valid document.
+
+    Rules and classes are matched in file order, and independent resources start in file order.
+    """
+    resources = {
+        f"{kind}.{name}": list(table.get("resource", ()))
+        for kind in ("hierarchy", "pool")
+        for name, table in document.get(kind, {}).items()
+    }
+    matched = [list(document.get(kind, ())) for kind in ("rule", "class")]
+    return digest_of(json.dumps([matched, resources], sort_keys=True))
 
 
 def digest_of(text: str) -> str:

@@ -123,6 +123,9 @@ class Config:
     # Hash of the parsed content, as 12 hex digits. It ignores comments, line endings and the order of keys.
     digest: str
     text_digest: str  # Hash of the raw text, which agents of version 0.1 compare.
+    # Hash of the order of those tables whose order has an effect. `digest` must not cover it, because agents
+    # of earlier releases compare that.
+    order: str = ""
     cluster: Cluster
     key_file: Path
     paths: tuple[PathAddresses, ...]  # Sorted by priority.
@@ -154,6 +157,11 @@ class Config:
     # The keys, spellings and kits in the file that earlier releases cannot read, each with the first protocol
     # version that can. See `agent.config.additions`.
     new_syntax: Mapping[str, int] = field(default_factory=dict, compare=False)
+
+    @property
+    def content(self) -> str:
+        """Return a hash that is equal for two files only if they differ in nothing but comments or layout."""
+        return self.digest + self.order
 
     @property
     def arbiters(self) -> tuple[ArbiterParameters, ...]:

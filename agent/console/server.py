@@ -143,6 +143,7 @@ class Console:
                 Route("/v1/drills", self.drill, methods=["POST"]),
                 Route("/v1/config", with_admin_token),
                 Route("/v1/config/plan", with_admin_token, methods=["POST"]),
+                Route("/v1/config/changes/{change}", with_admin_token),
                 Route("/v1/config/apply", with_admin_token, methods=["POST"]),
                 Route("/v1/mirrors/{tag}/force", with_admin_token, methods=["POST"]),
                 Route("/v1/mirrors/{tag}/wipe", with_admin_token, methods=["POST"]),

@@ -1,13 +1,15 @@
-"""Cluster-wide configuration changes by two-phase commit, and catch-up for nodes that missed a change.
+"""The coordinator of cluster-wide configuration changes, and catch-up for nodes that missed a change.
 
-In the first phase, every reachable node validates the configuration against its own host and reserves itself
-for the change. In the second phase, every reachable node activates it.
+A change is a two-phase commit, which docs/development/protocol.md specifies. In the first phase, every
+reachable node checks the base version, validates the configuration against its own host and reserves itself.
+In the second phase, the nodes that must stop resources activate the configuration, and then the others do.
 
 Invariants:
 - No node changes unless every reachable node has accepted the configuration and the coordinator has quorum.
   Two network partitions therefore cannot apply different changes, except when each of two nodes owns a
   hierarchy through the arbiter's vote.
-- Each node admits one change at a time.
+- A change continues if its caller is cancelled. Once one node has activated it, the other nodes catch up even
+  if the coordinator crashes.
 - A node that missed a change adopts it on its return if its own configuration is an earlier version. If its
   configuration has diverged, or its file has local edits, nothing is overwritten and an alarm reports the
   difference.
@@ -16,14 +18,17 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Mapping
-from typing import Literal, NamedTuple
+import secrets
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import NamedTuple
 
 import msgspec
 
-from agent.comm.rpc import Method, PeerUnavailableError, json_of
+from agent.comm.rpc import PeerUnavailableError
+from agent.config.load import digest_of
+from agent.config.model import Config
 from agent.config.resolve.workers import is_worker
 from agent.config.toml.editor import ConfigEditError
 from agent.core.effects import Kind, Severity
@@ -32,63 +37,50 @@ from agent.core.ids import NodeId
 from agent.core.messages import RpcRequest
 from agent.core.phrases import Phrase, Text, message
 from agent.core.protocol_version import NEW_MESSAGE_TYPES
+from agent.i18n import in_english
+from agent.reconfig import protocol
 from agent.reconfig.arbiter_migration import ArbiterMigration
 from agent.reconfig.drift import ActiveVersion, DriftDetector, HierarchyConflicts, describe_drift
-from agent.reconfig.history import PendingVersion, Version
-from agent.reconfig.reload import PREVIEW_TIMEOUT_S, Reloader
+from agent.reconfig.history import Version
+from agent.reconfig.impact import stop_timeout_s
+from agent.reconfig.participant import (
+    CONFIGURATION,
+    VALIDATE_TIMEOUT_S,
+    ConfigRequest,
+    ConfigResponse,
+    Participant,
+)
+from agent.reconfig.progress import ChangeResult, format_responses, state_in, summarize
+from agent.reconfig.protocol import RESERVATION_TIMEOUT_S, Base, Lineage, State
+from agent.reconfig.reload import Reloader
+from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.context import ServiceContext
-from agent.runtime.result import Rejection, Result, Status, join_lines
+from agent.runtime.result import Rejection, Status, join_lines
 
-# RPC timeouts for validating a configuration, for activating it, and for a query.
-VALIDATE_TIMEOUT_S, COMMIT_TIMEOUT_S, QUERY_TIMEOUT_S = PREVIEW_TIMEOUT_S + 4.0, 12.0, 3.0
-RESERVATION_TIMEOUT_S = (
-    60.0  # A reservation expires after this time if the coordinator never commits or releases it.
-)
+COMMIT_TIMEOUT_S = 12.0  # After this time, the caller gets a pending result and the commit continues.
+QUERY_TIMEOUT_S = 3.0
+COMMIT_POLL_S = 0.25  # the interval between queries for the state of a commit
 POLL_INTERVAL_S = 5.0  # the interval between comparisons with the peers' configurations
-# Peers with the same digest are queried too, at this interval, because the digest does not cover comments.
+# Peers with the same digest are queried too, at this interval, because the digest does not cover comments or
+# the order of tables.
 QUERY_ALL_INTERVAL_S = 30.0
-RECENT_VERSION_AGE_S = (
-    600.0  # Replacing a version younger than this is reported, as the operator may not know of it.
-)
-CATCH_UP_RETRY_S = (
-    60.0  # A rejected catch-up is retried, because a missing script may have been installed since.
-)
+# Replacing a version younger than this is reported, as the operator may not know of it.
+RECENT_VERSION_AGE_S = 600.0
+# A rejected catch-up is retried, because a missing script may have been installed since.
+CATCH_UP_RETRY_S = 60.0
 MAX_TEXT_LENGTH = 700_000  # in characters; a text of this length always fits into one RPC message
 
-_log = logging.getLogger(__name__)
+_Responses = dict[NodeId, ConfigResponse]
 
 
-class _ConfigRequest(msgspec.Struct, frozen=True):
-    """An RPC request for a step of the two-phase commit, or for a peer's version or configuration text."""
+class _Commit(NamedTuple):
+    """The second phase of a change that this node coordinates."""
 
-    do: Literal["preview", "reserve", "free", "apply", "version", "text"]
-    by: str = ""  # the node that coordinates the change
-    number: int = 0  # the new version number, or 0 if the change creates no version
-    text: str = ""
-    name: str = ""  # the name of the file that `text` came from, for error messages
-    user: str = ""  # the user who requested the change
-
-
-class _ConfigResponse(msgspec.Struct, frozen=True):
-    """An RPC response with the result of the request and the responder's latest configuration version."""
-
-    accepted: bool = True
-    words: str = ""  # the result message, in English
-    number: int = 0  # the number of the responder's latest version
-    time: float = 0.0  # the Unix time at which that version was activated
-    digest: str = ""
-    applied: bool = False  # whether that version was applied cluster-wide
-    earlier: list[str] = []  # the digests of the responder's earlier versions
-    text: str = ""
-    warnings: tuple[str, ...] = ()
-
-
-CONFIGURATION = Method(
-    "configuration",
-    json_of(_ConfigRequest),
-    json_of(_ConfigResponse),
-    max(VALIDATE_TIMEOUT_S, COMMIT_TIMEOUT_S, QUERY_TIMEOUT_S),
-)
+    task: asyncio.Task[None]
+    request: ConfigRequest
+    responses: _Responses  # the latest response of each participant, which the task updates
+    notes: Text  # the messages that follow those of the nodes
+    warnings: tuple[str, ...]
 
 
 class _RejectedCatchUp(NamedTuple):
@@ -100,7 +92,7 @@ class _RejectedCatchUp(NamedTuple):
 
 
 class ConfigCoordinator:
-    """Coordinator and participant of cluster-wide configuration changes on one node.
+    """Coordinator of cluster-wide configuration changes on one node.
 
     It also compares this node's configuration with those of its peers, to catch up on missed changes and to
     report configuration drift.
@@ -110,16 +102,19 @@ class ConfigCoordinator:
         self._context, self._reloader = context, reloader
         self._history = reloader.history
         self.versions = self._history.versions
-        # The node that coordinates the change in progress, and the time at which its reservation expires.
-        self._reservation: tuple[str, float] = "", 0.0
+        self._participant = Participant(context, reloader)
+        self._is_preparing = False
+        self._commit: _Commit | None = None  # the latest one
+        self._reordered = set[NodeId]()  # the peers that have this node's digest but another order of tables
         self._rejected_catch_up = _RejectedCatchUp()
         self._drift = DriftDetector(context.config.cluster.nodes, context.me)
         self._conflicts = conflicts
         self._next_query_all_s = 0.0
         self._arbiter_migration = ArbiterMigration(
-            context, reloader.validator, lambda text: self.apply(text, dry_run=False)
+            context,
+            reloader.validator,
+            lambda text: self.apply(text, dry_run=False, base_digest=context.config.text_digest),
         )
-        context.rpc.register(CONFIGURATION, self._handle_request)
 
     async def run(self) -> None:
         """Load the version history, then catch up with peers and check for drift until cancelled."""
@@ -129,66 +124,215 @@ class ConfigCoordinator:
             await self._compare_with_peers(self._context.clock.monotonic())
 
     async def apply(
-        self, text: str, *, dry_run: bool, base_digest: str = "", name: str = "", user: str = ""
-    ) -> Result:
+        self,
+        text: str,
+        *,
+        dry_run: bool,
+        base_digest: str = "",
+        name: str = "",
+        user: str = "",
+        force: bool = False,
+    ) -> ChangeResult:
         """Validate `text` on every reachable node, and activate it on all of them if none rejects it.
 
-        The status is REJECTED if any node rejects the change. Otherwise it describes this node only: it is
-        DONE even while a peer is still pending, which only the message shows.
+        The status is DONE if the configuration is active on all of these nodes, and REJECTED if it is active
+        on none and never will be. Otherwise it is PENDING, and `progress` reports the result later.
 
         Args:
             text: The new configuration.
             dry_run: Only validate the configuration and report its effects.
-            base_digest: The digest of the text that `text` was derived from. If it is given and no longer
-                matches the active text, the change is rejected, so that no concurrent change is lost.
+            base_digest: The digest of the text that `text` was derived from. If it is given and any node has
+                a later version, the change is rejected, so that no concurrent change is lost.
             name: The name of the file that `text` came from, for error messages.
             user: The user who requested the change.
+            force: Overwrite cluster-wide versions that other nodes have and this node has missed.
         """
-        me, reachable = self._context.me, self._reachable_peers()
-        if rejection := await self._history.check_loaded() or self._check_can_apply(text, reachable):
-            return Result.rejected(rejection)
-        if base_digest not in {"", self._context.config.text_digest}:
-            return Result.rejected(self._stale_base_message())
-        self._reservation = me, self._context.clock.monotonic() + RESERVATION_TIMEOUT_S
+        rejection = await self._history.check_loaded()
+        reachable, lineage = self._reachable_peers(), self._participant.lineage()
+        if rejection := rejection or self._check_can_apply(text, reachable):
+            return ChangeResult(Status.REJECTED, rejection.message)
+        if base_digest not in {"", lineage.text_digest}:
+            return ChangeResult(Status.REJECTED, self._stale_base_message(lineage))
+        self._is_preparing = True
         try:
             requested, text = text, await self._arbiter_migration.add_former_arbiter(text, name)
+            base = Base(lineage=lineage, text_digest=digest_of(text), is_explicit=bool(base_digest))
+            request = ConfigRequest(
+                "preview" if dry_run else "reserve",
+                self._context.me,
+                text=text,
+                name=name,
+                user=user,
+                attempt=secrets.token_hex(8),
+                base=None if force else base,
+            )
             arbiter_note = "" if text == requested else message("both-arbiters-vote")
-            request = _ConfigRequest("preview" if dry_run else "reserve", me, text=text, name=name)
-            _, checks = await self._run_on_all(
-                reachable, request, self._reloader.preview(text, name), VALIDATE_TIMEOUT_S
-            )
-            accepted, warnings = all(response.accepted for response in checks.values()), checks[me].warnings
-            if dry_run or not accepted:
-                await self._run_on_all(reachable, _ConfigRequest("free", me), _no_op(), QUERY_TIMEOUT_S)
-                if accepted:
-                    return Result.done(join_lines(_format_responses(checks), arbiter_note), warnings)
-                unchanged = "" if dry_run else message("apply-unchanged")
-                return Result.rejected(join_lines(_format_responses(checks, only_rejections=True), unchanged))
-            previous = self.versions.newest
-            number = 0 if self._is_active_everywhere(text, checks) else self._next_number(checks)
-            request = _ConfigRequest("apply", me, number, text, user=user)
-            local_result, commits = await self._run_on_all(
-                reachable, request, self._commit(request), COMMIT_TIMEOUT_S
-            )
+            prepared = await self._prepare(request, [self._context.me, *reachable], base, arbiter_note)
         except ConfigEditError as error:
-            return Result.rejected(str(error))
+            return ChangeResult(Status.REJECTED, str(error))
         finally:
-            self._reservation = "", 0.0
-        unreachable = (node for node in self._remaining_nodes() if node not in {me, *reachable})
-        summary = join_lines(
-            message("apply-version", number=number) if number else "",
-            _format_responses(commits),
-            arbiter_note,
-            *map(self._catch_up_message, unreachable),
-            _replacement_note(previous, self._context.clock.time()) if number else "",
+            self._is_preparing = False
+        if isinstance(prepared, ChangeResult):
+            return prepared
+        await asyncio.wait({prepared.task}, timeout=COMMIT_TIMEOUT_S)
+        return self._result_of(prepared)
+
+    async def progress(self, change: str = "") -> ChangeResult | None:
+        """Return the current result of the change with this id, by default of this node's latest change.
+
+        Any node can do this, also after a restart. Return None if there has been no cluster-wide change.
+        """
+        context, commit = self._context, self._commit
+        is_running = commit is not None and not commit.task.done()
+        latest = commit.request.change if commit and is_running else self._participant.latest_change
+        if not (change := change or latest):
+            return None
+        if commit is not None and commit.request.change != change:
+            commit = None
+        if commit is not None:
+            result = self._result_of(commit)
+            if is_running or result.status is Status.DONE:
+                return result
+            if result.status is Status.REJECTED and change not in self._history.known():
+                return result
+        alive = [peer for peer in context.peers if context.cluster.peer_status(peer) is PeerStanding.ALIVE]
+        has_quorum = context.cluster.has_majority(context.clock.boottime_ms())
+        missing = [node for node in self._remaining_nodes() if node not in {context.me, *alive}]
+        responses = await self._send([context.me, *alive], ConfigRequest("version", change=change))
+        states = [response.state or State.UNKNOWN for response in responses.values()]
+        status = protocol.outcome(states, has_quorum=has_quorum, is_complete=not missing)
+        notes = join_lines(*map(self._catch_up_message, missing))
+        return summarize(status, change, responses, context.config, notes=notes)
+
+    async def _prepare(
+        self, request: ConfigRequest, nodes: list[NodeId], base: Base, arbiter_note: Text
+    ) -> ChangeResult | _Commit:
+        """Run the first phase. Return the result if the change ends here, or else start the second phase."""
+        context, dry_run = self._context, request.do == "preview"
+        try:
+            config = await self._reloader.validator.read(request.text, request.name)
+        except ConfigRejectedError:  # Every node reports the error below.
+            config = context.config
+        checks = await self._send(nodes, request, VALIDATE_TIMEOUT_S)
+        for node, check in checks.items():
+            if check.accepted and check.lineage is None and check.digest != config.digest:
+                conflict = request.base and protocol.check_base_for_older_agent(
+                    base, check.number, check.digest, applied=check.applied
+                )
+                checks[node] = (
+                    ConfigResponse(accepted=False, words=in_english(conflict)) if conflict else check
+                )
+        if refusals := {node: check for node, check in checks.items() if not check.accepted}:
+            await self._release(nodes, request)
+            unchanged = "" if dry_run else message("apply-unchanged")
+            return ChangeResult(Status.REJECTED, join_lines(format_responses(refusals), unchanged))
+        notes, warnings = (
+            join_lines(arbiter_note, *_overwritten_edits(base, checks)),
+            checks[context.me].warnings,
         )
-        return Result(
-            local_result.status
-            if all(response.accepted for response in commits.values())
-            else Status.REJECTED,
-            summary,
-            warnings,
+        if dry_run:
+            return ChangeResult(Status.DONE, join_lines(format_responses(checks), notes), warnings)
+        request = self._commit_request(request, checks)
+        notes = join_lines(
+            notes,
+            *(self._catch_up_message(node) for node in self._remaining_nodes(config) if node not in nodes),
+            _replacement_note(self.versions.newest, context.clock.time()) if request.number else "",
         )
+        retiring = self._reloader.validator.plan(config).retiring
+        owners = self._reloader.validator.nodes_running(retiring).intersection(nodes)
+        timeout_s = RESERVATION_TIMEOUT_S + stop_timeout_s(context.config.cluster, retiring)
+        responses = dict.fromkeys(nodes, ConfigResponse(state=State.PREPARED))
+        task = asyncio.create_task(self._run_commit(request, responses, owners, timeout_s), name="apply")
+        self._commit = _Commit(task, request, responses, notes, warnings)
+        return self._commit
+
+    def _commit_request(self, request: ConfigRequest, checks: _Responses) -> ConfigRequest:
+        """Build the request of the second phase. Its number is 0 if the text is already active everywhere."""
+        config, newest = self._context.config, self.versions.newest
+        lineages = [check.lineage for check in checks.values() if check.lineage is not None]
+        if (
+            newest is not None
+            and config.text == request.text
+            and all(check.applied and check.digest == config.digest for check in checks.values())
+            and all(lineage.applied == newest.id for lineage in lineages)
+        ):
+            return msgspec.structs.replace(request, do="apply", change=newest.id)
+        number = 1 + max((check.lineage or check).number for check in checks.values())
+        return msgspec.structs.replace(
+            request,
+            do="apply",
+            number=number,
+            change=protocol.version_id(number, digest_of(request.text)),
+            ancestors=protocol.merge_ancestors(lineage.known for lineage in lineages),
+        )
+
+    async def _run_commit(
+        self, request: ConfigRequest, responses: _Responses, owners: Collection[NodeId], timeout_s: float
+    ) -> None:
+        """Run the second phase: first on the `owners` of the resources that must stop, then on the others.
+
+        If no owner activates the change, the other nodes are released and never receive it.
+        """
+        others = [node for node in responses if node not in owners]
+        if owners:
+            await self._commit_on(owners, request, responses, timeout_s)
+            if not any(responses[node].state in {State.ACTIVE, State.AWAITING_RESTART} for node in owners):
+                await self._release(others, request)
+                responses.update(dict.fromkeys(others, ConfigResponse(state=State.IDLE)))
+                return
+        await self._commit_on(others, request, responses, timeout_s)
+
+    async def _commit_on(
+        self, nodes: Collection[NodeId], request: ConfigRequest, responses: _Responses, timeout_s: float
+    ) -> None:
+        """Commit on `nodes`, and update `responses` until each has finished or is unreachable, or time is up.
+
+        Querying the other participants renews their reservations.
+        """
+        context, waiting = self._context, list(nodes)
+        query = ConfigRequest("version", request.by, attempt=request.attempt, change=request.change)
+        deadline = context.clock.monotonic() + timeout_s
+
+        async def advance(node: NodeId) -> None:
+            if node not in nodes:
+                await self._send([node], query)
+            elif responses[node].state is State.PREPARED:  # The commit has not arrived yet.
+                responses[node] = ConfigResponse(state=State.COMMITTING)
+                responses.update(await self._send([node], request, COMMIT_TIMEOUT_S))
+            else:
+                responses.update(await self._send([node], query))
+
+        reserved = list[NodeId]()
+        while waiting:
+            await asyncio.gather(*map(advance, [*waiting, *reserved]))
+            reserved = [
+                node for node in responses if node not in nodes and responses[node].state is State.PREPARED
+            ]
+            waiting = [
+                node
+                for node in waiting
+                if responses[node].state in {State.PREPARED, State.COMMITTING, State.UNKNOWN}
+                and (node == context.me or not context.rpc.unavailable_reason(node))
+                and context.clock.monotonic() < deadline
+            ]
+            await asyncio.sleep(COMMIT_POLL_S if waiting else 0)
+
+    def _result_of(self, commit: _Commit) -> ChangeResult:
+        """Return the result of a change that this node coordinates, from the responses so far."""
+        states = [response.state or State.UNKNOWN for response in commit.responses.values()]
+        result = summarize(
+            protocol.outcome(states, has_quorum=True, is_complete=True),
+            commit.request.change,
+            commit.responses,
+            self._context.config,
+            notes=commit.notes,
+            is_new=bool(commit.request.number),
+        )
+        return replace(result, warnings=commit.warnings if result.accepted else ())
+
+    async def _release(self, nodes: Collection[NodeId], request: ConfigRequest) -> None:
+        if request.do != "preview":
+            await self._send(nodes, ConfigRequest("free", request.by, attempt=request.attempt))
 
     async def fetch_text(self, node: NodeId) -> str | Rejection:
         """Return the text of a node's active configuration, or the reason why it is unavailable."""
@@ -197,7 +341,7 @@ class ConfigCoordinator:
         if node == self._context.me:
             return self._context.config.text
         try:
-            return (await self._call(node, _ConfigRequest("text"), QUERY_TIMEOUT_S)).text
+            return (await self._call(node, ConfigRequest("text"), QUERY_TIMEOUT_S)).text
         except PeerUnavailableError as error:
             return Rejection(message("about", what=node, why=str(error)))
 
@@ -210,8 +354,8 @@ class ConfigCoordinator:
         if is_worker(context.me, context.config):
             voters = " or ".join(context.config.guests)
             return Rejection(message("apply-on-worker", node=context.me, voters=voters))
-        if self._is_reserved():
-            return Rejection(message("apply-busy-retry", node=self._reservation[0]))
+        if coordinator := self._busy_with():
+            return Rejection(message("apply-busy-retry", node=coordinator))
         if len(text) > MAX_TEXT_LENGTH:
             return Rejection(message("apply-too-long", length=len(text), limit=MAX_TEXT_LENGTH))
         missing = [peer for peer in context.peers if peer not in reachable]
@@ -224,12 +368,10 @@ class ConfigCoordinator:
             return None
         return Rejection(message("apply-no-majority", missing=missing))
 
-    def _remaining_nodes(self) -> list[NodeId]:
-        """Return the configured nodes, except those whose host a pending restart will remove or replace."""
-        active, pending = (
-            self._context.config,
-            self._reloader.rolling_restart.pending_config or self._context.config,
-        )
+    def _remaining_nodes(self, new: Config | None = None) -> list[NodeId]:
+        """Return the configured nodes, except those whose host `new` or a pending restart removes."""
+        active = self._context.config
+        pending = new or self._reloader.rolling_restart.pending_config or active
         retired = Counter(pending.cluster.replaced) - Counter(active.cluster.replaced)
         return [node for node in active.cluster.nodes if node not in retired]
 
@@ -239,114 +381,45 @@ class ConfigCoordinator:
             return message("apply-later", node=node)
         return message("apply-later-by-hand", node=node, source=str(self._context.config.source))
 
-    def _stale_base_message(self) -> Phrase:
+    def _stale_base_message(self, lineage: Lineage) -> Phrase:
         """Return the rejection message for a change that is based on an outdated configuration text."""
         newest = self.versions.newest
         if newest is None:
             return message("apply-stale-base")
+        if lineage.number != newest.number:
+            return message("apply-stale-pending", number=lineage.number)
         if newest.text != self._context.config.text:
             return message("apply-stale-comments", number=newest.number)
         return message("apply-stale-version", number=newest.number, node=newest.node)
 
-    def _is_active_everywhere(self, text: str, responses: Mapping[str, _ConfigResponse]) -> bool:
-        """Return whether `text` was already applied cluster-wide and is active on all responding nodes."""
-        config, newest = self._context.config, self.versions.newest
-        peers = [response for name, response in responses.items() if name != self._context.me]
-        is_active_locally = newest is not None and newest.applied and config.text == text
-        return is_active_locally and all(
-            response.applied and response.digest == config.digest for response in peers
-        )
+    def _busy_with(self) -> str:
+        """Return the coordinator of the change that occupies this node, or "" if there is none."""
+        if self._is_preparing or (self._commit is not None and not self._commit.task.done()):
+            return self._context.me
+        return self._participant.busy_with
 
-    def _next_number(self, responses: Mapping[str, _ConfigResponse]) -> int:
-        newest = self.versions.newest
-        return 1 + max(
-            [newest.number if newest else 0, *(response.number for response in responses.values())]
-        )
+    async def _send(
+        self, nodes: Collection[NodeId], request: ConfigRequest, timeout_s: float = QUERY_TIMEOUT_S
+    ) -> _Responses:
+        """Send `request` to `nodes`, which may include this node, and return a response for each.
 
-    def _is_reserved(self) -> bool:
-        return bool(self._reservation[0]) and self._context.clock.monotonic() < self._reservation[1]
-
-    async def _run_on_all(
-        self, peers: list[NodeId], request: _ConfigRequest, local: Awaitable[Result], timeout_s: float
-    ) -> tuple[Result, Mapping[str, _ConfigResponse]]:
-        """Send `request` to `peers` while awaiting `local`, the same step on this node.
-
-        Return the local result and the response of every node, starting with this node. A peer that does not
-        respond counts as having rejected the request.
+        A peer that does not respond has not accepted the request, and its state is unknown.
         """
-        remote = self._context.rpc.call_all(peers, CONFIGURATION, request, timeout_s=timeout_s)
-        local_result, (replies, failures) = await asyncio.gather(local, remote)
-        replies |= {
-            peer: _ConfigResponse(accepted=False, words=str(failure)) for peer, failure in failures.items()
-        }
-        local_response = _ConfigResponse(
-            accepted=local_result.accepted, words=local_result.text, warnings=local_result.warnings
-        )
-        return local_result, {self._context.me: local_response, **{peer: replies[peer] for peer in peers}}
 
-    async def _call(self, peer: NodeId, request: _ConfigRequest, timeout_s: float) -> _ConfigResponse:
+        async def send(node: NodeId) -> ConfigResponse:
+            if node == self._context.me:
+                return await self._participant.handle(request)
+            try:
+                response = await self._call(node, request, timeout_s)
+            except PeerUnavailableError as error:
+                return ConfigResponse(accepted=False, words=str(error), state=State.UNKNOWN)
+            return msgspec.structs.replace(response, state=state_in(response, request))
+
+        return dict(zip(nodes, await asyncio.gather(*map(send, nodes)), strict=True))
+
+    async def _call(self, peer: NodeId, request: ConfigRequest, timeout_s: float) -> ConfigResponse:
         """Send a configuration request to one peer. Raise PeerUnavailableError if it does not respond."""
         return await self._context.rpc.call(peer, CONFIGURATION, request, timeout_s=timeout_s)
-
-    async def _handle_request(self, request: _ConfigRequest) -> _ConfigResponse:
-        """Handle a peer's RPC request, and add this node's latest configuration version to the response."""
-        result = await self._execute(request)
-        newest = self.versions.newest
-        return _ConfigResponse(
-            accepted=result.accepted,
-            words=result.text,
-            number=newest.number if newest else 0,
-            time=newest.time if newest else 0.0,
-            digest=self._context.config.digest,
-            applied=newest is not None and newest.applied,
-            earlier=[version.digest for version in self.versions.all()[:-1]],
-            text=self._context.config.text if request.do == "text" else "",
-        )
-
-    async def _execute(self, request: _ConfigRequest) -> Result:
-        """Execute one step of a peer's two-phase commit, reserving or releasing this node as required."""
-        if request.do in {"version", "text"}:
-            return await _no_op()
-        if request.do == "preview":
-            return await self._reloader.preview(request.text, request.name)
-        if rejection := await self._history.check_loaded():
-            return Result.rejected(rejection)
-        if self._is_reserved() and self._reservation[0] != request.by:
-            return Result.rejected(message("apply-busy", node=self._reservation[0]))
-        self._reservation = request.by, self._context.clock.monotonic() + RESERVATION_TIMEOUT_S
-        try:
-            if request.do == "reserve":
-                return await self._reloader.preview(request.text, request.name)
-            return await (self._commit(request) if request.do == "apply" else _no_op())
-        finally:
-            if request.do != "reserve":
-                self._reservation = "", 0.0
-
-    async def _commit(self, request: _ConfigRequest, *, late: bool = False) -> Result:
-        """Write the requested configuration to the file, activate it and record it in the version history.
-
-        A request with version number 0 creates no new version. `late` means that this node is catching up on
-        a change that it missed.
-        """
-        number, text = request.number, request.text
-        version = Version(
-            number=number,
-            digest="",
-            text=text,
-            time=self._context.clock.time(),
-            node=request.by,
-            applied=True,
-        )
-        how = message("applied-while-away" if late else "applied-to-all")
-        how = message("applied-by", how=how, user=request.user) if request.user else how
-        self._history.pending = PendingVersion(version, how) if number else None
-        result = await self._reloader.apply(text)
-        if result.accepted:
-            # The reload records no version if the same text was already active through a local edit.
-            self._history.record(self._context.config)
-        else:
-            self._history.pending = None
-        return result
 
     async def _compare_with_peers(self, at_s: float) -> None:
         """Compare configurations with reachable peers, catch up if needed, and update the drift alarms.
@@ -355,7 +428,7 @@ class ConfigCoordinator:
         """
         local_digest, infos = self._context.config.digest, self._context.cluster.peer_info()
         matches = {
-            peer: infos[peer].config_digest == local_digest
+            peer: infos[peer].config_digest == local_digest and peer not in self._reordered
             for peer in self._reachable_peers()
             if peer in infos
         }
@@ -363,7 +436,7 @@ class ConfigCoordinator:
         if query_all:
             self._next_query_all_s = at_s + QUERY_ALL_INTERVAL_S
         for peer, is_same in matches.items():
-            if (query_all or not is_same) and not self._is_reserved():
+            if (query_all or not is_same) and not self._busy_with():
                 await self._catch_up(peer)
         for peer in self._drift.drifted_peers(matches, at_s):
             should_report = self._drift.should_report(peer, matches)
@@ -382,12 +455,13 @@ class ConfigCoordinator:
     async def _inspect_drift(self, peer: NodeId, *, should_report: bool) -> None:
         """Fetch the configuration of a drifted peer, and raise the alarm if `should_report` is set."""
         try:
-            response = await self._call(peer, _ConfigRequest("text"), QUERY_TIMEOUT_S)
+            response = await self._call(peer, ConfigRequest("text"), QUERY_TIMEOUT_S)
         except PeerUnavailableError:
             return
         await self._conflicts.record_config(peer, response.digest, response.text)
         newest = self.versions.newest
-        if should_report and newest is not None and response.number and response.digest != newest.digest:
+        differs = response.digest != self._context.config.digest or peer in self._reordered
+        if should_report and newest is not None and response.number and differs:
             local = ActiveVersion(self._context.me, newest.number, newest.text, newest.time)
             remote = ActiveVersion(peer, response.number, response.text, response.time)
             text = describe_drift(local, remote, self._conflicts.conflicts_with(peer))
@@ -397,41 +471,65 @@ class ConfigCoordinator:
     async def _catch_up(self, peer: NodeId) -> None:
         """Adopt the peer's configuration if it was applied cluster-wide and this node's is older."""
         try:
-            response = await self._call(peer, _ConfigRequest("version"), QUERY_TIMEOUT_S)
-            newest, local_digest = self.versions.newest, self._context.config.digest
-            is_outdated = (
-                newest is not None and newest.number < response.number and local_digest in response.earlier
-            )
-            recently_rejected = (
-                self._rejected_catch_up.digest == response.digest
-                and self._context.clock.monotonic() < self._rejected_catch_up.retry_at
-            )
-            if (
-                not response.applied
-                or not is_outdated
-                or recently_rejected
-                or await self._reloader.is_edited()
-            ):
+            response = await self._call(peer, ConfigRequest("version"), QUERY_TIMEOUT_S)
+            config = self._context.config
+            self._reordered.discard(peer)
+            if response.digest == config.digest and response.order not in {"", config.order}:
+                self._reordered.add(peer)
+            if not self._should_adopt(response) or await self._reloader.is_edited():
                 return
-            if (
-                response.digest == local_digest
-                and newest is not None
-                and newest.text != self._context.config.text
-            ):
-                return  # Catching up would overwrite local comment edits that no version contains.
-            text = (await self._call(peer, _ConfigRequest("text"), QUERY_TIMEOUT_S)).text
+            response = await self._call(peer, ConfigRequest("text"), QUERY_TIMEOUT_S)
         except PeerUnavailableError:
             return
-        result = await self._reloader.preview(text, committed=True)
-        if result.accepted:
-            result = await self._commit(_ConfigRequest("apply", peer, response.number, text), late=True)
-        if result.accepted:
+        if not self._should_adopt(response):  # Either node may have changed since the first query.
+            return
+        local, remote = self._participant.lineage(), response.lineage or Lineage()
+        request = ConfigRequest(
+            "apply",
+            peer,
+            response.number,
+            response.text,
+            change=remote.applied,
+            base=Base(lineage=local, text_digest=digest_of(response.text), is_explicit=True),
+            ancestors=remote.known,
+        )
+        result = await self._participant.catch_up(request, local)
+        if result is None or result.accepted:
             return
         previous, retry_at = self._rejected_catch_up, self._context.clock.monotonic() + CATCH_UP_RETRY_S
         self._rejected_catch_up = _RejectedCatchUp(response.digest, result.text, retry_at)
         if previous[:2] != self._rejected_catch_up[:2]:
             warning = message("config-not-taken", number=response.number, peer=peer, why=result.message)
             self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, warning)
+
+    def _should_adopt(self, response: ConfigResponse) -> bool:
+        """Return whether to catch up now with the version that a peer has reported as active."""
+        config, newest, rejected = self._context.config, self.versions.newest, self._rejected_catch_up
+        if newest is None or not response.applied:
+            return False
+        if rejected.digest == response.digest and self._context.clock.monotonic() < rejected.retry_at:
+            return False
+        if (
+            response.digest == config.digest
+            and response.order in {"", config.order}
+            and newest.text != config.text
+        ):
+            return False  # Catching up would overwrite local comment edits that no version contains.
+        if response.lineage is None:
+            return newest.number < response.number and config.digest in response.earlier
+        is_active = response.lineage.number == response.number  # Otherwise the peer awaits a restart.
+        return is_active and protocol.may_catch_up(self._participant.lineage(), response.lineage)
+
+
+def _overwritten_edits(base: Base, checks: Mapping[NodeId, ConfigResponse]) -> list[Phrase]:
+    """Return a note for each node whose own file edit the change replaces."""
+    return [
+        message("apply-replaces-edit", number=lineage.number, node=node)
+        for node, check in checks.items()
+        if (lineage := check.lineage) is not None
+        and lineage.text_digest != base.text_digest
+        and not base.lineage.includes_edit(lineage)
+    ]
 
 
 def _replacement_note(version: Version | None, now: float) -> Text:
@@ -443,20 +541,3 @@ def _replacement_note(version: Version | None, now: float) -> Text:
     if version is None or not version.applied or age_s >= RECENT_VERSION_AGE_S:
         return ""
     return message("apply-replaces", number=version.number, node=version.node, seconds=f"{max(age_s, 0):.1f}")
-
-
-async def _no_op() -> Result:
-    return Result.done()
-
-
-def _format_responses(responses: Mapping[str, _ConfigResponse], *, only_rejections: bool = False) -> str:
-    """Format the nodes' responses as "nodes: message" lines, grouping nodes that sent the same message."""
-    nodes_by_message = defaultdict[str, list[str]](list)
-    for name, response in responses.items():
-        if not (only_rejections and response.accepted):
-            nodes_by_message[response.words].append(name)
-    return "\n".join(
-        f"{', '.join(names)}: {line}"
-        for node_message, names in nodes_by_message.items()
-        for line in node_message.splitlines() or [""]
-    )

@@ -7,6 +7,7 @@ Invariants:
 - The history holds at most `MAX_VERSIONS` versions and `MAX_TOTAL_BYTES` of text. The latest version is
   retained even if it is larger.
 - A history file that has not been read yet, or cannot be read, is never overwritten.
+- A cluster-wide version is on disk, in the history or as the pending version, before it is activated.
 """
 
 from __future__ import annotations
@@ -20,18 +21,19 @@ from typing import NamedTuple
 
 import msgspec
 
+from agent.config.load import digest_of
 from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.core.phrases import Text, message
 from agent.i18n import in_english
+from agent.reconfig.protocol import Lineage, merge_ancestors, version_id
 from agent.runtime.result import Rejection
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
 
 HISTORY_FILE = "configurations.json"  # the version history, in the state directory
-PENDING_RESTART_FILE = (
-    "waiting.json"  # in the state directory: a version applied cluster-wide that awaits a restart
-)
+# In the state directory: a cluster-wide version that is being committed or awaits a restart
+PENDING_RESTART_FILE = "waiting.json"
 MAX_VERSIONS = 50
 MAX_TOTAL_BYTES = 4 << 20  # the total size of all configuration texts in the history
 DISK_TIMEOUT_S, LOAD_RETRY_S = 5.0, 5.0
@@ -50,6 +52,14 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     node: str  # the node that created the version
     # True if applied cluster-wide, False if it came from an edit of the node's own file
     applied: bool = False
+    order: str = ""  # see `Config.order`; "" if an earlier release recorded the version
+    change: str = ""  # the id of a cluster-wide version; "" if an earlier release recorded the version
+    ancestors: tuple[str, ...] = ()  # the ids of the cluster-wide versions that this version supersedes
+
+    @property
+    def id(self) -> str:
+        """Return the id under which all nodes know this cluster-wide version."""
+        return self.change or version_id(self.number, digest_of(self.text))
 
 
 class Versions:
@@ -93,6 +103,10 @@ class Versions:
         """Return the most recent version with this number, or None if there is none."""
         return next((version for version in reversed(self._all) if version.number == number), None)
 
+    def set_order(self, order: str) -> None:
+        """Set the order of the latest version, which an earlier release did not record."""
+        self._all[-1] = msgspec.structs.replace(self._all[-1], order=order)
+
     def add(self, version: Version) -> None:
         """Append a newly activated version, and drop the oldest versions that exceed the size limits."""
         self._all.append(version)
@@ -114,7 +128,7 @@ class PendingVersion(NamedTuple):
 
 
 def save_pending_restart(state_dir: Path, pending: PendingVersion) -> None:
-    """Persist a version that awaits a rolling restart. Raise OSError if the write fails.
+    """Persist a version that is about to be committed. Raise OSError if the write fails.
 
     If the agent is killed before its turn to restart, its next run resumes waiting with this version.
     """
@@ -145,6 +159,7 @@ class ConfigHistory:
         self.versions = Versions(path)
         self.pending: PendingVersion | None = None
         self._me, self._disk, self._loaded = me, DiskRunner(DISK_TIMEOUT_S), asyncio.Event()
+        self._saving: asyncio.Task[bool] | None = None
 
     async def open(self, config: Config) -> None:
         """Load the history, retrying until the file is readable, then record the startup configuration."""
@@ -156,8 +171,56 @@ class ConfigHistory:
                     "Cannot read the configuration history %s; retrying: %s", self.versions.path, error
                 )
                 await asyncio.sleep(LOAD_RETRY_S)
+        # The previous run may have been killed after it saved a configuration, but before it recorded that.
+        with suppress(OSError):
+            state_dir = self.versions.path.parent
+            saved = await self._disk.run(lambda: read_pending_restart(state_dir, config.text))
+            if saved is not None and saved.version.id not in self.known():
+                self.pending = self.pending or saved
         self.record(config)
         self._loaded.set()
+
+    def known(self) -> tuple[str, ...]:
+        """Return the ids of the cluster-wide versions in the history, and of their ancestors."""
+        applied = [version for version in self.versions.all() if version.applied]
+        return merge_ancestors((*version.ancestors, version.id) for version in applied)
+
+    def lineage(self, active: Config, awaiting_restart: Config | None) -> Lineage:
+        """Return the lineage of the version that awaits a restart, or otherwise of the active version."""
+        versions, known, config = list(self.versions.all()), self.known(), active
+        pending = self.pending.version if self.pending is not None else None
+        if pending is not None and awaiting_restart is not None and awaiting_restart.text == pending.text:
+            config, known = awaiting_restart, merge_ancestors((known, pending.ancestors, (pending.id,)))
+            versions.append(msgspec.structs.replace(pending, digest=config.digest, order=config.order))
+        if not versions:
+            return Lineage()
+        start = max((index for index, version in enumerate(versions) if version.applied), default=0)
+        return Lineage(
+            number=versions[-1].number,
+            node=versions[-1].node,
+            digest=config.digest,
+            content=config.content,
+            text_digest=config.text_digest,
+            applied=versions[start].id if versions[start].applied else "",
+            known=known,
+            recent=tuple(version.digest + version.order for version in versions[start:]),
+            earlier=tuple(version.digest for version in versions[:-1]),
+        )
+
+    async def sync(self) -> None:
+        """Wait until the history is on disk, then make the stored pending version equal to `pending`.
+
+        If the history cannot be saved, the stored pending version remains, so that the next run records it.
+        """
+        if not self._loaded.is_set() or (self._saving is not None and not await asyncio.shield(self._saving)):
+            return
+        state_dir, pending = self.versions.path.parent, self.pending
+        with suppress(OSError):  # A leftover record matters only if the file gets the same text again.
+            await self._disk.run(
+                lambda: (
+                    save_pending_restart(state_dir, pending) if pending else clear_pending_restart(state_dir)
+                )
+            )
 
     async def check_loaded(self) -> Rejection | None:
         """Wait briefly for the history to load, and return a rejection if it is still not loaded.
@@ -178,9 +241,12 @@ class ConfigHistory:
             return "a new configuration"
         if expected is not None and expected.version.text == config.text:
             self.pending = None
-            version = msgspec.structs.replace(expected.version, digest=config.digest, time=time.time())
+            version = msgspec.structs.replace(
+                expected.version, digest=config.digest, order=config.order, time=time.time()
+            )
             label = message("version-applied", number=version.number, node=version.node, how=expected.how)
-        elif newest is not None and newest.digest == config.digest:
+        elif newest is not None and newest.digest == config.digest and newest.order in {"", config.order}:
+            self.versions.set_order(config.order)
             return message("version", number=newest.number)
         else:
             version = Version(
@@ -189,14 +255,17 @@ class ConfigHistory:
                 text=config.text,
                 time=time.time(),
                 node=self._me,
+                order=config.order,
             )
             label = message("version-from-file", number=version.number)
         self.versions.add(version)
         self._saving = asyncio.create_task(self._save(), name="versions")
         return label
 
-    async def _save(self) -> None:
+    async def _save(self) -> bool:
         try:
             await self._disk.run(self.versions.save)
         except OSError as error:
             _log.warning("Cannot save the configuration history: %s", error)
+            return False
+        return True

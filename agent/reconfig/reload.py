@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Protocol
 
 from agent.comm import keys
@@ -41,8 +42,8 @@ from agent.reconfig.active import (
     replace_config_file,
     save_config,
 )
-from agent.reconfig.history import ConfigHistory, clear_pending_restart
-from agent.reconfig.impact import altered_resources, describe_moves, describe_stopped_pools
+from agent.reconfig.history import ConfigHistory, PendingVersion, read_pending_restart, save_pending_restart
+from agent.reconfig.impact import altered_resources, describe_moves, describe_stopped_pools, stop_timeout_s
 from agent.reconfig.key_reload import KeyFile
 from agent.reconfig.rejected_file import FileRejection, report_rejection
 from agent.reconfig.rolling_restart import RollingRestart
@@ -124,6 +125,7 @@ class Reloader:
         self._started = self._secrets_checked = False
         self._lock = asyncio.Lock()
         self._tasks = set[asyncio.Task[Result]]()
+        self._latest_reload: asyncio.Task[Result] | None = None
 
     async def start(self) -> None:
         """Save the active configuration, then reload the files once the state of all resources is known.
@@ -181,15 +183,18 @@ class Reloader:
         Return a PENDING result if the reload takes longer than `RESPONSE_TIMEOUT_S`. The reload then
         continues in the background.
         """
-        return await self._result_or_pending(self._reload_all())
+        task = self._latest_reload = self._create_task(self._reload_all())
+        await asyncio.wait({task}, timeout=RESPONSE_TIMEOUT_S)
+        return _result_or_pending(task)
 
-    async def apply(self, text: str) -> Result:
-        """Write `text` to the configuration file and activate it, or restore the file on rejection.
+    @property
+    def timeout_s(self) -> float:
+        """Return the longest time that a reload can take."""
+        return change_timeout_s(self._context.config)
 
-        Return a PENDING result if the change takes longer than `RESPONSE_TIMEOUT_S`. The change then
-        continues in the background.
-        """
-        return await self._result_or_pending(self._apply(text))
+    def reload_result(self) -> Result | None:
+        """Return the current result of the latest `reload`, or None if this agent has not run one."""
+        return None if self._latest_reload is None else _result_or_pending(self._latest_reload)
 
     async def apply_and_wait(self, text: str) -> Result:
         """Write `text` to the configuration file, activate it, and wait for the result without a timeout.
@@ -197,21 +202,13 @@ class Reloader:
         The previous file is restored if the change is rejected. The change continues if the caller is
         cancelled.
         """
-        return await asyncio.shield(self._create_task(self._apply(text)))
+        return await asyncio.shield(self._create_task(self.commit(text)))
 
     def _create_task(self, reloading: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         task = asyncio.create_task(reloading, name="reload")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
-
-    async def _result_or_pending(self, reloading: Coroutine[Any, Any, Result]) -> Result:
-        """Run a reload as a task, and return its result or, after `RESPONSE_TIMEOUT_S`, a PENDING result."""
-        task = self._create_task(reloading)
-        await asyncio.wait({task}, timeout=RESPONSE_TIMEOUT_S)
-        if task.done():
-            return task.result()
-        return Result(Status.PENDING, message("reload-in-progress"))
 
     async def preview(self, text: str | None = None, name: str = "", *, committed: bool = False) -> Result:
         """Validate a configuration without activating it, and return its effects or its rejection.
@@ -233,7 +230,7 @@ class Reloader:
                 config = await self.validator.read(text, name)
                 if not committed:
                     await self.validator.check_readable_everywhere(config)
-                if config.digest == self._context.config.digest:
+                if config.content == self._context.config.content:
                     summary = message("would-change-nothing", source=str(self._source), digest=config.digest)
                     if config.text != self._context.config.text:
                         summary = message("would-change-comments", digest=config.digest)
@@ -260,23 +257,50 @@ class Reloader:
 
         No operator requested this reload, so a change that would stop or move a resource is rejected.
         """
-        try:
-            text = await self._disk.run(lambda: read_text(self._source))
-            resumes = await self._disk.run(lambda: self.rolling_restart.restore_pending_restart(text))
-        except (ConfigError, OSError):
-            text, resumes = "", False  # The reload below reports the error.
         async with self._lock:
-            if (
-                self.rolling_restart.pending_config is not None
-                and text == self.rolling_restart.pending_config.text
-            ):
-                return  # This text is already waiting for its rolling restart.
-            if text != self._context.config.text:
-                await self._reload(explicit=False, may_restart=lambda _: resumes)
-            else:
+            try:
+                text, interrupted = await self._disk.run(self._read_file_and_pending_version)
+            except (ConfigError, OSError):
+                text, interrupted = "", None  # The reload below reports the error.
+            awaiting_restart = self.rolling_restart.pending_config
+            if awaiting_restart is not None and text == awaiting_restart.text:
+                return
+            if text == self._context.config.text:
                 self.rejection = None
-                await self._cancel_pending_restart()
+                await self._settle_pending_version()
+            elif interrupted is not None:
+                await self._resume_commit(interrupted)
+            else:
+                await self._reload(explicit=False)
             await self.key_file.reload(explicit=False)
+
+    async def has_interrupted_commit(self, change: str) -> bool:
+        """Return whether the file may still hold the version `change`, so that a reload could activate it."""
+        try:
+            _, pending = await self._disk.run(self._read_file_and_pending_version)
+        except ConfigError:
+            return False
+        except OSError:
+            return True
+        return pending is not None and pending.version.id == change
+
+    def _read_file_and_pending_version(self) -> tuple[str, PendingVersion | None]:
+        text = read_text(self._source)
+        return text, read_pending_restart(self._context.state_dir, text)
+
+    async def _resume_commit(self, pending: PendingVersion) -> None:
+        """Complete a commit that the previous run left unfinished, or undo it if it would stop a resource.
+
+        After an undo, this node catches up if another node has activated the version.
+        """
+        self.history.pending, active_text = pending, self._context.config.text
+        if (await self._reload(explicit=False, may_restart=lambda _: True)).accepted:
+            return
+        self.history.pending = None
+        with suppress(OSError):  # If this fails, the file is reported as rejected until it changes.
+            await self._disk.run(lambda: replace_config_file(self._source, active_text, pending.version.text))
+            self.rejection = None
+            await self.history.sync()
 
     async def _reload_all(self) -> Result:
         async with self._lock:
@@ -290,28 +314,54 @@ class Reloader:
             status, message("clauses", clauses=(result.message, key_result.message)), result.warnings
         )
 
-    async def _apply(self, text: str) -> Result:
+    async def commit(
+        self,
+        text: str,
+        version: PendingVersion | None = None,
+        *,
+        precondition: Callable[[], Text | None] = lambda: None,
+        await_owners: bool = False,
+    ) -> Result:
+        """Write a text that the cluster has accepted to the file and activate it, or restore the file.
+
+        The result is PENDING if the change awaits a rolling restart.
+
+        Args:
+            text: The new configuration.
+            version: The cluster-wide version to record, if the change creates one.
+            precondition: Returns a reason to reject the change. No other change can intervene after the call.
+            await_owners: Wait for peers that are stopping resources for the same change.
+        """
         async with self._lock:
             await self._wait_until_settled(SETTLE_TIMEOUT_S)
-            active_text = self._context.config.text
+            if reason := precondition():
+                return Result.rejected(reason)
+            superseded, active_text = self.history.pending, self._context.config.text
+
+            def write() -> tuple[Callable[[], None], Path | None]:
+                if version is not None:
+                    save_pending_restart(self._context.state_dir, version)
+                return replace_config_file(self._source, text, active_text)
+
             try:
-                restore_file, backup = await self._disk.run(
-                    lambda: replace_config_file(self._source, text, active_text)
-                )
+                restore_file, backup = await self._disk.run(write)
             except OSError as error:
-                return Result.rejected(
-                    message("config-unwritable", source=str(self._source), why=str(error.strerror))
-                )
+                path = str(error.filename or self._source)
+                return Result.rejected(message("config-unwritable", source=path, why=str(error.strerror)))
+            self.history.pending = version
             # The first phase of the apply checked the other conditions for a restart. If one of them has
             # ceased to hold since, the rolling restart waits for it.
             result = await self._reload(
                 explicit=True,
-                committed=True,
+                committed=text,
+                await_owners=await_owners,
                 may_restart=lambda needs: not (needs.changed_resources or needs.disruptions),
             )
             if not result.accepted:
+                self.history.pending = superseded
                 with suppress(OSError):  # If this fails, the file is reported as rejected until it changes.
                     await self._disk.run(restore_file)
+                    await self.history.sync()
             elif backup is not None:
                 backup_note = message("config-edits-saved", source=str(self._source), copy=str(backup))
                 return replace(result, message=join_lines(result.message, backup_note))
@@ -321,31 +371,30 @@ class Reloader:
         self,
         *,
         explicit: bool,
-        committed: bool = False,
+        committed: str | None = None,
+        await_owners: bool = False,
         may_restart: Callable[[RestartRequiredError], bool] = lambda _: False,
     ) -> Result:
         """Read the configuration file, and activate it, schedule a rolling restart for it, or reject it.
 
         `explicit` means that an operator requested the change. `may_restart` decides whether a change that
-        requires a restart is scheduled or rejected. `committed` means that the cluster has already accepted
-        the text, so the other nodes can read it.
+        requires a restart is scheduled or rejected. `committed` is the file's text if the cluster has already
+        accepted it, so that the other nodes can read it. See `commit` for `await_owners`.
         """
         digest, before = "", self._context.config
         try:
-            config = await self.validator.read()
+            config = await self.validator.read(committed)
             digest = config.digest
-            if not committed:
+            if committed is None:
                 await self.validator.check_readable_everywhere(config)
             try:
-                status, summary = Status.DONE, await self._activate(config, explicit=explicit)
-                await self._cancel_pending_restart()
+                summary = await self._activate(config, explicit=explicit, await_owners=await_owners)
+                status = Status.DONE
+                await self._settle_pending_version()
             except RestartRequiredError as error:
                 if not may_restart(error):
                     raise
                 self.rolling_restart.schedule(config)
-                # Without this record, an agent that is killed before its turn reports the manual steps.
-                with suppress(OSError):
-                    await self._disk.run(self.rolling_restart.persist_pending_restart)
                 status, summary = Status.PENDING, message("restart-for-config")
         except ConfigRejectedError as error:
             self._report_rejection(error.message, digest, repeat=explicit)
@@ -353,13 +402,15 @@ class Reloader:
         self.rejection = None
         return Result(status, summary, _new_warnings(before, config))
 
-    async def _cancel_pending_restart(self) -> None:
-        """Cancel a pending rolling restart, because a later change has superseded its configuration."""
-        if self.rolling_restart.pending_config is not None:
-            self.rolling_restart.pending_config = None
-            # A leftover record only matters if the file gets the same text again: this node then restarts.
-            with suppress(OSError):
-                await self._disk.run(lambda: clear_pending_restart(self._context.state_dir))
+    async def _settle_pending_version(self) -> None:
+        """Record the pending version if it is active. Otherwise, drop it and its restart as superseded."""
+        self.rolling_restart.pending_config = None
+        pending = self.history.pending
+        if pending is not None and pending.version.text == self._context.config.text:
+            self.history.record(self._context.config)
+        else:
+            self.history.pending = None
+        await self.history.sync()
 
     def _report_rejection(self, reason: Text, digest: str, *, repeat: bool = True) -> None:
         consequence = message("config-stays")
@@ -368,14 +419,14 @@ class Reloader:
             digest=digest,
         )
 
-    async def _activate(self, config: Config, *, explicit: bool) -> Text:
+    async def _activate(self, config: Config, *, explicit: bool, await_owners: bool) -> Text:
         """Validate and activate `config`, and return a summary. Raise ConfigRejectedError if it is rejected.
 
         Unless an operator requested the change (`explicit`), it may not stop a resource or a pool instance,
         or move a hierarchy.
         """
         target, before = self._target, self._context.config
-        if config.digest == before.digest:
+        if config.content == before.content:
             if config.text == before.text:
                 return message("changed-nothing", source=str(self._source), digest=config.digest)
             await self._save(config)
@@ -390,10 +441,11 @@ class Reloader:
         moves = describe_moves(target.node, config.cluster)
         if moves and not explicit:
             raise ConfigRejectedError(message("saving-moves-nothing", clauses=moves))
-        await self.validator.wait_for_peers(config, plan.retiring)
+        if not await_owners:
+            await self.validator.wait_for_peers(config, plan.retiring)
         active = self.validator.active_resources()
         with self._abort_on_failure():
-            await self._commit(config, plan, kits)
+            await self._switch(config, plan, kits, await_owners=await_owners)
         self.loaded_time = time.time()
         self._context.emit(
             Kind.CONFIG_LOADED, Severity.INFO, message("config-in-force", which=self.history.record(config))
@@ -426,7 +478,9 @@ class Reloader:
                 raise fatal from error
             raise
 
-    async def _commit(self, config: Config, plan: Plan, kits: Mapping[Tag, Kit[Any]]) -> None:
+    async def _switch(
+        self, config: Config, plan: Plan, kits: Mapping[Tag, Kit[Any]], *, await_owners: bool
+    ) -> None:
         """Stop the resources that `config` replaces or removes, then save and activate it.
 
         If a step fails, roll back and raise ConfigRejectedError.
@@ -434,6 +488,9 @@ class Reloader:
         target, before = self._target, self._context.config
         await self._stop_resources(target.node, plan.retiring)
         try:
+            if await_owners:  # Two owners that waited before they stop their own resources would deadlock.
+                timeout_s = stop_timeout_s(before.cluster, plan.retiring)
+                await self.validator.wait_for_peers(config, plan.retiring, timeout_s)
             await self._save(config)
         except ConfigRejectedError:
             target.feed(Retiring(boottime_ms(), ()))
@@ -479,13 +536,7 @@ class Reloader:
         """
         if not any(map(node.context.resource_is_active, tags)):
             return
-        timeouts_ms = [
-            resource.limits.remove_ms
-            for spec in node.state.cluster.hierarchies
-            for resource in spec.resources
-            if resource.tag in tags
-        ]
-        deadline = boottime_ms() + sum(timeouts_ms) + 1_000 * len(timeouts_ms)
+        deadline = boottime_ms() + 1_000 * stop_timeout_s(node.state.cluster, tags)
         self._target.feed(Retiring(boottime_ms(), tags))
         while active := [tag for tag in tags if node.context.resource_is_active(tag)]:
             records = [hierarchy.resources for hierarchy in node.state.hierarchies.values()]
@@ -522,6 +573,15 @@ class Reloader:
             keys_are_saved = False
         if not keys_are_saved:
             keyring.save(directory / SAVED_KEYS_FILE)
+
+
+def change_timeout_s(config: Config) -> float:
+    """Return the longest time that a node with `config` needs to validate a change and stop resources."""
+    return SETTLE_TIMEOUT_S + PREVIEW_TIMEOUT_S + stop_timeout_s(config.cluster, config.resources)
+
+
+def _result_or_pending(reload: asyncio.Task[Result]) -> Result:
+    return reload.result() if reload.done() else Result(Status.PENDING, message("reload-in-progress"))
 
 
 def _may_be_serving(node: Node, tag: Tag) -> bool:

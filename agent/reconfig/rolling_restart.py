@@ -31,12 +31,7 @@ from agent.core.phrases import message
 from agent.core.policy import preconditions
 from agent.reconfig.active import save_config
 from agent.reconfig.arbiter_migration import check_new_arbiters
-from agent.reconfig.history import (
-    ConfigHistory,
-    clear_pending_restart,
-    read_pending_restart,
-    save_pending_restart,
-)
+from agent.reconfig.history import ConfigHistory, clear_pending_restart
 from agent.reconfig.impact import in_service
 from agent.reconfig.joint_restart import JointRestart
 from agent.reconfig.startup import restart_disruptions
@@ -114,25 +109,6 @@ class RollingRestart:
         )
         self.pending_config = config
         self._scheduled.set()
-
-    def persist_pending_restart(self) -> None:
-        """Persist the pending version, so that an agent that is killed before its turn resumes waiting.
-
-        Performs blocking disk I/O.
-        """
-        if self._history.pending is not None:
-            save_pending_restart(self._context.state_dir, self._history.pending)
-
-    def restore_pending_restart(self, text: str) -> bool:
-        """Restore the pending version if the previous run was killed while waiting to restart with `text`.
-
-        Return whether there was such a version. Performs blocking disk I/O.
-        """
-        pending = read_pending_restart(self._context.state_dir, text)
-        if pending is None or text == self._context.config.text:
-            return False
-        self._history.pending = pending
-        return True
 
     async def run(self) -> None:
         """Wait for a scheduled restart and for this node's turn, then stop the agent and return."""

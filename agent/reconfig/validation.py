@@ -236,13 +236,16 @@ class ChangeValidator:
             altered=altered_resources(self._context.config, config),
         )
 
-    async def wait_for_peers(self, config: Config, tags: Collection[Tag]) -> None:
+    async def wait_for_peers(
+        self, config: Config, tags: Collection[Tag], stop_timeout_s: float = 0.0
+    ) -> None:
         """Wait until no peer runs any of the resources in `tags` under a configuration other than `config`.
 
         If this node dropped the old definition of such a resource, it could start the same managed object a
-        second time. Raise ConfigRejectedError after `PEER_RELOAD_TIMEOUT_S`.
+        second time. `stop_timeout_s` is the time that the peers get to stop the resources. Raise
+        ConfigRejectedError if no report shows that they did by `PEER_RELOAD_TIMEOUT_S` later.
         """
-        deadline = self._context.clock.monotonic() + PEER_RELOAD_TIMEOUT_S
+        deadline = self._context.clock.monotonic() + stop_timeout_s + PEER_RELOAD_TIMEOUT_S
         while outdated := self._outdated_peers(config, tags):
             if self._context.clock.monotonic() > deadline:
                 locations = [
@@ -251,6 +254,11 @@ class ChangeValidator:
                 ]
                 raise ConfigRejectedError(message("config-peer-behind", clauses=locations))
             await asyncio.sleep(PEER_RELOAD_TIMEOUT_S / 20)
+
+    def nodes_running(self, tags: Collection[Tag]) -> set[NodeId]:
+        """Return the nodes on which any of the resources in `tags` is or may be running."""
+        services = in_service(self._node).values()
+        return {service.node for service in services if not set(service.tags).isdisjoint(tags)}
 
     def active_resources(self) -> set[Tag]:
         """Return the tags of the resources that are or may be running on this node."""

@@ -39,7 +39,8 @@ from agent.core.messages import AskKit, Command
 from agent.pools.reports import MonitoringStatus, Order, PoolShown
 from agent.pools.start_order import Together
 from agent.reconfig.history import Version, Versions
-from agent.runtime.result import Rejection, Result
+from agent.reconfig.progress import ChangeResult
+from agent.runtime.result import Rejection, Result, Status
 from agent.services.approvals import Task
 from agent.services.explain import Explanation
 from tests.api.example_reports import move_plan, status
@@ -81,6 +82,9 @@ class FakeAgent:
         self.status_error: Exception | None = None
         self.hangs = False  # If true, asynchronous calls never return.
         self.call_started = threading.Event()  # Set when an asynchronous call has started.
+        self.change_results = list[
+            ChangeResult
+        ]()  # The successive results of a change; the last one repeats.
         self.reports = self.core = self
         self.services = Services(
             reloader=_Reloader(self),
@@ -204,6 +208,9 @@ class _Reloader(_Service):
     async def reload(self) -> Result:
         return await self._record(self._agent.reloads, "reload")
 
+    def reload_result(self) -> Result | None:
+        return None
+
     async def preview(self) -> Result:
         return await self._record(self._agent.reloads, "dry run")
 
@@ -214,10 +221,19 @@ class _ConfigCoordinator(_Service):
         self.versions = Versions(Path("/nowhere"))
         self.versions.add(Version(number=1, digest="d1", text=TEXT, time=1.0, node="db-01"))
 
-    async def apply(self, text: str, *, dry_run: bool, base_digest: str, name: str, user: str) -> Result:
+    async def apply(
+        self, text: str, *, dry_run: bool, base_digest: str, name: str, user: str, force: bool
+    ) -> ChangeResult:
         await self._agent._start_call()
         self._agent.applied += [] if dry_run else [text]
-        return Result.from_answer("refuse" not in text, f"{'would' if dry_run else 'did'}: {text}")
+        if self._agent.change_results:
+            return await self.progress("")
+        status = Status.REJECTED if "refuse" in text and not force else Status.DONE
+        return ChangeResult(status, f"{'would' if dry_run else 'did'}: {text}")
+
+    async def progress(self, change: str) -> ChangeResult | None:
+        results = self._agent.change_results
+        return results.pop(0) if len(results) > 1 else next(iter(results), None)
 
     async def fetch_text(self, node: str) -> str | Rejection:
         return TEXT.replace("a", "b") if node == "db-02" else Rejection(f"no node is named {node}")

@@ -15,7 +15,9 @@ from agent.daemon import build_reloader
 from agent.i18n import in_english
 from agent.reconfig.apply import CONFIGURATION, VALIDATE_TIMEOUT_S
 from agent.reconfig.drift import DRIFT_AFTER_S
+from agent.reconfig.participant import ConfigRequest, ConfigResponse
 from agent.reconfig.startup import select_startup_config
+from agent.runtime.result import Status
 from tests.support.in_process_agent import ME, NAME, PEER, make_agent, notices_of_kind, running
 from tests.support.in_process_pair import DEAD_AFTER, WEB, running_node, running_pair, text, until_b_stands_by
 from tests.support.messages import english, fields, shows
@@ -314,3 +316,74 @@ async def test_pending_restart_is_restored_after_agent_is_killed(tmp_path: Path,
         assert reloader.rolling_restart.pending_config is not None
         assert reloader.rolling_restart.pending_config.text == longer
         assert not notices_of_kind(agent, "config-refused")
+
+
+@pytest.mark.usefixtures("compared_by_hand")
+@on_loop
+async def test_node_that_missed_a_version_cannot_undo_it_without_force(tmp_path: Path, text: str) -> None:
+    async with running_node(tmp_path / "a", ME, text) as a:
+        assert (await a.coordinator.apply(text + WEB, dry_run=False)).status is Status.DONE
+        async with running_node(tmp_path / "b", PEER, text) as b:
+            await until(
+                lambda: not (a.agent.rpc.unavailable_reason(PEER) or b.agent.rpc.unavailable_reason(ME))
+            )
+            for base in ("", digest_of(text)):
+                stale = await b.coordinator.apply(f"{text}# mine", dry_run=False, base_digest=base)
+                assert stale.status is Status.REJECTED
+                assert f"a: {english('apply-behind', number=2)}" in stale.text
+            assert a.agent.config.text == text + WEB
+            forced = await b.coordinator.apply(f"{text}# mine", dry_run=False, force=True)
+            assert forced.accepted, forced.text
+            await until(lambda: a.agent.config.text == b.agent.config.text == f"{text}# mine")
+
+
+@on_loop
+async def test_file_edit_on_peer_conflicts_with_named_base_and_is_reported_otherwise(
+    tmp_path: Path, text: str
+) -> None:
+    async with running_pair(tmp_path, text) as (a, b):
+        b.file.write_text(text + WEB)
+        assert (await b.reloader.reload()).accepted
+        stale = await a.coordinator.apply(f"{text}# mine", dry_run=False, base_digest=digest_of(text))
+        assert f"b: {english('apply-stale-version', number=2, node='b')}" in stale.text
+        replacing = await a.coordinator.apply(f"{text}# mine", dry_run=False)
+        assert english("apply-replaces-edit", number=2, node="b") in replacing.text
+
+
+@pytest.mark.usefixtures("compared_by_hand")
+@on_loop
+async def test_order_of_rules_is_a_change_and_counts_as_drift(tmp_path: Path, text: str) -> None:
+    wide, narrow = (f'[rule.{name}]\nanswer = "status 403"\n' for name in ("wide", "narrow"))
+    async with running_pair(tmp_path, text + wide + narrow) as (a, b):
+        before = a.agent.config
+        swapped = await a.coordinator.apply(text + narrow + wide, dry_run=False)
+        assert shows(swapped.text, "config-activated")
+        assert a.digest == before.digest, "agents of earlier releases compute the same digest"
+        assert a.agent.config.content == b.agent.config.content != before.content
+        b.file.write_text(before.text)
+        assert shows((await b.reloader.reload()).text, "config-activated")
+        assert [version.number for version in b.coordinator.versions.all()] == [1, 2, 3]
+        for at_s in (0.0, 1.0, DRIFT_AFTER_S + 1):
+            await a.coordinator._compare_with_peers(at_s)
+        assert len(notices_of_kind(a.agent, "config-apart")) == 1
+
+
+@pytest.mark.usefixtures("compared_by_hand")
+@on_loop
+async def test_coordinator_checks_base_and_result_for_agent_of_earlier_release(
+    tmp_path: Path, text: str
+) -> None:
+    async with running_pair(tmp_path, text) as (a, b):
+        reported = {"number": 2, "digest": "another", "applied": True}
+
+        async def respond_like_earlier_release(request: ConfigRequest) -> ConfigResponse:
+            if request.do == "apply":
+                reported["number"] = request.number
+            return ConfigResponse(**reported)
+
+        b.agent.rpc.register(CONFIGURATION, respond_like_earlier_release)
+        stale = await a.coordinator.apply(text + WEB, dry_run=False)
+        assert f"b: {english('apply-behind', number=2)}" in stale.text
+        reported["digest"] = a.digest
+        applied = await a.coordinator.apply(text + WEB, dry_run=False)
+        assert (applied.status, reported["number"]) == (Status.DONE, 3)

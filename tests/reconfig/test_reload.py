@@ -381,7 +381,7 @@ async def test_apply_and_wait_returns_final_result_despite_response_timeout(
     reloader = build_reloader(agent)
     monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 0.0)
     async with running(agent):
-        assert (await reloader.apply("[")).message == message("reload-in-progress")
+        assert (await reloader.reload()).message == message("reload-in-progress")
         assert not (await reloader.apply_and_wait("[")).accepted
 
 

@@ -39,7 +39,7 @@ async def edit_and_reload(reloader: Reloader, text: str, source: Path) -> object
 
 
 ENTRIES: dict[str, Callable[[Reloader, str, Path], Awaitable[object]]] = {
-    "apply": lambda reloader, text, _: reloader.apply(text),
+    "apply": lambda reloader, text, _: reloader.apply_and_wait(text),
     "apply_and_wait": lambda reloader, text, _: reloader.apply_and_wait(text),
     "reload": edit_and_reload,
 }

@@ -6,6 +6,8 @@ from typing import Literal
 
 import msgspec
 
+from agent.api.reports.commands import AnswerReport
+
 # Request timeout for a cluster-wide change. A slower change continues in the background.
 APPLIED_WITHIN_S = 65.0
 
@@ -20,6 +22,18 @@ class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str]
     # Digest of the exact text. An apply request passes it as `instead_of` to detect concurrent changes.
     text_digest: str = ""
+
+
+class ChangeReport(AnswerReport, frozen=True, kw_only=True):
+    """The result of a configuration change. `accepted` is true unless the change was rejected."""
+
+    # None for a dry run that was accepted, and in the response of an agent of an earlier release.
+    outcome: Literal["applied", "rejected", "pending"] | None = None
+    change: str = ""  # The id for `GET /v1/config/changes/ID`. Empty if the change never started.
+    # The state on each node: idle, prepared, committing, awaiting-restart, active, rejected or unknown.
+    nodes: dict[str, str] = msgspec.field(default_factory=dict)
+    # The time that a pending change may take in total. It is 0 if the change waits for an operator.
+    timeout_ms: int = 0
 
 
 class VersionView(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from typing import Literal
 
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from agent.api.reports import ConfigReport, ConfigText, PlanReport, VersionView
+from agent.api.reports import ChangeReport, ConfigReport, ConfigText, PlanReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.api.routes.core_commands import answer_report
 from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post, post
@@ -24,8 +26,20 @@ from agent.api.transport.responses import (
 from agent.api.views.facade import Facade
 from agent.core.ids import NodeId
 from agent.reconfig.apply import ConfigCoordinator
+from agent.reconfig.progress import ChangeResult
 from agent.reconfig.reload import Reloader
-from agent.runtime.result import Rejection
+from agent.runtime.result import Rejection, Result, Status
+
+BODY_TIMEOUT_S = 10.0  # the time that a client gets to send a configuration
+RELOAD = "reload"  # the id of this node's latest reload
+LATEST = "latest"  # stands for the id of this node's latest cluster-wide change
+
+_VERSION_ID = re.compile(r"[0-9]{1,9}-[0-9a-f]{12}")
+_OUTCOMES: dict[Status, Literal["applied", "rejected", "pending"]] = {
+    Status.DONE: "applied",
+    Status.REJECTED: "rejected",
+    Status.PENDING: "pending",
+}
 
 
 class Applied(msgspec.Struct, forbid_unknown_fields=True):
@@ -36,6 +50,7 @@ class Applied(msgspec.Struct, forbid_unknown_fields=True):
     # If set, the request is rejected unless the active configuration's text has this digest.
     instead_of: str = ""
     name: str = ""  # The name of the file that the text came from.
+    force: bool = False  # Overwrite versions that other nodes have and this node has missed.
 
 
 class PlannedText(msgspec.Struct, forbid_unknown_fields=True):
@@ -55,10 +70,25 @@ class ConfigEndpoints:
         """Return the API operations for the configuration."""
         return (
             console_get("/v1/config", guard(self.show), "Get the active configuration", ConfigReport),
-            post("/v1/config/reload", with_timeout(self.reload), "Reload this node's configuration file"),
+            post(
+                "/v1/config/reload",
+                with_timeout(self.reload),
+                "Reload this node's configuration file",
+                answer=ChangeReport,
+            ),
             post("/v1/config/preview", self.preview, "Preview the changes that a reload would make"),
             console_post(
-                "/v1/config/apply", guard(self.apply), "Apply a configuration to all nodes", body=Applied
+                "/v1/config/apply",
+                guard(self.apply),
+                "Apply a configuration to all nodes",
+                answer=ChangeReport,
+                body=Applied,
+            ),
+            console_get(
+                "/v1/config/changes/{change}",
+                guard(with_timeout(self.change)),
+                "Get the current result of a configuration change",
+                ChangeReport,
             ),
             console_post(
                 "/v1/config/plan",
@@ -87,7 +117,7 @@ class ConfigEndpoints:
 
     async def reload(self, _request: Request) -> Response:
         """Reload this node's configuration file and respond with the result."""
-        return command_response(answer_report(await self._reloader.reload()))
+        return command_response(self._reload_report(await self._reloader.reload()))
 
     async def preview(self, _request: Request) -> Response:
         """Respond with the changes that reloading this node's configuration file would make."""
@@ -96,7 +126,7 @@ class ConfigEndpoints:
 
     async def apply(self, request: Request) -> Response:
         """Activate the configuration in the request body on all nodes or on none (two-phase commit)."""
-        body = await read_body(request, MAX_CONFIG_BODY_BYTES)
+        body = await _read_config_body(request)
         params = decode(body, Applied, 'send {"text": "…"}; add "dry_run": true to only preview the changes')
         async with asyncio.timeout(APPLIED_WITHIN_S):
             result = await self._coordinator.apply(
@@ -105,12 +135,34 @@ class ConfigEndpoints:
                 base_digest=params.instead_of,
                 name=params.name,
                 user=current_caller(),
+                force=params.force,
             )
-        return command_response(answer_report(result))
+        return command_response(_change_report(result, dry_run=params.dry_run))
+
+    async def change(self, request: Request) -> Response:
+        """Respond with the current result of the change named in the request path."""
+        change = request.path_params["change"]
+        if change == RELOAD and (reloaded := self._reloader.reload_result()) is not None:
+            return to_json(self._reload_report(reloaded))
+        if change == LATEST or _VERSION_ID.fullmatch(change):
+            result = await self._coordinator.progress("" if change == LATEST else change)
+            if result is not None:
+                return to_json(_change_report(result))
+        raise HttpError(
+            404,
+            f'this agent knows no configuration change "{change[:40]}"',
+            "`kage config history` shows which configuration is active",
+        )
+
+    def _reload_report(self, result: Result) -> ChangeReport:
+        timeout_s = self._reloader.timeout_s if result.status is Status.PENDING else 0.0
+        return _change_report(
+            ChangeResult(result.status, result.message, result.warnings, change=RELOAD, timeout_s=timeout_s)
+        )
 
     async def plan(self, request: Request) -> Response:
         """Predict how applying the configuration in the request body would affect the services."""
-        body = await read_body(request, MAX_CONFIG_BODY_BYTES)
+        body = await _read_config_body(request)
         params = decode(body, PlannedText, 'send {"text": "…"}')
         try:
             async with asyncio.timeout(APPLIED_WITHIN_S):
@@ -121,7 +173,7 @@ class ConfigEndpoints:
     async def versions(self, _request: Request) -> Response:
         """Respond with this node's configuration history, oldest first."""
         versions = self._coordinator.versions.all()
-        return to_json([VersionView(**msgspec.structs.asdict(version)) for version in versions])
+        return to_json(msgspec.convert(versions, list[VersionView], from_attributes=True))
 
     async def node_config(self, request: Request) -> Response:
         """Respond with the active configuration of the node named in the request path."""
@@ -130,3 +182,24 @@ class ConfigEndpoints:
         if isinstance(result, Rejection):
             raise HttpError(404, str(result), "run `kage status` to list the nodes")
         return to_json(ConfigText(node=node, text=result))
+
+
+async def _read_config_body(request: Request) -> bytes:
+    """Read a request body that contains a configuration. Raise `HttpError` if the client is too slow."""
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            return await read_body(request, MAX_CONFIG_BODY_BYTES)
+    except TimeoutError:
+        error = f"the request body did not arrive within {BODY_TIMEOUT_S:g} s, so nothing was changed"
+        raise HttpError(408, error, "send the request again") from None
+
+
+def _change_report(result: ChangeResult, *, dry_run: bool = False) -> ChangeReport:
+    return ChangeReport(
+        accepted=result.accepted,
+        text=result.all_text,
+        outcome=None if dry_run and result.accepted else _OUTCOMES[result.status],
+        change=result.change,
+        nodes={node: state.value for node, state in result.states.items()},
+        timeout_ms=round(1_000 * result.timeout_s),
+    )

@@ -16,7 +16,9 @@ from agent.cli.parser.builder import (
     add_state_dir,
     add_timeout,
 )
-from agent.cli.parser.values import account, node_override, path_address, region
+from agent.cli.parser.values import account, duration_ms, node_override, path_address, region
+
+_FORCE_HELP = "overwrite a configuration version that another node has and this node has missed"
 
 
 def _agent(commands: CommandGroup) -> None:
@@ -95,6 +97,20 @@ def _iam_policy(commands: CommandGroup) -> None:
     )
 
 
+def _add_change_options(parser: ArgumentParser) -> None:
+    add_dry_run(parser)
+    _add_change_timeout(parser)
+
+
+def _add_change_timeout(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--timeout",
+        type=duration_ms,
+        metavar="TIME",
+        help="how long to follow a pending change (default: derived from the configured timeouts)",
+    )
+
+
 def _config(commands: CommandGroup) -> None:
     actions = commands.add_actions(
         commands.add(
@@ -105,15 +121,17 @@ def _config(commands: CommandGroup) -> None:
     reload = actions.add(
         "reload", "setup.config:reload", "make this node's agent reload its configuration file"
     )
-    add_dry_run(reload)
+    _add_change_options(reload)
     apply = actions.add(
         "apply",
         "setup.config:apply",
         "validate a configuration file on every node, and activate it cluster-wide if all nodes accept it",
     )
-    add_dry_run(apply)
+    _add_change_options(apply)
     add_file(apply)
-    apply.add_argument(
+    base = apply.add_mutually_exclusive_group()
+    base.add_argument("--force", dest="overwrite", action="store_true", help=_FORCE_HELP)
+    base.add_argument(
         "--instead-of",
         type=int,
         metavar="NUMBER",
@@ -121,6 +139,17 @@ def _config(commands: CommandGroup) -> None:
             "apply the file only if configuration version NUMBER (see `kage config history`) is still active"
         ),
     )
+    wait = actions.add(
+        "wait", "setup.config:wait", "follow a pending configuration change until it is applied or rejected"
+    )
+    wait.add_argument(
+        "change",
+        metavar="CHANGE",
+        nargs="?",
+        default="latest",
+        help="the id that the pending command printed (default: this node's latest cluster-wide change)",
+    )
+    _add_change_timeout(wait)
     actions.add(
         "history",
         "setup.config:history",
@@ -135,7 +164,8 @@ def _config(commands: CommandGroup) -> None:
     rollback = actions.add(
         "rollback", "setup.config:rollback", "reactivate an earlier configuration version on every node"
     )
-    add_dry_run(rollback)
+    _add_change_options(rollback)
+    rollback.add_argument("--force", dest="overwrite", action="store_true", help=_FORCE_HELP)
     rollback.add_argument(
         "number", type=int, metavar="NUMBER", help="the version number, as shown by `kage config history`"
     )
@@ -152,7 +182,7 @@ def _extend(commands: CommandGroup) -> None:
         parser.add_argument("node", metavar="NODE", help="the node to add to or remove from the hierarchy")
         if name == "extend":
             _add_node_overrides(parser)
-        add_dry_run(parser)
+        _add_change_options(parser)
 
 
 def _add_node_overrides(parser: ArgumentParser) -> None:
@@ -184,7 +214,7 @@ def _node(commands: CommandGroup) -> None:
         help="the new host's address on a comm path, if it differs from the old host's",
     )
     _add_node_overrides(parser)
-    add_dry_run(parser)
+    _add_change_options(parser)
     parser = actions.add(
         "add",
         "setup.node:add",
@@ -199,12 +229,12 @@ def _node(commands: CommandGroup) -> None:
         help="the new node's address on each comm path",
     )
     _add_node_overrides(parser)
-    add_dry_run(parser)
+    _add_change_options(parser)
     parser = actions.add(
         "remove", "setup.node:remove", "remove a node from the cluster configuration; stop its agent first"
     )
     parser.add_argument("node", metavar="NODE", help="the node to remove")
-    add_dry_run(parser)
+    _add_change_options(parser)
     parser = actions.add(
         "invite",
         "setup.invite:invite",

@@ -8,15 +8,23 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+
+import msgspec
 
 from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.client import AgentClient
-from agent.api.reports import VersionView
+from agent.api.errors import Unreachable
+from agent.api.reports import ChangeReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
 from agent.system.text import sanitize
+
+POLL_INTERVAL_S = 0.5
+_HISTORY_HINT = "`kage config history` and `kage status` show which configuration is active"
+_FOLLOW_HINT = "`kage config wait` follows the change"
 
 # Matches the comment header that `kage config show` prints. The header becomes part of the configuration if
 # an operator edits and applies that output, so `show` strips old headers before it adds a new one.
@@ -38,16 +46,51 @@ def show(options: Namespace) -> int:
 
 def reload(options: Namespace) -> int:
     """Run `kage config reload`: make the local agent reload its file, and print all errors if it refuses."""
+    hint = "the file was not loaded; the agent keeps its active configuration"
     if options.dry_run:
         response = AgentClient(options.socket, APPLIED_WITHIN_S + 5).preview_config()
-    else:
-        response = AgentClient(options.socket).reload_config()
-    return print_response(
-        response,
-        "the file was not loaded; the agent keeps its active configuration",
-        json=options.json,
-        refusal_prefix="",
-    )
+        return print_response(response, hint, json=options.json, refusal_prefix="")
+    return _finish(options, AgentClient(options.socket).reload_config(), hint)
+
+
+def wait(options: Namespace) -> int:
+    """Run `kage config wait`: follow a configuration change until it is applied or rejected."""
+    return _finish(options, AgentClient(options.socket).config_change(options.change), _HISTORY_HINT)
+
+
+def _finish(options: Namespace, report: ChangeReport, hint: str) -> int:
+    """Follow a change while it is pending, print its result, and return the exit code."""
+    if report.outcome == "pending":
+        report = _follow(options, report)
+    code = print_response(report, hint, json=options.json, refusal_prefix="")
+    return exits.TIMED_OUT if report.outcome == "pending" else code
+
+
+def _follow(options: Namespace, first: ChangeReport) -> ChangeReport:
+    """Poll a pending change until it ends, needs an operator or times out, and return the last report.
+
+    Without `--timeout`, the agent derives the timeout from the configuration.
+    """
+    client, report, started_at = AgentClient(options.socket), first, time.monotonic()
+    timeout_ms = first.timeout_ms
+    interrupt_hint = f"`kage config wait {first.change}` follows the change"
+    with ProgressLine(enabled=not options.json, interrupt_hint=interrupt_hint) as progress:
+        while report.outcome == "pending" and (report.timeout_ms or options.timeout is not None):
+            timeout_ms = max(timeout_ms, report.timeout_ms) if options.timeout is None else options.timeout
+            if 1_000 * (time.monotonic() - started_at) >= timeout_ms:
+                break
+            states = ", ".join(f"{node}: {state}" for node, state in report.nodes.items())
+            progress.update(f"waiting for the change ({states})" if states else "waiting for the change")
+            time.sleep(POLL_INTERVAL_S)
+            with suppress(Unreachable):  # The change may restart this node's agent.
+                report = client.config_change(first.change)
+    if report.outcome != "applied":
+        return report
+    # A restarted agent no longer has the warnings and notes of the first response.
+    node_lines = re.compile(rf"(?:(?:{'|'.join(map(re.escape, first.nodes))})(?:, |: ))|.*kage config wait")
+    lines = report.text.splitlines()
+    notes = [line for line in first.text.splitlines() if line not in lines and not node_lines.match(line)]
+    return msgspec.structs.replace(report, text="\n".join([*lines, *notes]))
 
 
 def apply(options: Namespace) -> int:
@@ -109,12 +152,17 @@ def apply_config_text(options: Namespace, text: str, base_digest: str = "", name
     client = AgentClient(options.socket, APPLIED_WITHIN_S + 5)
     if options.dry_run and not options.json:
         _print_diff(client.config().text, text, "active", "new")
-    interrupt_hint = "" if options.dry_run else "`kage config history` shows which configuration is active"
+    interrupt_hint = "" if options.dry_run else _FOLLOW_HINT
     with ProgressLine(enabled=not options.json, interrupt_hint=interrupt_hint) as progress:
         progress.update("validating the configuration on every node")
-        response = client.apply_config(text, dry_run=options.dry_run, instead_of=base_digest, name=name)
-    hint = "`kage config history` and `kage status` show which configuration is active"
-    return print_response(response, hint, json=options.json, refusal_prefix="")
+        report = client.apply_config(
+            text,
+            dry_run=options.dry_run,
+            instead_of=base_digest,
+            name=name,
+            force=getattr(options, "overwrite", False),
+        )
+    return _finish(options, report, _HISTORY_HINT)
 
 
 def history(options: Namespace) -> int:

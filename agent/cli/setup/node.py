@@ -64,7 +64,7 @@ def _change_membership(options: Namespace, change: ConfigEdit, *, is_new: bool =
     except ConfigEditError as error:
         print_error(str(error))
         return exits.REFUSED
-    if code != exits.OK or options.json:
+    if code not in {exits.OK, exits.TIMED_OUT} or options.json:
         return code
     if change is _remove_from_config:
         _warn_about_missing_standbys(text, node)

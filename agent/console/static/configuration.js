@@ -13,6 +13,21 @@ async function fetchReport(model, target, body) {
   }
 }
 
+const APPLY_TIMEOUT_MS = 70000;
+const POLL_INTERVAL_MS = 1000;
+
+/** Apply a configuration, and keep showing its state while it is pending. The change may restart the agent. */
+async function applyAndFollow(model, body) {
+  let report = await model.sendCommand("/v1/config/apply", body, { timeoutMs: APPLY_TIMEOUT_MS });
+  const deadline = Date.now() + (report?.timeout_ms ?? 0);
+  while (report?.outcome === "pending" && report.timeout_ms && Date.now() < deadline) {
+    await new Promise((resolve) => { setTimeout(resolve, POLL_INTERVAL_MS); });
+    const latest = await fetchReport(model, `/v1/config/changes/${report.change}`);
+    if (latest.outcome) report = latest;
+    model.showResult(report.text);
+  }
+}
+
 export function Configuration({ model }) {
   const [active, setActive] = useState(null); // The active configuration.
   const [text, setText] = useState("");
@@ -23,7 +38,7 @@ export function Configuration({ model }) {
   const isPreviewed = preview?.text === text;
   const plan = isPreviewed && preview.plan;
   const canApply = plan && !plan.refused && !plan.unknown;
-  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit: () => model.sendCommand("/v1/config/apply", body, { timeoutMs: 40000 }), disabled: !canApply }} cancelLabel=${t("close")}>
+  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit: () => applyAndFollow(model, body), disabled: !canApply }} cancelLabel=${t("close")}>
     ${active?.digest ? html`<label>${t("configure-how")}<textarea rows="16" spellcheck="false" lang="en" value=${text} onInput=${(event) => setText(event.currentTarget.value)}></textarea></label>
       <p><button type="button" class="btn" disabled=${text === active.text} onClick=${requestPreview}>${t("look-first")}</button></p>` : html`<p class="lead" lang="en">${active?.text ?? t("asking")}</p>`}
     ${isPreviewed && html`<div role="status">${!plan ? t("asking") : plan.refused ? html`<pre lang="en">${plan.refused}</pre>` : html`<${Predictions} plan=${plan} />`}</div>`}<//>`;

@@ -34,10 +34,15 @@ const model = {
     try {
       const response = await this.live.request(target, body, timeoutMs, avoidNode);
       const result = await response.json();
-      this.set({ result: result.text ?? `${result.error}. ${result.hint}`, done: response.ok ? done : null });
+      this.showResult(result.text ?? `${result.error}. ${result.hint}`, response.ok ? done : null);
+      return result;
     } catch {
-      this.set({ result: t("unanswered") });
+      this.showResult(t("unanswered"));
+      return null;
     }
+  },
+  showResult(result, done = null) {
+    this.set({ result, done });
     clearTimeout(clearResultTimer);
     clearResultTimer = setTimeout(() => this.set({ result: "", done: null }), 15000);
   },

@@ -43,7 +43,7 @@ from agent.core.authority import forced_quorum
 from agent.core.authority.election import Election, ElectionContext
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding
-from agent.core.ids import Instant, NodeId, later
+from agent.core.ids import FOREVER, Instant, NodeId, later
 from agent.core.model import FIRST_VOTERS, Cluster, VoterList
 from agent.core.phrases import message
 from agent.core.protocol_version import VOTER_LIST_VERSION
@@ -54,8 +54,7 @@ def change_rejection(
 ) -> str:
     """Return the reason why this agent may not restart with the voters of `after`, or "" if it may.
 
-    With `at=FOREVER`, treat all timed waits as over. Other temporary reasons, such as a pending disk write,
-    are still reported.
+    With `at=FOREVER`, treat all timed waits as over and all disk writes as complete.
     """
     before = shared.cluster
     if before.voters_mark == after.voters_mark:
@@ -71,7 +70,7 @@ def change_rejection(
         return reason
     if shared.quorum.learning is not None or shared.store.error:
         return f"{shared.me} cannot vote at the moment. Run kage status to see the reason"
-    if not shared.store.is_idle:
+    if at != FOREVER and not shared.store.is_idle:
         return f"{shared.me} is writing its state to disk. Try again in a moment"
     reasons = [
         _departing_peer_rejection(shared, name)

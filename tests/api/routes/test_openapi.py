@@ -66,6 +66,7 @@ def test_console_socket_hides_or_forbids_privileged_routes(console: Path) -> Non
         forged = tokens.issue_token("right", "m.sato", "administrator")
         for method, target in (
             ("GET", "/v1/config"),
+            ("GET", "/v1/config/changes/{change}"),
             ("POST", "/v1/config/apply"),
             ("POST", "/v1/config/plan"),
             ("POST", "/v1/drills"),

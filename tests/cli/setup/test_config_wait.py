@@ -1,0 +1,59 @@
+"""Tests that `kage config` follows a pending change, and that its exit code and JSON state the result."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from agent.core.ids import NodeId
+from agent.reconfig.progress import ChangeResult
+from agent.reconfig.protocol import State
+from agent.runtime.result import Status
+
+CHANGE = "2-0123456789ab"
+PENDING = ChangeResult(
+    Status.PENDING,
+    "a: stopping\nThe change is pending. Run `kage config wait`.",
+    ("risky",),
+    change=CHANGE,
+    states={NodeId("a"): State.COMMITTING},
+    timeout_s=60.0,
+)
+
+
+@pytest.mark.parametrize("command", [("rollback", "1"), ("wait",), ("wait", CHANGE)])
+@pytest.mark.parametrize(
+    ("status", "outcome", "code"), [(Status.DONE, "applied", 0), (Status.REJECTED, "rejected", 1)]
+)
+def test_pending_change_is_followed_to_its_end(
+    *,
+    agent: FakeAgent,
+    kage: Kage,
+    capsys: pytest.CaptureFixture[str],
+    command: tuple[str, ...],
+    status: Status,
+    outcome: str,
+    code: int,
+) -> None:
+    agent.change_results = [PENDING, ChangeResult(status, "a: ended", change=CHANGE)]
+    assert kage("config", *command, "--json") == code
+    report = json.loads(capsys.readouterr().out)
+    assert (report["outcome"], report["accepted"]) == (outcome, code == 0)
+    assert report["text"] == ("a: ended" if code else "a: ended\nwarning: risky")
+
+
+def test_change_that_stays_pending_exits_4(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent.change_results = [PENDING]
+    assert kage("config", "rollback", "1", "--timeout", "100ms", "--json") == 4
+    report = json.loads(capsys.readouterr().out)
+    assert (report["outcome"], report["change"], report["nodes"]) == ("pending", CHANGE, {"a": "committing"})
+
+
+@pytest.mark.usefixtures("agent")
+@pytest.mark.parametrize("change", ["latest", "reload", "typo"])
+def test_unknown_change_is_an_error(kage: Kage, capsys: pytest.CaptureFixture[str], change: str) -> None:
+    assert kage("config", "wait", change) == 1
+    assert f'knows no configuration change "{change}"' in capsys.readouterr().err
