@@ -23,7 +23,7 @@ from agent.runtime.result import Result, Status
 VALIDATE_TIMEOUT_S = PREVIEW_TIMEOUT_S + 4.0  # the RPC timeout of the longest request
 
 
-class ConfigRequest(msgspec.Struct, frozen=True):
+class ConfigRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """An RPC request for a step of the two-phase commit, or for a peer's version or configuration text."""
 
     do: Literal["preview", "reserve", "free", "apply", "version", "text"]
@@ -39,7 +39,7 @@ class ConfigRequest(msgspec.Struct, frozen=True):
     ancestors: tuple[str, ...] = ()  # the ids of the versions that the new version supersedes
 
 
-class ConfigResponse(msgspec.Struct, frozen=True):
+class ConfigResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     """An RPC response with the result of the request and the responder's active configuration version."""
 
     accepted: bool = True

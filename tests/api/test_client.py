@@ -65,7 +65,8 @@ def test_client_sends_invoking_user_to_agent(
 
 def test_rejection_is_returned_instead_of_raised(agent: FakeAgent, socket_path: Path) -> None:
     agent.response = AnswerReport(accepted=False, text="db-02 is lost")
-    assert AgentClient(socket_path).reload_config() == agent.response
+    report = AgentClient(socket_path).reload_config()
+    assert (report.accepted, report.text, report.outcome) == (False, "db-02 is lost", "rejected")
 
 
 def test_api_error_carries_text_and_hint_from_agent(agent: FakeAgent, socket_path: Path) -> None:

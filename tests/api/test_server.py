@@ -17,7 +17,7 @@ from msgspec import structs
 from agent.api import server
 from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import AnswerReport, AuthorityView, StatusReport
-from agent.api.routes import cluster
+from agent.api.routes import cluster, config
 from agent.api.transport import listener
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
@@ -331,3 +331,16 @@ def test_server_does_not_replace_signal_handlers(socket_path: Path) -> None:
 
     asyncio.run(serve_one_request(socket_path.with_name("other.sock")))
     assert during == [before]
+
+
+@pytest.mark.parametrize("route", ["apply", "plan"])
+def test_incomplete_configuration_body_times_out(
+    agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
+) -> None:
+    monkeypatch.setattr(config, "BODY_TIMEOUT_S", 0.05)
+    with socket.socket(socket.AF_UNIX) as client:
+        client.settimeout(30)
+        client.connect(str(socket_path))
+        client.sendall(f"POST /v1/config/{route} HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n{{".encode())
+        assert client.recv(4_096).startswith(b"HTTP/1.1 408")
+    assert not agent.applied

@@ -302,14 +302,16 @@ async def test_later_apply_cancels_pending_restart(
     reloader = build_reloader(agent, StartupConfig(agent.config, "not by a restart alone", refused_digest))
     async with running(agent):
         for later in (before, f"{before}# another word", before + WEB):
-            assert (await reloader.apply(slower)) == Result(Status.PENDING, message("restart-for-config"))
+            assert (await reloader.apply_and_wait(slower)) == Result(
+                Status.PENDING, message("restart-for-config")
+            )
             assert reloader.rolling_restart.pending_config is not None
             early = await reloader.preview(slower + WEB)
             assert fields(early, "restart-pending") == {
                 "digest": refused_digest,
                 "then": message("retry-after-restart"),
             }
-            assert (await reloader.apply(later)).accepted
+            assert (await reloader.apply_and_wait(later)).accepted
             assert reloader.rolling_restart.pending_config is None
         (tmp_path / "cluster.toml").write_text(slower)
         assert "not by a restart alone" in (await reloader.reload()).text
@@ -325,7 +327,7 @@ async def test_pending_configuration_is_saved_at_exit_unless_disk_is_full(
     reloader = build_reloader(agent)
     async with running(agent):
         await reloader.save_active()
-        assert (await reloader.apply(slower)).accepted
+        assert (await reloader.apply_and_wait(slower)).accepted
     with monkeypatch.context() as patched:
         patched.setattr("agent.reconfig.active.replace_file", raise_disk_full)
         reloader.rolling_restart.finish()
@@ -360,7 +362,9 @@ async def test_restart_is_deferred_if_it_would_disrupt_newly_started_service(
         await agent.command(TakeOutOfService(hierarchy=NAME))
         await until(lambda: not reloader.validator.active_resources())
         changed = before.replace(*change).replace('"50ms"', '"60ms"')
-        assert (await reloader.apply(changed)) == Result(Status.PENDING, message("restart-for-config"))
+        assert (await reloader.apply_and_wait(changed)) == Result(
+            Status.PENDING, message("restart-for-config")
+        )
         await agent.command(BringInService(hierarchy=NAME, node=ME))
         await until(lambda: len(notices_of_kind(agent, "in-service")) == 2)
         waiting = asyncio.create_task(reloader.rolling_restart.run())

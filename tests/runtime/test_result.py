@@ -46,6 +46,7 @@ async def test_apply_rejects_oversized_text_with_message_id_and_values(tmp_path:
     services = build_services(agent, build_reloader(agent))
     await services.reloader.history.open(agent.config)
     result = await services.config_coordinator.apply("#" * (apply.MAX_TEXT_LENGTH + 1), dry_run=True)
-    assert result == Result.rejected(
-        message("apply-too-long", length=apply.MAX_TEXT_LENGTH + 1, limit=apply.MAX_TEXT_LENGTH)
+    assert (result.status, result.message) == (
+        Status.REJECTED,
+        message("apply-too-long", length=apply.MAX_TEXT_LENGTH + 1, limit=apply.MAX_TEXT_LENGTH),
     )

@@ -1,21 +1,23 @@
-"""Simulated configuration changes in a running cluster, modelled on `kage config apply`.
+"""Configuration changes as a source of events for the simulated cores.
 
-Each node activates a new version independently, once the affected resources are out of service. A node that
-was away catches up when it returns. As in `agent.config.diff`, a hierarchy cannot be renamed while it is in
-service anywhere.
+The product's rules decide whether a change may start (`check_base`) and which hierarchies block it
+(`in_service`). Each core then receives `Retiring` and `ConfigLoaded` at its own pace. The protocol itself is
+simulated with the real services, in tests/reconfig/test_simulated_changes.py.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from agent.core.enums import RUNS, PeerStanding
+from agent.core.enums import PeerStanding
 from agent.core.events import ConfigLoaded, Retiring
 from agent.core.ids import FOREVER, HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, TakeOutOfService
 from agent.core.model import Cluster, Hierarchy
 from agent.core.node import Node
 from agent.core.resources.manual_stop import START, STOP
+from agent.reconfig.impact import in_service
+from agent.reconfig.protocol import Base, Lineage, check_base
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.world import World
 
@@ -122,7 +124,8 @@ class ConfigChanges:
         """
         world, machine, newest = self._world, self._world.machines[node], len(self._versions) - 1
         agent = self._running_agent(machine)
-        if agent is None or self._active_version[node] != newest:
+        base = Base(lineage=_lineage(self._active_version[node]), text_digest="new")
+        if agent is None or check_base(base, _lineage(newest)):
             return False
         context, hierarchies = agent.node.context, world.cluster.hierarchies
         after = replace(
@@ -216,35 +219,13 @@ def _tags(cluster: Cluster) -> set[Tag]:
     return {resource.tag for spec in cluster.hierarchies for resource in spec.resources}
 
 
+def _lineage(index: int) -> Lineage:
+    """Return the lineage of a node whose active version has this index."""
+    ids = tuple(map(str, range(index + 1)))
+    return Lineage(number=index, content=ids[-1], applied=ids[-1], known=ids, recent=ids[-1:])
+
+
 def _blocking_hierarchies(node: Node, after: Cluster) -> list[HierarchyId]:
-    """Return the hierarchies that `after` would drop although, as far as this node knows, they are in
-    service.
-    """
-    names, context = {spec.name for spec in after.hierarchies}, node.context
-    return [
-        spec.name
-        for spec in node.state.cluster.hierarchies
-        if spec.name not in names
-        and (
-            _is_owned(node, spec.name)
-            or not context.machines[spec.name].is_down
-            or any(_runs(node, peer, spec.name) for peer in context.state.peers)
-        )
-    ]
-
-
-def _is_owned(node: Node, name: HierarchyId) -> bool:
-    """Return whether the hierarchy has an owner that may be running it under this name.
-
-    An unreachable owner may be. A reachable owner that does not report the hierarchy has already renamed it.
-    """
-    owner = node.context.authority.register(name).owner
-    peer = node.state.peers.get(owner) if owner is not None else None
-    if peer is None or peer.standing is not PeerStanding.ALIVE or peer.report is None:
-        return owner is not None
-    return any(report.register.hierarchy == name for report in peer.report.hierarchies)
-
-
-def _runs(node: Node, peer: NodeId, name: HierarchyId) -> bool:
-    report = node.context.peer_report(peer, name)
-    return report is not None and any(resource.state in RUNS for resource in report.resources)
+    """Return the hierarchies that `after` would drop although this node considers them to be in service."""
+    names = {spec.name for spec in after.hierarchies}
+    return [name for name in in_service(node) if name not in names]

@@ -227,6 +227,7 @@ def test_membership_change_waits_until_state_is_persisted() -> None:
     assert scene.run_until(lambda: authority.register(SERVICE).owner == CANDIDATE, 10 * GRANT_MS)
     after = scene.replace_host(OWNER, "1")
     assert "writing its state to disk" in scene.change_rejection(CANDIDATE, after)
+    assert authority.membership_change_rejection(after, FOREVER) == "", "a write only delays the change"
     scene.run(slow_ms)
     assert scene.change_rejection(CANDIDATE, after) == ""
 

@@ -127,8 +127,9 @@ def _config(commands: CommandGroup) -> None:
         "setup.config:apply",
         "validate a configuration file on every node, and activate it cluster-wide if all nodes accept it",
     )
-    _add_change_options(apply)
+    add_dry_run(apply)
     add_file(apply)
+    _add_change_timeout(apply)
     base = apply.add_mutually_exclusive_group()
     base.add_argument("--force", dest="overwrite", action="store_true", help=_FORCE_HELP)
     base.add_argument(
@@ -164,11 +165,12 @@ def _config(commands: CommandGroup) -> None:
     rollback = actions.add(
         "rollback", "setup.config:rollback", "reactivate an earlier configuration version on every node"
     )
-    _add_change_options(rollback)
-    rollback.add_argument("--force", dest="overwrite", action="store_true", help=_FORCE_HELP)
+    add_dry_run(rollback)
     rollback.add_argument(
         "number", type=int, metavar="NUMBER", help="the version number, as shown by `kage config history`"
     )
+    _add_change_timeout(rollback)
+    rollback.add_argument("--force", dest="overwrite", action="store_true", help=_FORCE_HELP)
     actions.add("path", "setup.config:path", "print the path of the configuration file that `kage` uses")
 
 

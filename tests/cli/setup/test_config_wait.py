@@ -10,6 +10,8 @@ from agent.core.ids import NodeId
 from agent.reconfig.progress import ChangeResult
 from agent.reconfig.protocol import State
 from agent.runtime.result import Status
+from tests.api.fake_agent import FakeAgent
+from tests.cli.conftest import Kage
 
 CHANGE = "2-0123456789ab"
 PENDING = ChangeResult(

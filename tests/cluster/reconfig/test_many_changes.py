@@ -73,7 +73,8 @@ def test_changes_under_faults_keep_history_consistent_and_service_running(cluste
         fault = threading.Timer(dice.uniform(0.1, 1.0), fail, [cluster])
         fault.start()
         with suppress(CommandFailedError):  # The change may be rejected, or its outcome may be unknown.
-            cluster.kage_text(node, "config", "apply", str(path), timeout_s=APPLIED_WITHIN_S + 10)
+            argv = ("config", "apply", str(path), "--timeout", "5s")
+            cluster.kage_text(node, *argv, timeout_s=APPLIED_WITHIN_S + 20)
         fault.join()
         cluster.network.heal()
         cluster.wait_until(lambda: _agree(cluster), 3 * TIMEOUT_S, "all nodes have the same configuration")

@@ -30,6 +30,7 @@ boto3.client("dynamodb").create_table(
     BillingMode="PAY_PER_REQUEST",
 )
 """
+RESTART_TIMEOUT_S = 400  # A command that changes the configuration waits for the rolling restart.
 VERY_LONG_DEAD_AFTER: Settings = {"cluster.dead_after": "30s"}  # The owner's agent restarts twice.
 ADDRESS_OFFSET = 40  # Added to each address of the new host, within the same subnet.
 
@@ -51,7 +52,7 @@ def test_host_with_new_addresses_replaces_lost_node_without_outage(
 
     before = tomllib.loads(cluster.kage("db-02", "config", "show")["text"])["comm_path"]
     addresses = [f"{path}={ip_address(each['db-01']) + ADDRESS_OFFSET}" for path, each in before.items()]
-    cluster.kage("db-02", "node", "replace", "db-01", *addresses)
+    cluster.kage_text("db-02", "node", "replace", "db-01", *addresses, timeout_s=RESTART_TIMEOUT_S)
     cluster.wait_for_event(mark, "db-02", "agent-started", within_s=60)
     cluster.wait_in_service("db-02", 60)
 
@@ -66,7 +67,7 @@ def test_host_with_new_addresses_replaces_lost_node_without_outage(
         text = cluster.kage("db-02", "config", "show")["text"]
         cluster.write_config(overlay(text, {"cluster.dead_after": "9s"}), "db-01")
         mark_of_times = now_ms()
-        cluster.kage("db-01", "config", "apply", CONFIG)
+        cluster.kage_text("db-01", "config", "apply", CONFIG, timeout_s=RESTART_TIMEOUT_S)
         standby, owner = (
             cluster.wait_for_event(mark_of_times, node, "agent-started", within_s=60)
             for node in ("db-01", "db-02")
@@ -92,7 +93,7 @@ def test_instance_recreated_by_terraform_rejoins_without_operator_command(
     first = cluster.api("db-01").config().text
     # This change needs a restart.
     cluster.write_config(overlay(first, {"cluster.dead_after": "9s"}), "db-01")
-    cluster.kage("db-01", "config", "apply", CONFIG)
+    cluster.kage_text("db-01", "config", "apply", CONFIG, timeout_s=RESTART_TIMEOUT_S)
     applied = (cluster.disk("db-01") / "etc/cluster.toml").read_text()
 
     def is_active() -> bool:
@@ -130,7 +131,7 @@ def test_single_apply_migrates_to_new_arbiter_without_outage(cluster: Cluster) -
         cluster.kage_text("db-01", "config", "apply", CONFIG, timeout_s=60)
     cluster.machines["db-01"].run(sys.executable, "-c", MAKE_TABLE, env=environment("db-01"), timeout_s=60)
     assert english("both-arbiters-vote") in cluster.kage_text(
-        "db-01", "config", "apply", CONFIG, timeout_s=60
+        "db-01", "config", "apply", CONFIG, timeout_s=RESTART_TIMEOUT_S
     )
 
     def is_active() -> bool:
