@@ -25,6 +25,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 import msgspec
+from msgspec import UNSET
 
 from agent.comm.rpc import PeerUnavailableError
 from agent.config.load import digest_of
@@ -215,7 +216,7 @@ class ConfigCoordinator:
             config = context.config
         checks = await self._send(nodes, request, VALIDATE_TIMEOUT_S)
         for node, check in checks.items():
-            if check.accepted and check.lineage is None and check.digest != config.digest:
+            if check.accepted and check.lineage is UNSET and check.digest != config.digest:
                 conflict = request.base and protocol.check_base_for_older_agent(
                     base, check.number, check.digest, applied=check.applied
                 )
@@ -249,7 +250,7 @@ class ConfigCoordinator:
     def _commit_request(self, request: ConfigRequest, checks: _Responses) -> ConfigRequest:
         """Build the request of the second phase. Its number is 0 if the text is already active everywhere."""
         config, newest = self._context.config, self.versions.newest
-        lineages = [check.lineage for check in checks.values() if check.lineage is not None]
+        lineages = [check.lineage for check in checks.values() if check.lineage is not UNSET]
         if (
             newest is not None
             and config.text == request.text
@@ -474,7 +475,7 @@ class ConfigCoordinator:
             response = await self._call(peer, ConfigRequest("version"), QUERY_TIMEOUT_S)
             config = self._context.config
             self._reordered.discard(peer)
-            if response.digest == config.digest and response.order not in {"", config.order}:
+            if response.digest == config.digest and response.order not in {UNSET, config.order}:
                 self._reordered.add(peer)
             if not self._should_adopt(response) or await self._reloader.is_edited():
                 return
@@ -511,11 +512,11 @@ class ConfigCoordinator:
             return False
         if (
             response.digest == config.digest
-            and response.order in {"", config.order}
+            and response.order in {UNSET, config.order}
             and newest.text != config.text
         ):
             return False  # Catching up would overwrite local comment edits that no version contains.
-        if response.lineage is None:
+        if response.lineage is UNSET:
             return newest.number < response.number and config.digest in response.earlier
         is_active = response.lineage.number == response.number  # Otherwise the peer awaits a restart.
         return is_active and protocol.may_catch_up(self._participant.lineage(), response.lineage)
@@ -526,7 +527,7 @@ def _overwritten_edits(base: Base, checks: Mapping[NodeId, ConfigResponse]) -> l
     return [
         message("apply-replaces-edit", number=lineage.number, node=node)
         for node, check in checks.items()
-        if (lineage := check.lineage) is not None
+        if (lineage := check.lineage) is not UNSET
         and lineage.text_digest != base.text_digest
         and not base.lineage.includes_edit(lineage)
     ]

@@ -9,6 +9,7 @@ import asyncio
 from typing import Literal
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from agent.comm.rpc import Method, json_of
 from agent.config.load import digest_of
@@ -39,7 +40,7 @@ class ConfigRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     ancestors: tuple[str, ...] = ()  # the ids of the versions that the new version supersedes
 
 
-class ConfigResponse(msgspec.Struct, frozen=True, omit_defaults=True):
+class ConfigResponse(msgspec.Struct, frozen=True):
     """An RPC response with the result of the request and the responder's active configuration version."""
 
     accepted: bool = True
@@ -52,9 +53,9 @@ class ConfigResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str = ""
     warnings: tuple[str, ...] = ()
     # Agents of release 7f8967e2 neither send nor read the following fields.
-    state: State | None = None  # the state of the request's change on the responder
-    order: str = ""  # see `Config.order`
-    lineage: Lineage | None = None
+    state: State | UnsetType = UNSET  # the state of the request's change on the responder
+    order: str | UnsetType = UNSET  # see `Config.order`
+    lineage: Lineage | UnsetType = UNSET
 
 
 CONFIGURATION = Method("configuration", json_of(ConfigRequest), json_of(ConfigResponse), VALIDATE_TIMEOUT_S)

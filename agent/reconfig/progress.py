@@ -40,7 +40,7 @@ class ChangeResult(Result):
 
 def state_in(response: ConfigResponse, request: ConfigRequest) -> State:
     """Return the state that a response reports, or infer it if the responder runs an earlier release."""
-    if response.state is not None or not request.change:
+    if response.state or not request.change:
         return response.state or State.IDLE
     if not response.accepted:
         return State.REJECTED
