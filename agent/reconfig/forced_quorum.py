@@ -30,7 +30,7 @@ from agent.core.model import VoterList
 from agent.core.phrases import Phrase, Text, message
 from agent.core.reporting import arbiter_errors
 from agent.reconfig.active import replace_config_file
-from agent.reconfig.history import PendingVersion, Version
+from agent.reconfig.history import PendingVersion, Version, save_pending_restart
 from agent.reconfig.reload import Reloader
 from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.context import ServiceContext
@@ -152,10 +152,11 @@ class ForcedQuorum:
             node=request.by,
             applied=True,
         )
-        self._reloader.history.pending = PendingVersion(version, _attribute(message("forced"), request.user))
+        pending = PendingVersion(version, _attribute(message("forced"), request.user))
+        self._reloader.history.pending = pending
 
         def write() -> None:
-            restart.persist_pending_restart()
+            save_pending_restart(context.state_dir, pending)
             replace_config_file(active.source, config.text, active.text)
 
         try:
