@@ -9,8 +9,10 @@ from typing import Any
 
 import pytest
 
+from agent.core.effects import Kind
 from agent.core.enums import Action, Quorum
 from agent.core.ids import NodeId
+from agent.core.messages import BringInService
 from agent.plan.durations import DurationEstimate, DurationEstimator
 from agent.plan.incidents import (
     AgentStops,
@@ -24,6 +26,7 @@ from agent.plan.incidents import (
 from agent.plan.outcome import HierarchyOutcome, simulate_incident
 from agent.plan.simulation import ClusterSimulation, Snapshot
 from agent.storage.journal_codec import decode_header, encode_header
+from tests.core.policy.test_relations import DB, WEB, hierarchy, started
 from tests.core.reference import (
     CHAIN,
     CYDE,
@@ -50,8 +53,8 @@ def world_with_history(**settings: Any) -> World:
     """Return a cluster whose hierarchy was switched to db-02 and back, so that action durations are on
     record.
     """
-    hierarchy = groupware(resources=chain(*CHAIN, check_interval_ms=500))
-    world = World(cluster(hierarchy, quorum=Quorum.MAJORITY, arbiter=True, **settings), checkers=())
+    spec = groupware(resources=chain(*CHAIN, check_interval_ms=500))
+    world = World(cluster(spec, quorum=Quorum.MAJORITY, arbiter=True, **settings), checkers=())
     for node in (A, B):
         for times, tag in enumerate(CHAIN, 1):
             world.script.always(node, tag, Action.RESTORE, ScriptedResult(takes_ms=times * RESTORE_MS))
@@ -218,3 +221,16 @@ def test_plan_terminates_during_random_faults() -> None:
         if alive := list(serialized_states(world)):
             rehearsal, _ = predict(world, NodeLeaves(alive[0]))
             assert rehearsal.now < 200 * world.grant_ms
+
+
+@pytest.mark.parametrize("incident", [NodeLost(A), NodeLeaves(A)], ids=repr)
+def test_prediction_follows_start_order_and_avoidance(incident: Incident) -> None:
+    world = started(hierarchy(WEB, waits_for=(DB,), avoid=(DB,)), hierarchy(DB))
+    world.command(A, BringInService(hierarchy=WEB, node=A))
+    world.run(10_000)
+    simulation, web = predict(world, incident)
+    starts = [notice.hierarchy for _, _, notice in simulation.notices if notice.kind is Kind.IN_SERVICE]
+    assert starts == [DB, WEB]
+    inject(world, incident)
+    world.run(20_000)
+    assert [web.after] == world.in_service(WEB) != world.in_service(DB)

@@ -80,6 +80,7 @@ def stop_in_order(
 ) -> list[Effect]:
     """Stop the hierarchy for a planned release, or keep monitoring it while its dependents stop."""
     hierarchy, name = machine.state, machine.spec.name
+    hierarchy.candidacy.waits_for, hierarchy.candidacy.awaited = None, ()
     is_serving = hierarchy.goal is Goal.UP and hierarchy.arrived and hierarchy.trouble is None
     if not is_serving or not (dependents := _dependents(context, name)):
         return machine.set_goal(Goal.DOWN, at)
@@ -99,7 +100,7 @@ def stop_in_order(
         hierarchy.candidacy.waits_for, hierarchy.candidacy.awaited = Reason.STOP_ORDER, awaited
     elif context.deadlines.passed(later(leaving.since, notice_ms), at):
         return machine.set_goal(Goal.DOWN, at)
-    return machine.advance(at)
+    return machine.monitor(at)
 
 
 def _stop_timeout_ms(context: NodeContext, name: HierarchyId) -> int:

@@ -274,7 +274,8 @@ def _stop_without_lease(context: NodeContext, machine: HierarchyMachine, at: Ins
     name, leaving = machine.spec.name, machine.state.leaving
     if leaving is None and not machine.is_down:
         return _apply_on_shutdown(context, machine, at)
-    effects, leaving = machine.set_goal(Goal.DOWN, at), leaving or PendingRelease()
+    leaving = leaving or PendingRelease()
+    effects = ordering.stop_in_order(context, machine, leaving, at)
     if not machine.is_down or (_waits_for_reboot(context, machine) and not leaving.held):
         return effects
     machine.state.leaving = None

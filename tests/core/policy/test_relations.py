@@ -100,6 +100,18 @@ def test_shutdown_of_all_hosts_stops_remote_dependent_first() -> None:
     assert last(world, Action.REMOVE, DB, A) >= last(world, Action.REMOVE, WEB, B) + SLOW_MS
 
 
+def test_last_host_to_shut_down_keeps_order_without_quorum() -> None:
+    world = ordered()
+    for node in (C, B):
+        world.shut_down(node)
+    world.run(10_000)
+    assert locations(world) == [A, A]
+    world.depart(A)
+    world.run(10_000)
+    assert world.occupied(DB) == []
+    assert last(world, Action.REMOVE, DB, A) >= last(world, Action.REMOVE, WEB, A) + SLOW_MS
+
+
 def test_stop_order_times_out() -> None:
     tags = [Tag(f"web-{index}") for index in range(3)]
     web = replace(hierarchy(WEB, waits_for=(DB,)), resources=chain(*tags, limits=Limits(remove_ms=4_000)))

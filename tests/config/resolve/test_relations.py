@@ -1,0 +1,26 @@
+"""Tests of how the keys `waits_for` and `avoid` are loaded."""
+
+from __future__ import annotations
+
+from agent.core.ids import HierarchyId
+from tests.config.parsing import parsed
+
+WEB = """
+[hierarchy.web]
+nodes = ["db-01", "db-02"]
+waits_for = ["{name}"]
+avoid = ["{name}"]
+
+[hierarchy.web.resource.web-server]
+kit = "script"
+restore = "/opt/web/restore"
+remove = "/opt/web/remove"
+"""
+
+
+def test_relations_reach_core_and_order_of_all_and_need_current_release() -> None:
+    name, web = parsed().cluster.hierarchies[0].name, HierarchyId("web")
+    config = parsed(append=WEB.format(name=name))
+    spec = config.cluster.hierarchy(web)
+    assert spec.waits_for == spec.avoid == config.after[web] == (name,)
+    assert config.new_syntax["hierarchy.web.waits_for"] == config.new_syntax["hierarchy.web.avoid"] == 3
