@@ -89,7 +89,10 @@ def _is_in_transit(status: StatusReport, hierarchy: HierarchyView, owned: Collec
     """Return whether this node has released a hierarchy that is not yet in service on another node."""
     if hierarchy.name not in owned or hierarchy.owner == status.node or hierarchy.held:
         return False
-    return hierarchy.owner is None or hierarchy.nodes[hierarchy.owner].phase != "running"
+    if hierarchy.owner is None:
+        return True
+    # A new owner may wait for other hierarchies indefinitely. Those that are moving are in transit too.
+    return hierarchy.nodes[hierarchy.owner].phase != "running" and not hierarchy.awaited
 
 
 def _describe_outcome(hierarchy: HierarchyView) -> str:

@@ -43,8 +43,10 @@ def explain(context: NodeContext, name: HierarchyId, at: Instant) -> NodeExplana
     if blocker.reason is Reason.NOT_FIT and ineligible:
         clauses = [ineligible]
     elif blocker.reason is Reason.OWNER_RUNS_IT and owner is not None:
+        report = context.peer_report(owner, name) if owner in context.state.peers else None
+        is_waiting = report is not None and report.waits_for is Reason.START_ORDER
         clauses = [
-            f"{me} is a standby; {name} is active on {owner}",
+            f"{me} is a standby; {name} is {'waiting to start' if is_waiting else 'active'} on {owner}",
             obstacle,
             reachability.describe_difference(context, name, owner),
         ]

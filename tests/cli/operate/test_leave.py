@@ -90,3 +90,9 @@ def test_leave_json_reports_completed_handover(
     assert kage("leave", "--json") == 0
     report = json.loads(capsys.readouterr().out)
     assert report["reached"] is True
+
+
+def test_leave_does_not_wait_for_hierarchy_whose_prerequisite_is_down(agent: FakeAgent, kage: Kage) -> None:
+    taken = hierarchy("db-02", ("stopped", "stopped"), tree=resources("OSU", "OSU"))
+    set_statuses(agent, ON_DB_01, STOPPING, structs.replace(taken, awaited=["db"]))
+    assert kage("leave", "--timeout", "5s") == 0

@@ -139,6 +139,8 @@ def test_dependent_of_held_hierarchy_waits_with_alarm_until_operator_overrides()
         Severity.ALARM,
     ]
     assert "in service (db)" in explain(world.node(B).context, WEB, world.machines[B].clock(world.now)).text
+    standby = explain(world.node(C).context, WEB, world.machines[C].clock(world.now))
+    assert f"web is waiting to start on {B}" in standby.text
     world.command(C, BringInService(hierarchy=WEB))
     world.run(1_000)
     assert locations(world) == []
