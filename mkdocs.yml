@@ -80,8 +80,8 @@ nav:
       - Troubleshooting: docs/how-to/troubleshooting.md
       - Change the configuration: docs/how-to/change-configuration.md
       - Add, remove or replace a node: docs/how-to/manage-nodes.md
-      - Reboot a node: docs/how-to/reboot-a-node.md
       - Order hierarchies and keep them apart: docs/how-to/relate-hierarchies.md
+      - Patch a cluster: docs/how-to/patch-a-cluster.md
       - Use maintenance mode: docs/how-to/maintenance-mode.md
       - Stop and start all services: docs/how-to/stop-the-cluster.md
       - Upgrade a cluster: docs/how-to/upgrade.md
@@ -111,6 +111,7 @@ nav:
       - Failure handling: docs/explanation/failures.md
       - How clients notice a move: docs/explanation/client-connections.md
       - Quorum and the arbiter: docs/explanation/quorum.md
+      - Planned stops: docs/explanation/planned-stops.md
       - Fencing: docs/explanation/fencing.md
       - Data replication: docs/explanation/replication.md
       - How the AWS kits work: docs/explanation/aws-resources.md

@@ -389,8 +389,11 @@ class NodeContext:
     def may_act_until(self, name: HierarchyId, at: Instant) -> Instant:
         """Return until when this node may make externally visible changes for the hierarchy.
 
-        An instant in the past means that it may make none.
+        An instant in the past means that it may make none. No other node takes over a hierarchy that is
+        exempt from its lease, so its kits may finish a graceful stop.
         """
+        if self.is_lease_exempt(name):
+            return later(at, self.state.cluster.heartbeat.dead_after_ms)
         if self.authority.status(name, at) is not AuthorityStatus.HELD:
             return NEVER
         return later(self.authority.safe_until(name), -self.state.cluster.margin_ms)

@@ -1,8 +1,9 @@
-"""Joint restart of a voter and the owners that depend on its vote.
+"""Joint restart of a voter and the owners that depend on its vote, in clusters with an older release.
 
-A restart can outlast a lease, and an owner that loses quorum self-fences. However, hierarchies that a
-stopping agent leaves running with the consent of a majority (unattended hierarchies) need no lease. Each
-owner therefore obtains that consent and restarts its agent together with the voter.
+An owner normally pins its hierarchies when it needs a stopping voter (`agent.core.policy.departure`). An
+older owner cannot, and an older voter does not wait for it. However, hierarchies that a stopping agent leaves
+running with the consent of a majority (unattended hierarchies) need no lease. Each owner therefore obtains
+that consent and restarts its agent together with the voter.
 
 Invariants:
 - The voter first obtains consent for its own hierarchies. It then keeps voting until every owner has consent,
@@ -27,6 +28,7 @@ from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import message
 from agent.core.policy.vote_count import count_votes
+from agent.core.protocol_version import DEPARTURE_VERSION
 from agent.runtime.context import ServiceContext
 from agent.runtime.driver import SHUTDOWN_CONSENT_TIMEOUT_S
 from agent.runtime.result import Rejection
@@ -73,7 +75,7 @@ class JointRestart:
         context.rpc.register(STOP, self._handle_stop_request)
 
     async def stop(self) -> Rejection | None:
-        """Stop this agent, together with the owners' agents if any owner depends on this node's vote.
+        """Stop this agent, together with the owners' agents if an older owner needs this node's vote.
 
         Return None if the shutdown has started, or the reason why it must wait.
         """
@@ -89,7 +91,8 @@ class JointRestart:
         if unable := [peer for peer in owners if needs[peer] is VoteNeed.CANT_STOP]:
             return Rejection(message("needs-vote", node=unable[0]))
         # If one owner restarts, more than one vote is missing, so all owners must restart.
-        if VoteNeed.NEEDS_IT in needs.values():
+        older = [peer for peer in owners if node_context.state.peers[peer].vocabulary < DEPARTURE_VERSION]
+        if any(needs[peer] is VoteNeed.NEEDS_IT for peer in older):
             self._shutdown.stop_with_others(partial(self._stop_owners, owners))
         else:
             self._shutdown.stop()

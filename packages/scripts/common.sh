@@ -42,6 +42,10 @@ pause_agent() {
         : >$was_running
         systemctl stop $unit
         ;;
+    deactivating) # The agent may be waiting for a resource to stop. A stop job cancels a pending restart.
+        case $(systemctl list-jobs --no-legend $unit) in *restart*) : >$was_running ;; esac
+        systemctl stop $unit
+        ;;
     esac
 }
 

@@ -1,4 +1,4 @@
-"""A two-node cluster whose agents run under systemd, and its pytest fixture."""
+"""A cluster whose agents run under systemd, and its pytest fixture."""
 
 from __future__ import annotations
 
@@ -81,13 +81,17 @@ echo "$KAGE_ACTION" >>/mnt/disk/done
 
 
 class Cluster:
-    """Two systemd containers with the units installed as the packages install them."""
+    """Systemd containers with the units installed as the packages install them."""
 
     def __init__(
-        self, folder: Path, config: str = CLUSTER_TABLES + SHOP, files: Mapping[str, str] | None = None
+        self,
+        folder: Path,
+        config: str = CLUSTER_TABLES + SHOP,
+        files: Mapping[str, str] | None = None,
+        nodes: Sequence[str] = NODES,
     ) -> None:
         """Prepare a cluster with the given cluster.toml, and with additional `files` by absolute path."""
-        self._config, self._files = config, files or {}
+        self._config, self._files, self._nodes = config, files or {}, nodes
         self.vpc = Machine("vpc", folder / "logs")
         self.key = secrets.token_hex(32) + "\n"
         self.boxes: dict[str, SystemdContainer] = {}
@@ -95,10 +99,10 @@ class Cluster:
         self.network: Network
 
     def start(self, setup: Sequence[str] = ()) -> None:
-        """Boot both containers and start their agents. The shell commands in `setup` run on db-01 first."""
+        """Boot the containers and start their agents. The shell commands in `setup` run on db-01 first."""
         self.vpc.boot()
         self.network = Network(self.vpc, ())
-        for number, name in enumerate(NODES, start=1):
+        for number, name in enumerate(self._nodes, start=1):
             address = IPv4Interface(f"10.0.{number}.4/24")
             self.network.add(name, (Device("eth0", address, f"02:00:00:00:00:{number:02x}"),))
             machine = Machine(name, self.folder / "logs", parent=self.vpc, disk=self.folder / name)

@@ -143,6 +143,16 @@ def test_pinned_hierarchy_survives_crash_of_owner_agent() -> None:
     assert scene.in_service(SERVICE) == [OWNER]
 
 
+def test_kits_may_act_without_lease_only_if_pin_is_committed() -> None:
+    def may_act(scene: Scenario) -> bool:
+        at = scene.machines[OWNER].clock(scene.now)
+        return scene.node(OWNER).context.may_act_until(SERVICE, at) > at
+
+    assert may_act(standbys_stop_together())
+    orderly = replace(CLUSTER, on_authority_lost=OnAuthorityLost.STOP, stop_within_ms=GRANT_MS)
+    assert not may_act(pin_reaches_no_voter(Scenario(cluster=orderly)))
+
+
 def test_failure_while_pinned_is_reported_and_recovered_once_voter_returns() -> None:
     scene = resource_fails_while_pinned()
     assert scene.node(OWNER).state.hierarchies[SERVICE].resources[RESOURCE.tag].failed_why
