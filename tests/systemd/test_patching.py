@@ -91,6 +91,9 @@ def reboot(cluster: Cluster, node: str, script: str) -> None:
 def boot(cluster: Cluster, node: str) -> None:
     """Boot a container with a new boot id, and start its agent."""
     box = cluster.boxes[node]
+    box.machine.power_off()
+    box.machine.boot()
+    cluster.network.plug_in(box.machine)
     box.boot()
     box.run(
         "sh", "-ec", f"echo {uuid.uuid4()} >/run/id; mount --bind /run/id /proc/sys/kernel/random/boot_id"
