@@ -9,11 +9,12 @@ import pytest
 
 from agent.core.authority import arbiter_vote
 from agent.core.effects import DurableState, Kind
-from agent.core.enums import Fencing
+from agent.core.enums import Action, Fencing, Outcome
 from agent.core.ids import FOREVER, NodeId
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.model import Cluster
 from tests.simulated.arbiter import FIRST_ARBITER
+from tests.simulated.script import ScriptedResult
 from tests.simulation.directed import (
     CANDIDATE,
     CLUSTER,
@@ -23,6 +24,7 @@ from tests.simulation.directed import (
     SERVICE,
     VOTER,
     WITH_ARBITER,
+    Scenario,
 )
 from tests.simulation.directed_self_fencing import TWO_HIERARCHIES
 from tests.simulation.directed_voters import (
@@ -34,6 +36,7 @@ from tests.simulation.directed_voters import (
     MembershipScenario,
     replaced_host_returns,
 )
+from tests.simulation.run import _recover_unremoved, is_healthy
 from tests.simulation.voters import run_seed
 
 NEW_VOTER_WAITS_FOR_DEPARTING_HOST = 50
@@ -80,9 +83,28 @@ def test_switchback_may_start_while_other_hierarchy_is_recovering() -> None:
     assert world.in_service("h1")
 
 
-@pytest.mark.parametrize("seed", [70040304, 70462374], ids=["on the owner", "on the standby"])
-def test_hierarchy_returns_after_failed_remove_with_operator_recover(seed: int) -> None:
-    assert run_seed(seed, scale=100).counts["recoveries by an operator"]
+@pytest.mark.parametrize("node", [OWNER, CANDIDATE], ids=["on the owner", "on the standby"])
+def test_hierarchy_returns_after_failed_remove_with_operator_recover(node: NodeId) -> None:
+    scene, tag = Scenario(), CLUSTER.hierarchies[0].resources[0].tag
+    for action in (Action.REMOVE, Action.FORCE_REMOVE):
+        scene.script.always(node, tag, action, ScriptedResult(Outcome.FAILED))
+    if node == OWNER:  # The first failure causes a self-fence, and the second is left to the operator.
+        scene.power_off(CANDIDATE)
+        scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
+        assert scene.run_until(lambda: scene.fenced, GRANT_MS)
+        scene.boot(OWNER)
+        assert scene.run_until(lambda: scene.in_service(SERVICE), 10 * GRANT_MS)
+        scene.boot(CANDIDATE)
+        scene.run(2 * GRANT_MS)
+        scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
+    else:
+        scene.crash(node)
+        scene.start_by_hand(node, tag)
+        scene.start(node)
+    scene.run(2 * GRANT_MS)
+    scene.script.clear()
+    assert _recover_unremoved(scene, SERVICE)
+    assert scene.run_until(lambda: is_healthy(scene, SERVICE), 4 * GRANT_MS)
 
 
 def test_wrong_replaced_list_is_rejected_with_correction() -> None:

@@ -96,8 +96,11 @@ def departure_deadline(context: NodeContext) -> Instant:
     state = context.state
     wait_ms = state.cluster.heartbeat.dead_after_ms + RELEASE_TIMEOUT_MS
     if state.departing or is_stopping_resources(context):
+        specs = state.cluster.hierarchies
+        remove_ms = [spec.remove_ms for spec in specs]
+        is_ordered = any(spec.waits_for for spec in specs)
         # Each remove may time out and be followed by a forced remove.
-        wait_ms += 2 * max([spec.remove_ms for spec in state.cluster.hierarchies], default=0)
+        wait_ms += 2 * (sum(remove_ms) if is_ordered else max(remove_ms, default=0))
     return later(state.stopped_at, wait_ms)
 
 
