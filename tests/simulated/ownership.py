@@ -105,8 +105,10 @@ class OwnershipChecker(Checker):
         if (vote_state := report.stance) is None:
             return
         reported, name = report.register, report.register.hierarchy
-        if vote_state.vote is not None:
-            self._check_vote_on_disk(machine, vote_state.vote, "reported")
+        if (vote := vote_state.vote) is not None:
+            # A suspended grant names no candidate, so only its term must be on disk.
+            candidate = vote.candidate or self._vote_on_disk(machine, name).candidate
+            self._check_vote_on_disk(machine, replace(vote, candidate=candidate), "reported")
         if vote_state.claims:
             own = VoteRecord(hierarchy=name, term=vote_state.claims, candidate=machine.name)
             self._check_vote_on_disk(machine, own, "claimed")

@@ -18,6 +18,7 @@ from tests.simulation import (
     directed,
     directed_definitions,
     directed_departure,
+    directed_one_way,
     directed_reach,
     directed_self_fencing,
     directed_strays,
@@ -25,6 +26,7 @@ from tests.simulation import (
     faults,
     mutations_definitions,
     mutations_departure,
+    mutations_one_way,
     mutations_operator,
     mutations_reach,
     mutations_relations,
@@ -41,10 +43,11 @@ SCALE = 100
 SCHEDULES = directed.SCHEDULES | directed_voters.SCHEDULES | directed_reach.SCHEDULES
 SCHEDULES |= directed_self_fencing.SCHEDULES | directed_strays.SCHEDULES
 SCHEDULES |= directed_departure.SCHEDULES
-SCHEDULES |= directed_definitions.SCHEDULES
+SCHEDULES |= directed_definitions.SCHEDULES | directed_one_way.SCHEDULES
 # Importing these modules registers their mutants in MUTANTS.
 MUTANT_MODULES = (
     mutations_definitions,
+    mutations_one_way,
     mutations_operator,
     mutations_voters,
     mutations_reach,

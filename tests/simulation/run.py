@@ -175,7 +175,9 @@ def _withheld_votes(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]
 
 
 def _check_tolerates_host_loss(world: World) -> None:
-    """Power off one random host, and check that the recovered cluster tolerates this as a new cluster would.
+    """Fail one random host, and check that the recovered cluster tolerates this as a new cluster would.
+
+    The host either loses power, or keeps sending but receives nothing. The fault is never repaired.
 
     The check is skipped without three voters and majority quorum. It is also skipped if an agent of the first
     release is running, because that agent may be unable to read the arbiter's record, which it reports.
@@ -191,11 +193,17 @@ def _check_tolerates_host_loss(world: World) -> None:
     survivors = [spec.name for spec in cluster.hierarchies if _must_survive(world, spec, dead)]
     boots = {node: world.machines[node].boots for node in cluster.nodes if node != dead}
     notice_count = len(world.raw_notices)
-    world.power_off(dead)
-    world.machines[dead].decommissioned = True
+    if world.random.random() < 0.5:
+        world.power_off(dead)
+        world.machines[dead].decommissioned = True
+    else:
+        world.counts["hosts that only send"] += 1
+        block_inbound(world, dead)
     world.run(SETTLE_TIME * world.grant_ms)
     wait = partial(
-        world.run_until, lambda: all(map(world.in_service, survivors)), RECOVERY_TIMEOUT * world.grant_ms
+        world.run_until,
+        lambda: all(set(world.in_service(name)) - {dead} for name in survivors),
+        RECOVERY_TIMEOUT * world.grant_ms,
     )
     if not wait() and not any(_recover_unremoved(world, name) and wait() for name in survivors):
         raise ViolationError(
@@ -207,6 +215,18 @@ def _check_tolerates_host_loss(world: World) -> None:
     for node, count in boots.items():
         if node in deposed or not world.machines[node].powered or world.machines[node].boots != count:
             raise ViolationError(f"(5) {node} lost a term or was reset after the failure of only {dead}")
+
+
+def block_inbound(world: World, node: NodeId) -> None:
+    """Drop everything that is sent to `node`, including the arbiter's responses. The node can still send.
+
+    If the node self-fences, its host boots again before the voters' promises expire.
+    """
+    world.at(world.now + world.cluster.runs_ms + world.cluster.heartbeat.interval_ms, world.boot, node)
+    for peer in world.machines:
+        if peer != node:
+            world.network.cut_one_way(peer, node)
+    world.arbiter.unreachable.add(node)
 
 
 def _arbiter_is_held(world: World) -> bool:

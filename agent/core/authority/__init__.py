@@ -77,4 +77,9 @@ Below, G is the lease duration (`dead_after`), and the margin is `Cluster.margin
    also waits for. After each step, the guardian process and the watchdog receive `safe_until` as their
    deadline, capped at G plus the margin from that moment. They fence the node by that deadline even if the
    agent hangs. A restarted agent gives them no new deadline until it has obtained new grants.
+9. *A candidate that can send but not receive* would bind its voters forever by rule 2, and its announcement
+   under rule 4 cannot be told from a replay. A voter therefore suspends its grant once the candidate's
+   heartbeats have echoed nothing for G: its report names no candidate, so by rule 3 its echoes grant nothing,
+   and further heartbeats need no promise. The last promise expires as usual. A voter that resumes the grant
+   makes a new promise in the same step.
 """

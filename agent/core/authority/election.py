@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from agent.core.authority.arbiter_vote import ArbiterVote
 from agent.core.authority.lease import Lease
@@ -149,6 +149,12 @@ class Election:
             self.state.voter.vote_serial
         )
         return self.voter.vote if is_reportable else None
+
+    @property
+    def reported_grant(self) -> VoteRecord | None:
+        """Return the vote for this node's report. A suspended grant shows its term, but no candidate."""
+        vote = self.reported_vote
+        return replace(vote, candidate=None) if vote is not None and self.state.voter.is_suspended else vote
 
     def lease(self, claim: Claim) -> Lease:
         """Return the `Lease` that tracks the claim's grants, cached for as long as the claim lasts."""

@@ -122,7 +122,7 @@ class QuorumBased(AuthorityMode):
         return VoteState(
             claims=claim.lease.term if claim is not None and claim.stage is Stage.OWNING else 0,
             gave_up=election.state.gave_up,
-            vote=election.reported_vote,
+            vote=election.reported_grant,
         )
 
     def safe_until(self, hierarchy: HierarchyId) -> Instant:
@@ -230,6 +230,9 @@ class QuorumBased(AuthorityMode):
             reported = election.peer_state(event.peer) if peer.incarnation == event.incarnation else None
             election.voter.handle_heartbeat(
                 event.peer, reported[1].gave_up if reported is not None else 0, event.at
+            )
+            election.voter.track_echoes(
+                event.peer, event.at, has_echo=event.answers is not None, timeout_ms=self._shared.grant_ms
             )
             if reported is not None:
                 effects += vote_requests.vote_for_owner(election, event.peer, reported[1].claims, event.at)

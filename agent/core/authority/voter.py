@@ -8,6 +8,8 @@ Invariants, for each hierarchy:
   during an upgrade, the longer ones apply.
 - Until the promise expires, the node votes for no other candidate, unless that incarnation of the candidate
   has permanently given up the term.
+- A candidate that can send but not receive does not bind the node indefinitely. The node suspends its grant,
+  and heartbeats that it receives without granting anything do not extend the promise.
 - A restarted voter does not know when its promise expires, so it votes for no new candidate for one full
   promise duration.
 """
@@ -42,10 +44,31 @@ class Voter:
 
         This node may echo the heartbeat, which renews the sender's lease. The promise is not extended if the
         sending incarnation has given up the term of the vote; `gave_up` is the highest term that it has given
-        up.
+        up. It is not extended either while the grant is suspended, because an echo then renews nothing.
         """
-        if candidate == self._state.vote.candidate and gave_up < self._state.vote.term:
+        state = self._state
+        if candidate == state.vote.candidate and gave_up < state.vote.term and not state.is_suspended:
             self._extend_promise(candidate, at)
+
+    def track_echoes(self, candidate: NodeId, at: Instant, *, has_echo: bool, timeout_ms: int) -> None:
+        """Suspend the grant once the candidate's heartbeats have had no echo for `timeout_ms`.
+
+        Resume it at the first heartbeat with an echo. The promise then starts again, so that it covers the
+        heartbeats that arrived during the suspension, which this node may still echo.
+        """
+        state = self._state
+        if candidate != state.vote.candidate:
+            return
+        if has_echo:
+            if state.is_suspended:
+                self._extend_promise(candidate, at)
+                self._deadlines.mark_dirty()
+            state.unechoed_since, state.is_suspended = None, False
+        elif state.unechoed_since is None:
+            state.unechoed_since = at
+        elif not state.is_suspended and at - state.unechoed_since >= timeout_ms:
+            state.is_suspended = True
+            self._deadlines.mark_dirty()  # The report must change before the next heartbeat is echoed.
 
     def release_promise(self, candidate: NodeId, gave_up: int, at: Instant) -> None:
         """End the promise to `candidate` if it has given up the term in which this node voted for it."""
@@ -72,6 +95,7 @@ class Voter:
         if (term, candidate) != (state.vote.term, state.vote.candidate):
             state.vote = replace(state.vote, term=term, candidate=candidate)
             state.vote_serial = serial
+        state.unechoed_since, state.is_suspended = None, False
         self._extend_promise(candidate, at)
 
     def _extend_promise(self, candidate: NodeId, at: Instant) -> None:
