@@ -820,7 +820,7 @@ NAMES = {
     },
     "agent.comm.paths": {"Moment": "ClockReading"},
     "agent.comm.rpc": {"Colleagues": "PeerRpc", "Silent": "PeerUnavailableError"},
-    "agent.comm.sockets": {"try_port": "check_port"},
+    "agent.comm.sockets": {"is_local": "agent.system.addresses:is_local", "try_port": "check_port"},
     "agent.comm.stats": {"CommTrouble": "CommFailure", "Counters": "CommCounters", "Trouble": "CommFailure"},
     "agent.comm.wire": {
         "BadDatagram": "InvalidFrameError",

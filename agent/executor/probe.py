@@ -18,13 +18,13 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from agent.comm.sockets import is_local
 from agent.config.model import Config
 from agent.config.schema.health_check import KEY, TRACK_KIT, HealthCheckTable
 from agent.config.toml.durations import format_duration
 from agent.core.enums import Health
 from agent.core.ids import NodeId, Tag
 from agent.executor.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
+from agent.system.addresses import is_local
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
 from recovery_kits.linux.connections import DynamicAddresses

@@ -21,7 +21,7 @@ from agent.comm import keys
 from agent.comm.codec import HeartbeatFrame
 from agent.comm.keys import Keyring
 from agent.comm.passive_probe import collect_heartbeats, peers_by_path_set
-from agent.comm.sockets import check_port, is_local
+from agent.comm.sockets import check_port
 from agent.config.diff import InService, plan
 from agent.config.errors import ConfigError, Problem
 from agent.config.load import load, parse
@@ -38,6 +38,7 @@ from agent.reconfig.active import (
 )
 from agent.reconfig.history import read_pending_restart
 from agent.storage.state import LoadedState, Store
+from agent.system.addresses import is_local
 from recovery_kits.registry import kits
 
 # The number of heartbeat intervals to listen for peers. It is small because the node of a crashed agent

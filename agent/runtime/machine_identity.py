@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from agent.comm.sockets import is_local
 from agent.config.model import Config
 from agent.core.events import AddressChecked
 from agent.core.ids import NodeId
 from agent.core.initial_state import UNKNOWN_MACHINE
+from agent.system.addresses import is_local
 from agent.system.clock import boottime_ms
 
 _DMI = Path("/sys/class/dmi/id")

@@ -18,12 +18,13 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Annotated, Any, ClassVar, TypeVar
 
 from msgspec import Meta
 
 from agent.core.model import Thing
+from agent.system.addresses import require_local
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
 from recovery_kits.lb_health import processes
 from recovery_kits.lb_health.responder import ResponderConfig
@@ -140,6 +141,7 @@ class LbHealthKit(Kit[LbHealthParameters]):
         with socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
+                require_local(ip_address(config.address))
                 probe.bind((config.address, config.port))  # Without listen(), no client can connect.
             except OSError as error:
                 reason = os.strerror(error.errno or 0)

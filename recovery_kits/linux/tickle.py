@@ -15,6 +15,7 @@ import struct
 from collections.abc import Iterable
 from contextlib import suppress
 
+from agent.system.addresses import require_local
 from recovery_kits.linux.checksum import internet_checksum
 from recovery_kits.linux.connections import Address, Connection
 
@@ -39,6 +40,7 @@ def send_tickles(source: Address, connections: Iterable[Connection]) -> None:
     family = socket.AF_INET if source.version == 4 else socket.AF_INET6
     failure, sent_any = None, False
     with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP) as raw:
+        require_local(source)
         raw.bind((str(source), 0))
         with suppress(PermissionError):  # In a user namespace, the default size has to suffice.
             raw.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _SEND_BUFFER_BYTES)

@@ -10,11 +10,12 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from ipaddress import ip_address
 
 from agent.core import enums
+from agent.system.addresses import is_local
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
@@ -277,11 +278,7 @@ def _assigned_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
     """
     found = []
     for address in addresses:
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        with socket.socket(family, socket.SOCK_DGRAM) as sock:
-            try:
-                sock.bind((address, 0))
-            except OSError:
-                continue
-            found.append(address)
+        with suppress(OSError):
+            if is_local(ip_address(address)):
+                found.append(address)
     return tuple(found)

@@ -7,8 +7,10 @@ import errno
 import re
 import socket
 from collections.abc import Awaitable, Callable
+from ipaddress import ip_address
 from pathlib import Path
 
+from agent.system.addresses import require_local
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.mirror.chunk_check import chunk_findings
@@ -155,6 +157,7 @@ def _network_findings(spec: MirrorSpec) -> list[Finding]:
         with socket.socket(family, socket.SOCK_STREAM) as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
+                require_local(ip_address(address))
                 sock.bind((address, spec.port))
             except OSError as error:
                 # `kage check` uses a temporary runtime directory, so the mirror's own disk server can be

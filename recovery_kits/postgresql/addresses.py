@@ -10,6 +10,7 @@ import socket
 from collections.abc import Collection
 from ipaddress import IPv4Address, ip_address
 
+from agent.system.addresses import require_local
 from recovery_kits.contract import Check
 from recovery_kits.databases.listeners import Address
 from recovery_kits.linux.sockets import conflicting_listeners
@@ -97,6 +98,7 @@ def _is_covered(address: Address, bound: Collection[Address]) -> bool:
 def _bind_error(address: Address, port: int) -> int | None:
     """Bind a socket as PostgreSQL does, and return the errno if the address is absent or in use."""
     try:
+        require_local(address)
         with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if address.version == 6:

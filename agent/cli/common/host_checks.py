@@ -21,7 +21,6 @@ from agent.arbiters.contract import Arbiter, ArbiterRefusedError, ArbiterUnavail
 from agent.arbiters.factory import open_arbiter
 from agent.aws import AwsSession
 from agent.comm import keys
-from agent.comm.sockets import is_local
 from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
 from agent.console.ports import CONSOLE_USER, HOST, console_port
@@ -35,6 +34,7 @@ from agent.fencing.factory import open_fence
 from agent.i18n import in_english
 from agent.notify import validation as notices
 from agent.runtime.external import PROBE_TIMEOUT_S, is_reachable
+from agent.system.addresses import is_local
 from recovery_kits.contract import EVERY_PART, Finding, Kit, KitError, Unanswered
 from recovery_kits.linux.sockets import foreign_port_holders
 
