@@ -218,6 +218,7 @@ def build_backend(agent: Agent, services: Services) -> Backend:
         progress_of=agent.progress_of,
         missing_protections=lambda: agent.self_fence_timers.problems,
         failing_tasks=agent.supervisor.failing,
+        path_faults=lambda: agent.path_monitor.faults,
     )
     core = CoreCommands(agent.context, agent.feed)
     return Backend(reports=Facade(source, services), core=core, services=services)

@@ -45,6 +45,7 @@ from agent.core.ids import NodeId, PathId
 MAX_FRAME_BYTES = 1 << 20  # The maximum length of an encrypted body.
 _NONCE_BYTES = 32
 _GREETING = struct.Struct(f">4sB{_NONCE_BYTES}s")
+GREETING_BYTES = _GREETING.size
 _HELLO_BYTES = HEADER.size + _NONCE_BYTES + TAG_BYTES
 _LENGTH = struct.Struct(">I")
 

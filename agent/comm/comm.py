@@ -4,7 +4,8 @@ Everything runs in one TaskGroup on one asyncio loop, which also calls `on_event
 core event only if it is authentic, fresh and addressed to this node. Everything else is dropped and counted.
 
 The node's state report is embedded in every heartbeat if it is short enough. A longer report is sent over TCP
-when it changes, and whenever a peer's heartbeat shows that the peer has an older revision.
+when it changes, and whenever a peer's heartbeat shows that the peer has an older revision. While TCP fails,
+reports and messages are sent as datagrams instead.
 
 Workers (non-voting nodes) and voters are RPC-only peers of each other. They exchange no heartbeats and only
 RPC messages, so none of their traffic reaches the core.
@@ -21,7 +22,7 @@ from functools import partial
 from types import MappingProxyType
 
 from agent.comm import sockets
-from agent.comm.channel import Channel, Endpoints, client_handshake
+from agent.comm.channel import GREETING_BYTES, Channel, Endpoints, client_handshake
 from agent.comm.codec import (
     MAX_LABEL_LENGTH,
     MAX_REPORT_BYTES,
@@ -34,23 +35,32 @@ from agent.comm.codec import (
     decode_report,
     encode_report,
 )
+from agent.comm.datagrams import DatagramTransport
 from agent.comm.heartbeats import Heartbeats
 from agent.comm.inbox import Inbox
 from agent.comm.keys import Keyring, key_change_blockers
-from agent.comm.outbox import PeerOutbox
+from agent.comm.outbox import Fallback, PeerOutbox
 from agent.comm.paths import PeerSession
 from agent.comm.removal import RemovalNotices
 from agent.comm.stats import CommCounters, CommFailure, PathStats, PeerInfo, Tally
-from agent.comm.wire import INCARNATION_BITS, DropReason, FrameDecryptor, FrameEncryptor, InvalidFrameError
+from agent.comm.wire import (
+    INCARNATION_BITS,
+    DropReason,
+    FrameDecryptor,
+    FrameEncryptor,
+    FrameHeader,
+    InvalidFrameError,
+)
 from agent.config.model import Address, PathAddresses
 from agent.core.events import Event, HeartbeatHeard, MessageHeard, PeerLeft, ReportHeard
 from agent.core.ids import Instant, NodeId, PathId, later
 from agent.core.messages import Message, Reply, Report, RpcMessage, RpcRequest, RpcResponse
 from agent.core.model import Heartbeat
-from agent.core.protocol_version import CURRENT_VERSION, NEW_MESSAGE_TYPES
+from agent.core.protocol_version import CURRENT_VERSION, DATAGRAM_VERSION, NEW_MESSAGE_TYPES
 
 _GOODBYE_COUNT = 3  # A goodbye is not acknowledged, so it is sent several times.
 _GOODBYE_PAUSE_S = 0.02
+_RETRANSMISSIONS = 20  # How often an unacknowledged datagram is sent within `dead_after`.
 
 
 @dataclass
@@ -109,6 +119,7 @@ class Comm:
         self._clock_ms, self._on_event, self._runs_ms = clock_ms, on_event, runs_ms
         self.on_rpc: Callable[[NodeId, RpcMessage], None] = lambda _sender, _message: None
         self._tally = Tally()
+        self.tcp_failed = asyncio.Event()  # Set when TCP fails to deliver a message. One reader clears it.
         own_paths = sorted((path for path in paths if me in path.addresses), key=lambda path: path.priority)
         self._paths = {path.name: path for path in own_paths}
         names = dict.fromkeys(node for path in own_paths for node in path.addresses if node != me)
@@ -122,10 +133,11 @@ class Comm:
             for name in rpc_only_peers
         }
         decryptor = FrameDecryptor(keyring, me, [*names, *rpc_only_peers])
+        sessions = {name: peer.session for name, peer in self._peers.items()}
         self._heartbeats = Heartbeats(
             self._paths,
             me,
-            {name: peer.session for name, peer in self._peers.items()},
+            sessions,
             encryptor=FrameEncryptor(keyring, me, self.incarnation),
             decryptor=decryptor,
             interval_ms=heartbeat.interval_ms,
@@ -135,6 +147,7 @@ class Comm:
             removals=RemovalNotices(
                 me, replaced, keyring, interval_ms=heartbeat.interval_ms, on_event=on_event
             ),
+            on_frame=self._handle_frame,
             tally=self._tally,
         )
         self._inbox = Inbox(
@@ -144,6 +157,14 @@ class Comm:
             handshake_timeout_s=heartbeat.dead_after_ms / 2_000,
             deliver=self._handle_message,
             tally=self._tally,
+        )
+        self._datagrams = DatagramTransport(
+            sessions,
+            send_frame=self._heartbeats.send_frame,
+            deliver=self._inbox.handle_message,
+            route_mtu=self._route_mtu,
+            clock_ms=clock_ms,
+            retransmit_s=heartbeat.dead_after_ms / 1_000 / _RETRANSMISSIONS,
         )
         self._report: Report | None = None
         self._embedded_report = NO_REPORT  # The encoded report, if it is short enough for heartbeats.
@@ -253,6 +274,50 @@ class Comm:
             for name, peer in self._peers.items()
         }
 
+    def last_heartbeat_at(self, peer: NodeId, path: PathId) -> Instant | None:
+        """Return when the peer's latest heartbeat arrived on a comm path, or None if the path is not up."""
+        session = self._peers[peer].session.paths.get(path) if peer in self._peers else None
+        return session.accepted_at if session is not None and session.is_up(self._clock_ms()) else None
+
+    async def find_dropped_size(self, peer: NodeId, path: PathId, timeout_s: float) -> int | None:
+        """Send a packet as large as the MTU of both nodes allows, and return its size if the path drops it.
+
+        Return 0 if it arrives. Return None if the result is unknown, because even a small probe gets no reply
+        or the peer runs an earlier release.
+        """
+        if not self._accepts_datagrams(peer) or not (
+            mtu := await self._datagrams.probe(peer, path, timeout_s)
+        ):
+            return None
+        if not (size := min(mtu, self._route_mtu(peer, path))):
+            return None
+        length = size - sockets.UDP_OVERHEAD_BYTES[self._paths[path].addresses[peer].version]
+        return size if await self._datagrams.probe(peer, path, timeout_s, length) is None else 0
+
+    async def probe_tcp(self, peer: NodeId, path: PathId, port: int, timeout_s: float) -> bool | None:
+        """Return whether a TCP port of the peer can be reached on a comm path, or None if that is unknown.
+
+        The agent's own port must send its greeting. Any other port may be closed, because the refusal also
+        proves that packets arrive. Messages return to TCP once it works on the best comm path.
+        """
+        setup, state = self._paths[path], self._peers[peer]
+        is_own_port, loop = port == setup.port, asyncio.get_running_loop()
+        try:
+            sock = sockets.outgoing(setup.addresses[self.me])
+        except OSError:
+            return None
+        try:
+            with sock:
+                async with asyncio.timeout(timeout_s):
+                    await loop.sock_connect(sock, (str(setup.addresses[peer]), port))
+                    if is_own_port and not await loop.sock_recv(sock, GREETING_BYTES):
+                        return False
+        except OSError as error:  # OSError includes TimeoutError.
+            return isinstance(error, ConnectionRefusedError) and not is_own_port
+        if is_own_port and state.session.routes(self._clock_ms())[:1] == [path]:
+            state.outbox.has_tcp_failed = False
+        return True
+
     def peer_info(self) -> dict[NodeId, PeerInfo]:
         """Return the agent details of each peer from which a heartbeat has been accepted.
 
@@ -303,14 +368,34 @@ class Comm:
         session = PeerSession(
             self._heartbeat, [path.name for path in self._paths.values() if name in path.addresses]
         )
-        return _Peer(session, self._create_outbox(name, lambda: session.routes(self._clock_ms())))
+        fallback = Fallback(
+            is_supported=partial(self._accepts_datagrams, name),
+            send=lambda message: self._datagrams.send(name, message),
+            on_tcp_failure=self.tcp_failed.set,
+        )
+        return _Peer(session, self._create_outbox(name, lambda: session.routes(self._clock_ms()), fallback))
 
-    def _create_outbox(self, name: NodeId, routes: Callable[[], list[PathId]]) -> PeerOutbox:
+    def _accepts_datagrams(self, name: NodeId) -> bool:
+        info = self._peers[name].info
+        return info is not None and info.vocabulary >= DATAGRAM_VERSION
+
+    def _route_mtu(self, peer: NodeId, path: PathId) -> int:
+        setup = self._paths[path]
+        return sockets.route_mtu(setup.addresses[self.me], setup.addresses[peer], setup.port)
+
+    def _handle_frame(self, path: PathId, header: FrameHeader, body: bytes) -> None:
+        self._datagrams.handle_frame(path, header, body)
+
+    def _create_outbox(
+        self, name: NodeId, routes: Callable[[], list[PathId]], fallback: Fallback | None = None
+    ) -> PeerOutbox:
         def dial(path: PathId) -> Awaitable[Channel]:
             return self._dial(name, path)
 
         timeout_ms = self._heartbeat.dead_after_ms
-        return PeerOutbox(dial, routes, self._clock_ms, timeout_ms=timeout_ms, tally=self._tally)
+        return PeerOutbox(
+            dial, routes, self._clock_ms, timeout_ms=timeout_ms, tally=self._tally, fallback=fallback
+        )
 
     def _uses_text_digest(self, peer: _Peer) -> bool:
         """Return whether the peer runs an earlier release with a byte-identical configuration file.

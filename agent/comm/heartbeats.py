@@ -1,5 +1,7 @@
 """Heartbeats over UDP: one datagram per peer and comm path in every interval.
 
+The frames of `agent.comm.datagrams` share these sockets.
+
 Invariants:
 - Heartbeats are scheduled by absolute deadlines, so the interval does not drift. If the event loop was late,
   missed heartbeats are skipped instead of being sent in a burst.
@@ -30,14 +32,17 @@ from agent.comm.codec import (
     decode_heartbeat,
     encode_heartbeat,
 )
+from agent.comm.datagrams import PROBE_BYTES
 from agent.comm.paths import ClockReading, PeerSession
 from agent.comm.removal import RemovalNotices
 from agent.comm.stats import CommFailure, Tally
 from agent.comm.wire import (
+    KIND_OFFSET,
     MAX_DATAGRAM_BYTES,
     DropReason,
     FrameDecryptor,
     FrameEncryptor,
+    FrameHeader,
     FrameKind,
     InvalidFrameError,
     node_hash,
@@ -51,6 +56,8 @@ from agent.core.ids import Instant, NodeId, PathId
 HeartbeatBuilder = Callable[[NodeId, int, bytes, tuple[ChallengeEcho, ...]], HeartbeatFrame]
 # Also receives heartbeats without a valid echo, because this node may still echo their challenge.
 HeartbeatHandler = Callable[[HeartbeatHeard, HeartbeatFrame], None]
+# The kinds of datagrams other than heartbeats, by the byte in their header.
+_OTHER_KINDS = {bytes([kind]): kind for kind in (FrameKind.FRAGMENT, FrameKind.ACK, FrameKind.PROBE)}
 
 
 class Heartbeats:
@@ -69,6 +76,7 @@ class Heartbeats:
         build_heartbeat: HeartbeatBuilder,
         on_heartbeat: HeartbeatHandler,
         removals: RemovalNotices,
+        on_frame: Callable[[PathId, FrameHeader, bytes], None],  # Receives every other authentic frame.
         tally: Tally,
     ) -> None:
         self._removals = removals
@@ -76,6 +84,7 @@ class Heartbeats:
         self._encryptor, self._decryptor, self._tally = encryptor, decryptor, tally
         self._interval_s, self._clock_ms = interval_ms / 1_000, clock_ms
         self._build_heartbeat, self._on_heartbeat = build_heartbeat, on_heartbeat
+        self._on_frame = on_frame
         self._node_hashes = {node: node_hash(node) for node in sessions}
         self._path_hashes = {name: path_hash(name) for name in paths}
         self._sockets: dict[PathId, socket.socket] = {}
@@ -132,6 +141,18 @@ class Heartbeats:
                 if path in session.paths:
                     self._send(peer, path, session.wire_version)
 
+    def send_frame(
+        self, peer: NodeId, path: PathId, kind: FrameKind, body: bytes, *, length: int = 0
+    ) -> None:
+        """Send a frame other than a heartbeat, padded to `length` bytes, unless the sockets are closed."""
+        if path in self._sockets:
+            to, version = (
+                (self._node_hashes[peer], self._path_hashes[path]),
+                self._sessions[peer].wire_version,
+            )
+            datagram = self._encryptor.encrypt(*to, body, peer_version=version, kind=kind)
+            self._transmit(peer, path, datagram.ljust(length, b"\0"))
+
     async def listen(self, path: PathId, sock: socket.socket) -> None:
         """Receive heartbeats on one socket of a comm path until cancelled."""
         loop = asyncio.get_running_loop()
@@ -172,22 +193,31 @@ class Heartbeats:
         body = encode_heartbeat(self._build_heartbeat(peer, sequence, challenge, echoes))
         to = self._node_hashes[peer], self._path_hashes[path]
         datagram = self._encryptor.encrypt(*to, body, peer_version=peer_version, attempt=sequence - 1)
+        self._tally.sent += self._transmit(peer, path, datagram)
+
+    def _transmit(self, peer: NodeId, path: PathId, datagram: bytes) -> bool:
         try:
             self._sockets[path].sendto(datagram, self._remotes[peer, path])
         except OSError:
             self._tally.drop(CommFailure.SEND_FAILED)
-        else:
-            self._tally.sent += 1
+            return False
+        return True
 
     def _handle_datagram(self, path: PathId, datagram: memoryview, source: tuple[str, int]) -> None:
+        kind = _OTHER_KINDS.get(bytes(datagram[KIND_OFFSET : KIND_OFFSET + 1]), FrameKind.HEARTBEAT)
+        if kind is FrameKind.PROBE:
+            datagram = datagram[:PROBE_BYTES]
         try:
-            header = self._decryptor.check_header(datagram, FrameKind.HEARTBEAT, self._path_hashes[path])
+            header = self._decryptor.check_header(datagram, kind, self._path_hashes[path])
             session = self._sessions.get(header.sender)
             if session is None:  # The sender is an RPC-only peer (see `agent.comm.comm`).
                 raise InvalidFrameError(DropReason.SENDER)
             path_session = session.paths.get(path)
             if path_session is None:
                 raise InvalidFrameError(DropReason.MISDIRECTED)
+            if kind is not FrameKind.HEARTBEAT:
+                self._on_frame(path, header, self._decryptor.decrypt(header, datagram))
+                return
             if not path_session.is_new(header.incarnation, header.counter):
                 raise InvalidFrameError(DropReason.REPLAY)
             body = self._decryptor.decrypt(header, datagram)

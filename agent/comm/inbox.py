@@ -105,7 +105,10 @@ class Inbox:
             finally:
                 if sock in pending:
                     pending.remove(sock)
-        except (OSError, EOFError):  # OSError includes TimeoutError.
+        except asyncio.IncompleteReadError as error:
+            if error.partial:  # A peer that only probes the port sends nothing.
+                self._tally.drop(CommFailure.HANDSHAKE)
+        except OSError:  # OSError includes TimeoutError.
             self._tally.drop(CommFailure.HANDSHAKE)
         except InvalidFrameError as error:
             self._tally.drop(error.reason)
@@ -123,7 +126,9 @@ class Inbox:
         try:
             while True:
                 async with asyncio.timeout(IDLE_TIMEOUT_S):
-                    message_id = self._handle_message(endpoints, await channel.receive())
+                    message_id = self.handle_message(
+                        endpoints.client, endpoints.incarnation, await channel.receive()
+                    )
                     await channel.send(message_id.to_bytes(ACK_BYTES, "big"))
         except (OSError, EOFError):  # This is how a connection normally ends.
             pass
@@ -133,13 +138,16 @@ class Inbox:
             if self._authenticated.get(key) is channel:
                 del self._authenticated[key]
 
-    def _handle_message(self, endpoints: Endpoints, body: bytes) -> int:
-        """Decode a message, deliver it unless it is a duplicate, and return the ID to acknowledge."""
+    def handle_message(self, peer: NodeId, incarnation: int, body: bytes) -> int:
+        """Decode a message, deliver it unless it is a duplicate, and return the ID to acknowledge.
+
+        Messages that arrive as datagrams also pass through here, because they may repeat one sent over TCP.
+        """
         message_id, content = decode_message(body)
-        incarnation, last_id = self._last_message.get(endpoints.client, (endpoints.incarnation, -1))
-        if incarnation != endpoints.incarnation or message_id > last_id:
-            self._deliver(endpoints.client, endpoints.incarnation, content)
-            self._last_message[endpoints.client] = endpoints.incarnation, message_id
+        last_incarnation, last_id = self._last_message.get(peer, (incarnation, -1))
+        if last_incarnation != incarnation or message_id > last_id:
+            self._deliver(peer, incarnation, content)
+            self._last_message[peer] = incarnation, message_id
         return message_id
 
 

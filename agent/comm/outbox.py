@@ -1,8 +1,9 @@
-"""The queue of outgoing TCP messages for one peer, and their delivery.
+"""The queue of outgoing messages for one peer, and their delivery.
 
-Delivery is stop-and-wait: the peer acknowledges each message before the next is sent. An unacknowledged
-message is retransmitted once on the next-best comm path, and the peer detects a duplicate by its ID. Both
-attempts end within `dead_after` of the time at which the message was queued.
+Delivery is stop-and-wait: the peer acknowledges each message before the next is sent. A message that is not
+acknowledged over TCP is sent again as datagrams, and so are later messages until TCP is known to work again.
+For a peer that accepts no datagrams, the second attempt uses TCP on the next-best comm path. The peer detects
+a duplicate by its ID. Both attempts end within `dead_after` of the time at which the message was queued.
 
 State reports are sent first and are not queued, because only the latest one matters. RPC messages are sent
 last.
@@ -17,7 +18,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from contextlib import suppress
+from typing import NamedTuple, TypeVar
 
 from agent.comm.channel import MAX_FRAME_BYTES, Channel
 from agent.comm.codec import TcpMessage, encode_message
@@ -34,8 +36,16 @@ ACK_BYTES = 8
 _T = TypeVar("_T")
 
 
+class Fallback(NamedTuple):
+    """The datagram transport to one peer, which replaces TCP when that fails."""
+
+    is_supported: Callable[[], bool]
+    send: Callable[[bytes], Awaitable[bool]]
+    on_tcp_failure: Callable[[], None]
+
+
 class PeerOutbox:
-    """Queues the messages for one peer and delivers them over TCP."""
+    """Queues the messages for one peer and delivers them."""
 
     def __init__(
         self,
@@ -45,7 +55,10 @@ class PeerOutbox:
         *,
         timeout_ms: int,
         tally: Tally,
+        fallback: Fallback | None = None,
     ) -> None:
+        self._fallback = fallback
+        self.has_tcp_failed = False  # Whether TCP has not been seen to work since its last failure.
         self._dial, self._routes, self._clock_ms = dial, routes, clock_ms
         self._timeout_ms, self._tally = timeout_ms, tally
         self._messages: deque[tuple[Message, Instant]] = deque()
@@ -111,36 +124,62 @@ class PeerOutbox:
         if len(encoded) > MAX_FRAME_BYTES - TAG_BYTES:
             self._tally.drop(CommFailure.TOO_LONG)
             return
-        tried: PathId | None = None
-        for attempts_left in (2, 1):  # The remaining time is divided among the remaining attempts.
-            routes = self._routes()
-            if not routes:
-                self._tally.drop(CommFailure.NO_PATH)
-                return
-            path = next((route for route in routes if route != tried), routes[0])
-            timeout_s = (deadline - self._clock_ms()) / 1_000 / attempts_left
-            if timeout_s > 0 and await self._transmit(path, encoded, timeout_s):
-                return
-            tried = path
-        self._tally.drop(CommFailure.UNDELIVERED)
+        if not (routes := self._routes()):
+            self._tally.drop(CommFailure.NO_PATH)
+            return
+        if self._fallback is not None and self._fallback.is_supported():
+            is_delivered = await self._send_with_fallback(self._fallback, routes[0], encoded, deadline)
+        else:
+            is_delivered = await self._send_over_tcp(routes[0], encoded, deadline)
+        if not is_delivered:
+            self._tally.drop(CommFailure.UNDELIVERED if self._routes() else CommFailure.NO_PATH)
+
+    async def _send_with_fallback(
+        self, fallback: Fallback, path: PathId, encoded: bytes, deadline: Instant
+    ) -> bool:
+        """Try TCP unless it has failed, and then datagrams. Return whether the peer acknowledged."""
+        # TCP gets only a quarter of the time, because a campaign lasts half of `dead_after`.
+        if not self.has_tcp_failed and await self._transmit(path, encoded, self._seconds_until(deadline) / 4):
+            return True
+        if (timeout_s := self._seconds_until(deadline)) <= 0:
+            return False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                if await fallback.send(encoded):
+                    return True
+        self.has_tcp_failed = False  # Datagrams are no better, so the next message tries both again.
+        return False
+
+    async def _send_over_tcp(self, path: PathId, encoded: bytes, deadline: Instant) -> bool:
+        """Try `path` and then the next-best comm path. Return whether the peer acknowledged."""
+        if await self._transmit(path, encoded, self._seconds_until(deadline) / 2):
+            return True
+        routes = sorted(self._routes(), key=lambda route: route == path)
+        return bool(routes) and await self._transmit(routes[0], encoded, self._seconds_until(deadline))
+
+    def _seconds_until(self, deadline: Instant) -> float:
+        return (deadline - self._clock_ms()) / 1_000
 
     async def _transmit(self, path: PathId, encoded: bytes, timeout_s: float) -> bool:
         """Send a message on `path`, and return whether the peer acknowledged it in time.
 
         Close the connection on failure.
         """
+        if timeout_s <= 0:
+            return False
         try:
             async with asyncio.timeout(timeout_s):
                 channel = await self._channel_on(path)
                 await channel.send(encoded)
                 if await channel.receive() != self._message_id.to_bytes(ACK_BYTES, "big"):
                     raise InvalidFrameError(DropReason.BODY)
-        except (OSError, EOFError):  # OSError includes TimeoutError.
+        except (OSError, EOFError, InvalidFrameError) as error:  # OSError includes TimeoutError.
+            if isinstance(error, InvalidFrameError):
+                self._tally.drop(error.reason)
             self.close_connection()
-            return False
-        except InvalidFrameError as error:
-            self._tally.drop(error.reason)
-            self.close_connection()
+            self.has_tcp_failed = True
+            if self._fallback is not None:
+                self._fallback.on_tcp_failure()
             return False
         return True
 

@@ -120,6 +120,16 @@ class PathSession:
                 newest = sent, echo.held_us
         return newest if newest is not None and self._is_recent(newest[0].at, now.at) else None
 
+    def latest_challenge(self, incarnation: int | None) -> bytes:
+        """Return the latest challenge from this incarnation of the peer, or b"" if there is none."""
+        latest = self._incarnations.get(incarnation) if incarnation is not None else None
+        return latest.challenge if latest is not None else b""
+
+    def is_recent_challenge(self, challenge: bytes, at: Instant) -> bool:
+        """Return whether this node sent `challenge` on this path within `dead_after`."""
+        sent = self._sent.get(challenge)
+        return sent is not None and self._is_recent(sent.at, at)
+
     def record_accepted(self, sequence: int, sent: ClockReading, held_us: int, now: ClockReading) -> None:
         """Record an accepted heartbeat: update the path's liveness, round-trip time and loss window."""
         self.accepted_at = now.at

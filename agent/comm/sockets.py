@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import socket
 from ipaddress import IPv4Address, IPv6Address
 
@@ -13,6 +12,12 @@ _IP_FREEBIND = 15  # From linux/in.h. Python does not define this constant.
 _IPV6_FREEBIND = 78  # From linux/in6.h.
 _RECEIVE_BUFFER_BYTES = 1 << 20  # The kernel caps this value at net.core.rmem_max.
 _BACKLOG = 16
+_IP_MTU, _IPV6_MTU = 14, 24
+_MAX_PACKET_BYTES = 65_535
+# Segments of this size fit the minimum MTU of IPv6, so they pass a network that silently drops large packets.
+# The limit is announced in the handshake, so it also applies to a peer of an earlier release.
+_MAX_SEGMENT_BYTES = 1_200
+UDP_OVERHEAD_BYTES = {4: 28, 6: 48}  # The length of the IP and UDP headers, by IP version.
 
 
 def udp(local: Address, port: int) -> socket.socket:
@@ -49,20 +54,18 @@ def outgoing(local: Address) -> socket.socket:
     return _bound(socket.SOCK_STREAM, local, 0)
 
 
-def is_local(address: Address) -> bool:
-    """Return whether `address` is currently configured on this host.
+def route_mtu(local: Address, remote: Address, port: int) -> int:
+    """Return the MTU of the route from `local` to `remote`, or 0 if it cannot be determined.
 
-    The other functions in this module do not check this, because the address may be added later. Raise
-    OSError if the test socket cannot be created, for example when the process is out of file descriptors.
+    The result reflects the ICMP messages with which routers have reported a smaller MTU.
     """
-    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
-    with socket.socket(family, socket.SOCK_DGRAM) as sock:
-        try:
-            sock.bind((str(address), 0))
-        except OSError as error:
-            # The kernel checks the address first, so EADDRINUSE means that it is local but has no free port.
-            return error.errno == errno.EADDRINUSE
-    return True
+    option = (socket.IPPROTO_IP, _IP_MTU) if local.version == 4 else (socket.IPPROTO_IPV6, _IPV6_MTU)
+    try:
+        with _bound(socket.SOCK_DGRAM, local, 0) as sock:
+            sock.connect((str(remote), port))
+            return min(sock.getsockopt(*option), _MAX_PACKET_BYTES)
+    except OSError:
+        return 0
 
 
 def check_port(local: Address, port: int) -> None:
@@ -87,6 +90,7 @@ def _bound(kind: socket.SocketKind, local: Address, port: int) -> socket.socket:
             # A restarted agent must not have to wait for connections in TIME_WAIT.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _MAX_SEGMENT_BYTES)
         else:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
             # Lets the per-peer sockets, which belong to the same user, share the port.

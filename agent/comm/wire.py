@@ -50,6 +50,13 @@ class FrameKind(IntEnum):
 
     HEARTBEAT = 1  # A UDP datagram.
     HELLO = 2  # The client's handshake frame on a TCP connection (see `agent.comm.channel`).
+    # The remaining kinds are UDP datagrams (see `agent.comm.datagrams`).
+    FRAGMENT = 3
+    ACK = 4
+    PROBE = 5
+
+
+KIND_OFFSET = 5  # The position of the kind in the header.
 
 
 class DropReason(Enum):
@@ -86,6 +93,7 @@ class FrameHeader(NamedTuple):
     sender: NodeId
     incarnation: int
     counter: int
+    kind: FrameKind = FrameKind.HEARTBEAT
 
 
 def node_hash(node: NodeId) -> bytes:
@@ -104,7 +112,7 @@ def nonce(counter: int) -> bytes:
 
 
 class FrameEncryptor:
-    """Encrypts and authenticates the heartbeats that this node sends.
+    """Encrypts and authenticates the datagrams that this node sends.
 
     Create exactly one per incarnation (run of the agent). The counter must never restart, even after a key
     change, because peers compare counters within an incarnation and a former key may become active again.
@@ -116,9 +124,16 @@ class FrameEncryptor:
         self._use_active_key()
 
     def encrypt(
-        self, receiver: bytes, path: bytes, body: bytes, *, peer_version: int = 0, attempt: int = 0
+        self,
+        receiver: bytes,
+        path: bytes,
+        body: bytes,
+        *,
+        peer_version: int = 0,
+        attempt: int = 0,
+        kind: FrameKind = FrameKind.HEARTBEAT,
     ) -> bytes:
-        """Return an encrypted heartbeat datagram. `body` must not exceed `MAX_BODY_BYTES`.
+        """Return an encrypted datagram. `body` must not exceed `MAX_BODY_BYTES`.
 
         `receiver` and `path` are the hashes of the destination node and the comm path. `peer_version` and
         `attempt` select the wire version, as in `Keyring.version_for`.
@@ -129,7 +144,7 @@ class FrameEncryptor:
         self._counter += 1 + secrets.randbits(_STEP_BITS)
         version = self._keyring.version_for(peer_version, attempt)
         header = HEADER.pack(
-            MAGIC, version, FrameKind.HEARTBEAT, self._key_id, self._sender, receiver, path,
+            MAGIC, version, kind, self._key_id, self._sender, receiver, path,
             self._incarnation, self._counter,
         )  # fmt: skip
         return header + self._ciphers[version].encrypt(nonce(self._counter), body, header)
@@ -172,7 +187,7 @@ class FrameDecryptor:
             raise InvalidFrameError(DropReason.MISDIRECTED)
         if key_id not in self._keyring:
             raise InvalidFrameError(DropReason.KEY)
-        return FrameHeader(version, key_id, peer, incarnation, counter)
+        return FrameHeader(version, key_id, peer, incarnation, counter, kind)
 
     def decrypt(self, header: FrameHeader, frame: memoryview) -> bytes:
         """Authenticate a frame whose header has been checked, and return its decrypted body.

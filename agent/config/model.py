@@ -158,6 +158,15 @@ class Config:
     # version that can. See `agent.config.additions`.
     new_syntax: Mapping[str, int] = field(default_factory=dict, compare=False)
 
+    def mirror_ports(self) -> dict[Tag, tuple[int, frozenset[NodeId]]]:
+        """Return the TCP port of each mirror, and the nodes between which it replicates."""
+        return {
+            tag: (parameters.port, frozenset(setup.parameters))
+            for tag, setup in self.resources.items()
+            if setup.kit == "mirror"
+            for parameters in setup.parameters.values()
+        }
+
     @property
     def content(self) -> str:
         """Return a hash that is equal for two files only if they differ in nothing but comments or layout."""

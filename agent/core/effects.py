@@ -209,6 +209,7 @@ class Kind(Enum):
 
     PATH_UP = "path-up"
     PATH_DOWN = "path-down"
+    PATH_IMPAIRED = "path-impaired"
     PEER_ALIVE = "peer-alive"
     PEER_LOST = "peer-lost"
     PEER_LEFT = "peer-left"

@@ -53,6 +53,7 @@ DEFINITION_VERSION = 3  # the first version that records definitions in register
 KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
 TAKEOVER_NEEDS_VERSION = 3  # the first version with the RPC `takeover-needs` (`agent.runtime.readiness`)
 FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
+DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.

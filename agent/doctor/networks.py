@@ -14,7 +14,6 @@ from agent.config.model import Address, Config
 from agent.core.ids import NodeId
 from agent.doctor.cloud import Cloud, PathInterface, SecurityGroup, SecurityGroupRule
 from agent.doctor.contract import DoctorVerdict, ok, problem, require_fact, unknown
-from recovery_kits.mirror.parameters import MirrorParameters
 
 _PROTOCOL_NUMBERS = {"tcp": "6", "udp": "17"}
 
@@ -35,7 +34,7 @@ class TrafficFlow:
 
 def required_flows(config: Config) -> Iterator[TrafficFlow]:
     """Yield every required traffic flow between the nodes, with each direction as a separate flow."""
-    mirrors = dict(_mirrors(config))
+    mirrors = config.mirror_ports()
     for path in config.paths:
         ports = [("heartbeats", "udp", path.port), ("messages", "tcp", path.port)]
         for sender, source in path.addresses.items():
@@ -58,13 +57,6 @@ def required_flows(config: Config) -> Iterator[TrafficFlow]:
                         source=source,
                         target=target,
                     )
-
-
-def _mirrors(config: Config) -> Iterator[tuple[str, tuple[int, set[NodeId]]]]:
-    for tag, setup in config.resources.items():
-        for parameters in setup.parameters.values():
-            if isinstance(parameters, MirrorParameters):
-                yield tag, (parameters.port, set(setup.parameters))
 
 
 def check_security_groups(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:

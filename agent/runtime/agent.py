@@ -62,6 +62,7 @@ from agent.runtime.external import ExternalRequests
 from agent.runtime.gauges import node_metrics
 from agent.runtime.machine_identity import watch_addresses
 from agent.runtime.notice_replication import NoticeReplicator
+from agent.runtime.path_monitor import PathMonitor
 from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
@@ -150,6 +151,7 @@ class Agent:
         self.comm = self._make_comm()
         self.supervisor = Supervisor(self.emit)
         self.rpc = PeerRpc(self.comm, self.supervisor.report)
+        self.path_monitor = PathMonitor(self.comm, lambda: self.config, self.emit)
         self.history = NoticeReplicator(
             me,
             [node for node in config.cluster.nodes if node != me],
@@ -311,6 +313,7 @@ class Agent:
             restartable("history", self.history.run),
             restartable("readiness", self.readiness.run),
             restartable("shortfalls", self.readiness.known.run),
+            restartable("paths", self.path_monitor.run),
             restartable("aws", self._kits.keep_warm),
             restartable("arbiter", self.external.warm_up),
         )

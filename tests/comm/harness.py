@@ -15,6 +15,7 @@ from typing import TypeVar, cast
 
 from agent.comm.comm import Comm
 from agent.comm.keys import KEY_BYTES, Keyring
+from agent.comm.wire import KIND_OFFSET, FrameKind
 from agent.config.model import PathAddresses
 from agent.core.enums import Phase, ResourceState
 from agent.core.events import Event, HeartbeatHeard
@@ -174,6 +175,7 @@ class Relay(asyncio.DatagramProtocol):
 
     def __init__(self, to: tuple[str, int]) -> None:
         self.cut = False
+        self.kinds = set(FrameKind)  # The kinds of frames that are forwarded.
         self.captured: list[bytes] = []
         self._to = to
 
@@ -183,7 +185,7 @@ class Relay(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, _address: object) -> None:
         self.captured.append(data)
-        if not self.cut:
+        if not self.cut and data[KIND_OFFSET] in self.kinds:
             self._transport.sendto(data, self._to)
 
 

@@ -12,6 +12,7 @@ from typing import get_args
 
 import pytest
 
+from agent.comm.wire import FrameKind
 from agent.core.events import HeartbeatHeard, MessageHeard, PeerLeft, ReportHeard
 from agent.core.ids import RequestId, Tag
 from agent.core.messages import (
@@ -347,9 +348,10 @@ async def test_message_to_unresponsive_peer_is_dropped_after_dead_after() -> Non
     a = Agent(A, redirected([path], ENI_0, B, relay_at), heartbeat=SHORT_DEAD_AFTER, clock=clock)
     b = Agent(B, [path], heartbeat=SHORT_DEAD_AFTER, clock=clock)
     accepted: list[asyncio.StreamWriter] = []
-    async with relaying(relay_at, address(B, ENI_0), port), running(a, b):
+    async with relaying(relay_at, address(B, ENI_0), port) as relay, running(a, b):
         server = await asyncio.start_server(lambda _, writer: accepted.append(writer), relay_at, port)
         await until(lambda: live_paths(a))
+        relay.kinds = {FrameKind.HEARTBEAT}
         begun = clock_ms()
         a.comm.send(B, FORWARD)
         await until(lambda: a.dropped("undelivered") == 1)

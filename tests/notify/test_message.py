@@ -47,7 +47,7 @@ def test_every_warning_and_alarm_kind_has_next_step() -> None:
         *(Kind.RESOURCE_UNKNOWN, Kind.NOWHERE_TO_GO, Kind.FENCING_MYSELF, Kind.FENCING_PEER),
         *(Kind.PEER_FENCED, Kind.FENCING_FAILED, Kind.ISOLATED, Kind.UNGUARDED, Kind.CONFIRMATION),
         *(Kind.REPLICA_TRUSTED, Kind.REPLICAS_CHANGED, Kind.DUTY_BROKE, Kind.DESTINATION_FAILED),
-        *(Kind.STORE_FAILED, Kind.CONFIG_REFUSED, Kind.PAUSED),
+        *(Kind.STORE_FAILED, Kind.CONFIG_REFUSED, Kind.PAUSED, Kind.PATH_IMPAIRED),
     }
     assert {kind for kind in bad if NOTICE_TEXTS[kind].left == NO_ACTION} == set()
 

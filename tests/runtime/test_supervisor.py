@@ -27,6 +27,7 @@ from agent.runtime import supervisor
 from agent.runtime.external import ExternalRequests
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.notice_replication import NoticeReplicator
+from agent.runtime.path_monitor import PathMonitor
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.supervisor import Job, Supervisor, restartable
@@ -57,6 +58,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "notify": (Notifier, "run"),
     "history": (NoticeReplicator, "run"),
     "readiness": (Readiness, "run"),
+    "paths": (PathMonitor, "run"),
     "shortfalls": (KnownShortfalls, "run"),
     "aws": (KitFactory, "keep_warm"),
     "arbiter": (ExternalRequests, "warm_up"),

@@ -31,6 +31,7 @@ def status_warnings(
         in_english(message("task-failing", task=task, why=cause))
         for task, cause in agent.failing_tasks().items()
     ]
+    messages += map(in_english, agent.path_faults())
     if arbiter is not None and arbiter.trouble:
         since = f" (since {_format_time(arbiter.since_time)})" if arbiter.since_time is not None else ""
         messages.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
