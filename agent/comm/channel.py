@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import socket
 import struct
 from dataclasses import dataclass
 
@@ -45,7 +46,6 @@ from agent.core.ids import NodeId, PathId
 MAX_FRAME_BYTES = 1 << 20  # The maximum length of an encrypted body.
 _NONCE_BYTES = 32
 _GREETING = struct.Struct(f">4sB{_NONCE_BYTES}s")
-GREETING_BYTES = _GREETING.size
 _HELLO_BYTES = HEADER.size + _NONCE_BYTES + TAG_BYTES
 _LENGTH = struct.Struct(">I")
 
@@ -104,6 +104,15 @@ class Channel:
     def close(self) -> None:
         """Abort the connection immediately. Unacknowledged frames must be treated as undelivered."""
         self._writer.transport.abort()
+
+
+async def read_greeting(sock: socket.socket) -> None:
+    """Wait for the server's greeting on a connected socket, and close it. Raise OSError or EOFError."""
+    reader, writer = await asyncio.open_connection(sock=sock)
+    try:
+        await reader.readexactly(_GREETING.size)
+    finally:
+        writer.transport.abort()
 
 
 async def client_handshake(

@@ -22,7 +22,7 @@ from functools import partial
 from types import MappingProxyType
 
 from agent.comm import sockets
-from agent.comm.channel import GREETING_BYTES, Channel, Endpoints, client_handshake
+from agent.comm.channel import Channel, Endpoints, client_handshake, read_greeting
 from agent.comm.codec import (
     MAX_LABEL_LENGTH,
     MAX_REPORT_BYTES,
@@ -310,9 +310,9 @@ class Comm:
             with sock:
                 async with asyncio.timeout(timeout_s):
                     await loop.sock_connect(sock, (str(setup.addresses[peer]), port))
-                    if is_own_port and not await loop.sock_recv(sock, GREETING_BYTES):
-                        return False
-        except OSError as error:  # OSError includes TimeoutError.
+                    if is_own_port:
+                        await read_greeting(sock)
+        except (OSError, EOFError) as error:  # OSError includes TimeoutError.
             return isinstance(error, ConnectionRefusedError) and not is_own_port
         if is_own_port and state.session.routes(self._clock_ms())[:1] == [path]:
             state.outbox.has_tcp_failed = False

@@ -204,20 +204,34 @@ class Heartbeats:
         return True
 
     def _handle_datagram(self, path: PathId, datagram: memoryview, source: tuple[str, int]) -> None:
-        kind = _OTHER_KINDS.get(bytes(datagram[KIND_OFFSET : KIND_OFFSET + 1]), FrameKind.HEARTBEAT)
-        if kind is FrameKind.PROBE:
-            datagram = datagram[:PROBE_BYTES]
+        if kind := _OTHER_KINDS.get(bytes(datagram[KIND_OFFSET : KIND_OFFSET + 1])):
+            self._handle_frame(path, kind, datagram)
+        else:
+            self._handle_heartbeat(path, datagram, source)
+
+    def _check_header(self, path: PathId, kind: FrameKind, datagram: memoryview) -> FrameHeader:
+        """Return the datagram's header. Raise `InvalidFrameError` unless its sender may use `path`."""
+        header = self._decryptor.check_header(datagram, kind, self._path_hashes[path])
+        session = self._sessions.get(header.sender)
+        if session is None:  # The sender is an RPC-only peer (see `agent.comm.comm`).
+            raise InvalidFrameError(DropReason.SENDER)
+        if path not in session.paths:
+            raise InvalidFrameError(DropReason.MISDIRECTED)
+        return header
+
+    def _handle_frame(self, path: PathId, kind: FrameKind, datagram: memoryview) -> None:
+        frame = datagram[:PROBE_BYTES] if kind is FrameKind.PROBE else datagram
         try:
-            header = self._decryptor.check_header(datagram, kind, self._path_hashes[path])
-            session = self._sessions.get(header.sender)
-            if session is None:  # The sender is an RPC-only peer (see `agent.comm.comm`).
-                raise InvalidFrameError(DropReason.SENDER)
-            path_session = session.paths.get(path)
-            if path_session is None:
-                raise InvalidFrameError(DropReason.MISDIRECTED)
-            if kind is not FrameKind.HEARTBEAT:
-                self._on_frame(path, header, self._decryptor.decrypt(header, datagram))
-                return
+            header = self._check_header(path, kind, frame)
+            self._on_frame(path, header, self._decryptor.decrypt(header, frame))
+        except InvalidFrameError as error:
+            self._tally.drop(error.reason)
+
+    def _handle_heartbeat(self, path: PathId, datagram: memoryview, source: tuple[str, int]) -> None:
+        try:
+            header = self._check_header(path, FrameKind.HEARTBEAT, datagram)
+            session = self._sessions[header.sender]
+            path_session = session.paths[path]
             if not path_session.is_new(header.incarnation, header.counter):
                 raise InvalidFrameError(DropReason.REPLAY)
             body = self._decryptor.decrypt(header, datagram)

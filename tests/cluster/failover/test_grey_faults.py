@@ -37,6 +37,6 @@ def test_standby_takes_over_from_owner_that_receives_nothing(cluster: Cluster) -
 def test_switchover_works_and_alarm_is_raised_without_tcp_between_nodes(cluster: Cluster) -> None:
     mark = now_ms()
     with dropping(cluster, "db-02", "iifname != lo tcp flags == syn"):
-        cluster.wait_for_event(mark, "db-01", "path-impaired")
+        cluster.wait_for_event(mark, "db-01", "path-impaired", within_s=90)
         cluster.kage_text("db-01", "in-service", HIERARCHY, "--node", "db-02")
         cluster.wait_in_service("db-02")

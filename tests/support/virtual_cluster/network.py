@@ -23,7 +23,8 @@ from tests.support.virtual_cluster.kernel import Loop, Process, current_process,
 ARBITER = "arbiter"  # the name under which the arbiter appears in links
 RETRANSMIT_S = 0.2
 SEGMENT_BYTES = 1_460
-_FREEBIND = (socket.IPPROTO_IP, 15)
+MTU_BYTES = 9_001
+_FREEBIND, _MTU = (socket.IPPROTO_IP, 15), (socket.IPPROTO_IP, 14)
 Address = tuple[str, int]
 
 
@@ -114,6 +115,7 @@ class Socket(asyncio.Transport):
         self._address: Address = ("", 0)
         self._remote: Address | None = None
         self._binds_freely, self._is_closed = False, not self._process.is_alive
+        self._segment_bytes = SEGMENT_BYTES
         self.datagrams = deque[tuple[bytes, Address]]()
         self._reader: Callable[[], object] | None = None
         self._backlog: asyncio.Queue[Socket] | None = None
@@ -131,12 +133,24 @@ class Socket(asyncio.Transport):
     def setblocking(self, _blocking: bool) -> None:
         """Do nothing, because no virtual socket blocks."""
 
-    def setsockopt(self, level: int, option: int, _value: object) -> None:
+    def setsockopt(self, level: int, option: int, value: Any) -> None:
         self._binds_freely |= (level, option) == _FREEBIND
+        if (level, option) == (socket.IPPROTO_TCP, socket.TCP_MAXSEG):
+            self._segment_bytes = value
+        elif (level, option) == (socket.IPPROTO_IP, socket.IP_MULTICAST_IF):
+            self._require_local(socket.inet_ntoa(value))
+
+    def getsockopt(self, level: int, option: int) -> int:
+        assert (level, option) == _MTU, (level, option)
+        return MTU_BYTES
+
+    def _require_local(self, address: str) -> None:
+        if self._network.host_of(address) != self._host.name:
+            raise OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
 
     def bind(self, address: Address) -> None:
-        if not self._binds_freely and self._network.host_of(address[0]) != self._host.name:
-            raise OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
+        if not self._binds_freely:
+            self._require_local(address[0])
         self._address = address[0], address[1] or next(self._network.ports)
         if address[1] and not self._is_closed:
             self._network.bound[self._kind, address].append(self)
@@ -260,7 +274,7 @@ class Socket(asyncio.Transport):
 
     def _transmit(self) -> None:
         assert self._peer is not None
-        size = min(len(self._unsent[0]), SEGMENT_BYTES)
+        size = min(len(self._unsent[0]), self._segment_bytes, self._peer._segment_bytes)
         if (
             delay_s := self._network.transit_s(self._address, self._peer._address, size, tcp=True)
         ) is not None:
