@@ -32,6 +32,7 @@ class Mirror:
         self._nodes, self._mount = spec.nodes, spec.resources[0].tag
         self._tags = frozenset(resource.tag for resource in spec.resources)
         self.stale: set[NodeId] = set()  # The nodes whose replica lacks an acknowledged write.
+        self.keeps_legs_until = 0  # Until this time, the kit waits for stalled legs instead of dropping them.
         self._legs: dict[NodeId, set[NodeId]] = {}  # The attached legs, by source node.
         # The legs that the pending write has reached, by source node.
         self._pending_write: dict[NodeId, set[NodeId]] = {}
@@ -87,7 +88,7 @@ class Mirror:
             world.counts["replicas copied"] += 1
             legs.add(returned)
         listed = tuple(node for node in self._nodes if node in legs and self._accepts_write(machine, node))
-        if listed != in_sync:
+        if listed != in_sync and world.now >= self.keeps_legs_until:
             world.counts["replicas dropped"] += len(listed) < len(in_sync)
             world.report_in_sync_set(machine, agent, self.name, listed)
 

@@ -227,6 +227,8 @@ def block_inbound(world: World, node: NodeId) -> None:
         if peer != node:
             world.network.cut_one_way(peer, node)
     world.arbiter.unreachable.add(node)
+    for mirror in world.mirrors.values():  # The real kit waits at least this long for a leg that stalls now.
+        mirror.keeps_legs_until = world.now + world.grant_ms * 3 // 5
 
 
 def _arbiter_is_held(world: World) -> bool:

@@ -4,6 +4,8 @@ Invariants:
 - The register's `in_sync` lists only replicas that hold every acknowledged write. A replica is removed from
   the set before a write is acknowledged without it, and added again once it is complete. The kits enforce the
   first half: they continue without a replica only after `is_committed` confirms the removal.
+- An owner whose grants are overdue removes no replica. It may be able to send but not receive, and would
+  then disqualify the standby that has to take over.
 - If a hierarchy has several replicated resources, a node is in sync only when all of its replicas are.
 - A node outside `in_sync` does not take over. Only an operator can override this, for one named node, and the
   same majority records the override together with the takeover.
@@ -20,7 +22,7 @@ from dataclasses import replace
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
-from agent.core.enums import Holds, PeerStanding
+from agent.core.enums import Holds, PeerStanding, Quorum
 from agent.core.events import CopyFound, ReplicasChanged
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.messages import ReplicaReport
@@ -42,6 +44,8 @@ def handle_replicas_changed(context: NodeContext, event: ReplicasChanged) -> lis
         return []
     spec, hierarchy = context.machines[name].spec, context.machines[name].state
     before = context.authority.register(name).in_sync
+    if not set(before) <= set(event.in_sync) and _are_grants_overdue(context, name, at):
+        return []
     # The initial resync, in term 1, has no time limit.
     if not hierarchy.replicas and context.authority.register(name).term > 1:
         # A previous owner, or a previous run of this agent, may have been waiting for these replicas.
@@ -75,6 +79,16 @@ def handle_replicas_changed(context: NodeContext, event: ReplicasChanged) -> lis
     severity = Severity.ALARM if dropped - awaited else Severity.INFO
     text = message("clauses", clauses=changes)
     return [*effects, notify(at, Kind.REPLICAS_CHANGED, severity, text, hierarchy=name)]
+
+
+def _are_grants_overdue(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
+    """Return whether the lease has not been renewed for half its duration and three heartbeat intervals."""
+    cluster = context.state.cluster
+    if cluster.quorum is not Quorum.MAJORITY:
+        return False
+    grant_ms, interval_ms = cluster.heartbeat.dead_after_ms, cluster.heartbeat.interval_ms
+    remaining_ms = context.authority.safe_until(name) - cluster.margin_ms - at
+    return remaining_ms < min(grant_ms // 2, grant_ms - 3 * interval_ms)
 
 
 def tick(context: NodeContext, at: Instant) -> list[Effect]:
