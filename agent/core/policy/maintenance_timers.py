@@ -112,16 +112,12 @@ def time_left(state: NodeState, at: Instant) -> tuple[MaintenanceTimeLeft, ...]:
     if not state.maintenance_timers:
         return ()
     changes = [instant for peer in state.peers.values() for instant in (peer.since, peer.met_at)]
-    return tuple(
-        MaintenanceTimeLeft(
-            key=timer.key,
-            left_ms=max(1, end - min(at, max([timer.since, *changes])))
-            if at < (end := _end(state, timer))
-            else 0,
-            measured=timer.measured,
-        )
-        for timer in state.maintenance_timers.values()
-    )
+    reported = list[MaintenanceTimeLeft]()
+    for timer in state.maintenance_timers.values():
+        end, sampled_at = _end(state, timer), min(at, max([timer.since, *changes]))
+        left_ms = end - sampled_at if at < end else 0
+        reported.append(MaintenanceTimeLeft(key=timer.key, left_ms=left_ms, measured=timer.measured))
+    return tuple(reported)
 
 
 def _turn(context: NodeContext, record: Maintenance) -> int:

@@ -105,19 +105,12 @@ def stop_in_order(
 
 def _stop_timeout_ms(context: NodeContext, name: HierarchyId) -> int:
     """Return how long a stop may wait: the longest remove timeout at each level of dependents, added up."""
-    timeouts = dict[HierarchyId, int]()
-
-    def timeout_of(awaited: HierarchyId) -> int:
-        if awaited not in timeouts:
-            waits = [
-                timeout_of(other)
-                + max(spec.limits.remove_ms for spec in context.machines[other].spec.resources)
-                for other in _dependents(context, awaited)
-            ]
-            timeouts[awaited] = max(waits, default=0)
-        return timeouts[awaited]
-
-    return min(timeout_of(name), MAX_SHUTDOWN_WAIT_MS) if context.state.departing else timeout_of(name)
+    timeout_ms, level = 0, _dependents(context, name)
+    while level:
+        resources = [resource for other in level for resource in context.machines[other].spec.resources]
+        timeout_ms += max(resource.limits.remove_ms for resource in resources)
+        level = list({dependent for other in level for dependent in _dependents(context, other)})
+    return min(timeout_ms, MAX_SHUTDOWN_WAIT_MS) if context.state.departing else timeout_ms
 
 
 def _dependents(context: NodeContext, name: HierarchyId) -> list[HierarchyId]:
