@@ -80,6 +80,7 @@ nav:
       - Troubleshooting: docs/how-to/troubleshooting.md
       - Change the configuration: docs/how-to/change-configuration.md
       - Add, remove or replace a node: docs/how-to/manage-nodes.md
+      - Recover from the loss of a majority: docs/how-to/force-quorum.md
       - Order hierarchies and keep them apart: docs/how-to/relate-hierarchies.md
       - Patch a cluster: docs/how-to/patch-a-cluster.md
       - Use maintenance mode: docs/how-to/maintenance-mode.md

@@ -21,6 +21,7 @@ from collections.abc import Collection, Iterable
 from functools import cache
 from typing import NamedTuple
 
+from agent.core.authority.forced_quorum import way_out
 from agent.core.enums import RUNS, PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import HierarchyReport, Report
@@ -91,9 +92,12 @@ def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection
     if is_new(state, spec.name):
         for name, peer in state.peers.items():
             if name not in confirmed_off and (peer.standing is not PeerStanding.ALIVE or peer.report is None):
+                problem = f"{spec.name} is new, and {name} may run it under another name. Start {name}"
+                if force := way_out(state.cluster, state.peers, state.quorum):
+                    return f"{problem}. {force}"
                 return (
-                    f"{spec.name} is new, and {name} may run it under another name. Start {name}, or if it "
-                    f"is powered off, run on {state.me}: kage in-service {spec.name} --owner-is-off {name}"
+                    f"{problem}, or if it is powered off, "
+                    f"run on {state.me}: kage in-service {spec.name} --owner-is-off {name}"
                 )
     for name, peer in state.peers.items():
         for other in peer.has_alone:
@@ -110,10 +114,13 @@ def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection
         and last_owner not in confirmed_off
         and spec.name in state.peers[last_owner].unlike
     ):
+        advice = way_out(state.cluster, state.peers, state.quorum) or (
+            f"If {last_owner} is powered off, "
+            f"run on {state.me}: kage in-service {spec.name} --owner-is-off {last_owner}"
+        )
         return (
             f"the resources of {spec.name} are configured differently on {last_owner} "
-            f"(see `kage config diff {last_owner}`). If {last_owner} is powered off, "
-            f"run on {state.me}: kage in-service {spec.name} --owner-is-off {last_owner}"
+            f"(see `kage config diff {last_owner}`). {advice}"
         )
     return ""
 

@@ -18,6 +18,7 @@ from tests.simulation import (
     directed,
     directed_definitions,
     directed_departure,
+    directed_forced_quorum,
     directed_one_way,
     directed_reach,
     directed_self_fencing,
@@ -44,6 +45,7 @@ SCHEDULES = directed.SCHEDULES | directed_voters.SCHEDULES | directed_reach.SCHE
 SCHEDULES |= directed_self_fencing.SCHEDULES | directed_strays.SCHEDULES
 SCHEDULES |= directed_departure.SCHEDULES
 SCHEDULES |= directed_definitions.SCHEDULES | directed_one_way.SCHEDULES
+SCHEDULES |= directed_forced_quorum.SCHEDULES
 # Importing these modules registers their mutants in MUTANTS.
 MUTANT_MODULES = (
     mutations_definitions,

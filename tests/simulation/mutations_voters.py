@@ -6,11 +6,12 @@ import sys
 from dataclasses import replace
 
 from agent.core import initial_state
-from agent.core.authority import arbiter_vote, joint_arbiter, membership_change, quorum, rejoin
+from agent.core.authority import arbiter_vote, forced_quorum, joint_arbiter, membership_change, quorum, rejoin
 from agent.core.authority.election import Election
 from agent.core.ids import Instant
 from agent.core.messages import Register
 from agent.core.model import Cluster
+from agent.core.policy import removal
 from tests.simulation.mutations import Patch, mutant
 
 
@@ -124,3 +125,21 @@ def owner_may_be_removed() -> list[Patch]:
         (quorum.QuorumBased, "membership_change_rejection", ignore_ownership),
         (Election, "_is_unclaimed", property(lambda self: self.register.owner is None)),
     ]
+
+
+@mutant
+def forced_survivor_trusts_its_replica() -> list[Patch]:
+    """Let a survivor of `kage quorum force` rely on an in-sync set that the lost majority has changed."""
+    return [(forced_quorum, "_trusted_replicas", lambda register, lost: register.in_sync)]
+
+
+@mutant
+def removal_notice_ignored() -> list[Patch]:
+    """Let removed hosts keep voting for each other after a member has reported their removal."""
+    return [(removal, "handle_notice", lambda context, event: [])]
+
+
+@mutant
+def quorum_forced_despite_majority() -> list[Patch]:
+    """Let a node force quorum although the nodes that it removes are responding."""
+    return [(forced_quorum, "request_rejection", lambda shared, elections, nodes, at: "")]

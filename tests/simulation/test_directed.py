@@ -85,6 +85,8 @@ EXPECTED_VIOLATIONS = {
     "owner_does_not_await_sweep": rf"\(s1\) .* run on {CANDIDATE}",
     "owner_ignores_strays": rf"\(s1\) .* run on {CANDIDATE}",
     "strays_are_never_stopped": r"\(s3\) ",
+    "forced_survivor_trusts_its_replica": rf"on {CANDIDATE}: \((3|4)\) ",
+    "removal_notice_ignored": rf"\(1\) {SERVICE} is owned by .*'{CANDIDATE}'",
     "owner_may_be_removed": rf"{SERVICE} runs on \[\]",
     "handover_without_stable_lead": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
     "interrupted_lead_not_reset": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from agent.api.analysis.lookup import RUNNING_STATES, failed_resources, is_left_running
+from agent.api.analysis.quorum_loss import removed_verdict, with_way_out
 from agent.api.reports import (
     Advice,
     HierarchyView,
@@ -50,7 +51,9 @@ def with_verdicts(status: StatusReport) -> StatusReport:
 
 def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     """Return the health verdict for one hierarchy of a status report, taking maintenance into account."""
-    verdict = _base_verdict(status, hierarchy)
+    if status.removed_by:
+        return removed_verdict(status)
+    verdict = with_way_out(status, _base_verdict(status, hierarchy))
     if hierarchy.maintenance is not None:
         return _in_maintenance(hierarchy, hierarchy.maintenance, verdict)
     node = next((view for view in status.nodes if view.name == hierarchy.owner), None)

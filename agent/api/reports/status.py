@@ -254,6 +254,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str] = []  # Those of `warnings` that comment on the configuration rather than on a fault.
     breaches: list[PolicyStatus] = []  # Current violations of the health policies that this node supervises.
     closing_rules: list[str] = []  # Load balancer rules that, while enabled, reject every request.
+    removed_by: str = ""  # The peer that reported the removal of this node from the cluster, if any.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 

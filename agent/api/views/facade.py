@@ -83,6 +83,7 @@ class Facade:
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
             hierarchies=[hierarchy_view(agent, node, spec) for spec in cluster.hierarchies],
             arbiter=arbiter,
+            removed_by=node.state.quorum.removal.peer if node.state.quorum.removal is not None else "",
             counters=Counters(
                 heartbeats_sent=counters.heartbeats_sent,
                 heartbeats_heard=counters.heartbeats_heard,

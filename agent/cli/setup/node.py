@@ -6,6 +6,7 @@ import tomllib
 from argparse import Namespace
 from collections.abc import Callable, Mapping
 
+from agent.api.analysis.quorum_loss import force_command
 from agent.api.client import AgentClient
 from agent.api.reports import StatusReport
 from agent.cli import exits
@@ -94,6 +95,11 @@ def _check_node_name(
         return (f"the cluster already has a node named {existing}", hint) if existing else None
     if node not in names:
         return f"{node} is not a node of this cluster", "`kage nodes` lists the nodes"
+    if command := force_command(status):
+        return (
+            f"cannot change the nodes: {status.node} has no quorum",
+            f"start the unreachable voters. If they are permanently lost, run: {command}",
+        )
     if is_removal and len(names) == 2:
         return (
             f"cannot remove {node}: a cluster needs at least two nodes",

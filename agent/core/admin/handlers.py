@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from agent.core.authority.forced_quorum import way_out
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Send, Severity, notify
 from agent.core.enums import Fencing, PeerStanding, Quorum, Reason, ResourceState, Trust
@@ -225,7 +226,9 @@ def _take_over(context: NodeContext, name: HierarchyId, at: Instant) -> Decision
         context.machines[name].state.candidacy.wanted_until = later(at, COMMAND_RETRY_MS)
     if not must_fence:
         effects += context.authority.acquire(name, at, replica_trust(context, name, at))
-    return _accept(f"bringing {name} into service on {context.state.me}", effects)
+    force = way_out(cluster, context.state.peers, context.state.quorum)
+    condition = f" as soon as it has quorum. {force}" if force else ""
+    return _accept(f"bringing {name} into service on {context.state.me}{condition}", effects)
 
 
 def _cancel_release(context: NodeContext, name: HierarchyId, at: Instant) -> Decision:

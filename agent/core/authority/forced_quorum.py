@@ -8,25 +8,26 @@ the new voter list, as for any other change.
 Invariants:
 - A change is forced only while no majority is reachable, and it removes exactly the unreachable voters.
 - No survivor still runs a hierarchy on a lease that the old voters granted.
-- The lost majority may have committed registers that no survivor has seen. A survivor's replica therefore
-  leaves the in-sync set if a lost node could have owned the hierarchy, and only `kage mirror force` puts it
-  to use.
+- The lost majority may have committed registers that no survivor has seen. The survivors' replicas therefore
+  leave the in-sync set, and only `kage mirror force` puts one of them to use.
 - Every register that was written under the old voters is older than the survivors' registers. A lost host
   that joins again with its old disk therefore supersedes nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from agent.core.authority.election import ARBITER, Election, ElectionContext
 from agent.core.authority.registers import after_release
-from agent.core.enums import PeerStanding
+from agent.core.authority.state import QuorumState
+from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import Register
 from agent.core.model import Cluster, VoterList
 from agent.core.protocol_version import FORCED_QUORUM_VERSION
+from agent.core.state import PeerState
 
 # A forced change raises each term to this multiple of the voter list's number. No election reaches that term.
 TERMS_PER_VOTER_LIST = 1_000_000
@@ -45,6 +46,15 @@ def is_forced(before: Cluster, after: Cluster) -> bool:
 def command_for(nodes: Collection[str]) -> str:
     """Return the command that forces quorum without `nodes`."""
     return f"kage quorum force --nodes-are-off {','.join(nodes)}" if nodes else "kage quorum force"
+
+
+def way_out(cluster: Cluster, peers: Mapping[NodeId, PeerState], quorum: QuorumState) -> str:
+    """Return advice that names `kage quorum force` if the reachable voters are not a majority, or ""."""
+    unreachable = [name for name, peer in peers.items() if peer.standing is not PeerStanding.ALIVE]
+    missing = len(unreachable) + any(election.arbiter.trouble for election in quorum.seats.values())
+    if cluster.quorum is not Quorum.MAJORITY or 2 * missing < cluster.voters:
+        return ""
+    return f"If the unreachable voters are permanently lost, run: {command_for(unreachable)}"
 
 
 def request_rejection(
@@ -116,14 +126,15 @@ def after_force(register: Register, lost: Collection[NodeId], voter_list: VoterL
 
 
 def _trusted_replicas(register: Register, lost: Collection[NodeId]) -> tuple[NodeId, ...]:
-    """Return the in-sync set of a released register, without the survivors if they may have missed writes.
+    """Return the in-sync set of a released register, which names only lost nodes that may have newer writes.
 
-    A lost node that was in sync, or was the last owner, may have continued without any survivor's replica.
+    A set that lists no lost node proves nothing, because a survivor may have removed them from its own
+    register without a majority. The lost nodes then remained eligible to take over.
     """
-    if not register.in_sync:
-        return ()
-    writers = tuple(node for node in lost if node in register.in_sync or node == register.previous)
-    return writers or register.in_sync
+    nodes = tuple(voter for voter in lost if voter != ARBITER)
+    if not nodes or not register.in_sync:
+        return register.in_sync
+    return tuple(node for node in nodes if node in register.in_sync or node == register.previous) or nodes
 
 
 def _lacks_arbiter(elections: Collection[Election]) -> bool:

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from agent.core.authority.election import ARBITER, Election, ElectionContext
+from agent.core.authority.forced_quorum import command_for, way_out
 from agent.core.authority.state import RejoinState
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.ids import Instant, NodeId, later
@@ -71,7 +72,7 @@ def advance(shared: ElectionContext, elections: Iterable[Election], at: Instant)
         if progress.told or not deadlines.passed(progress.tell_at, at):
             return []
         progress.told = True
-        return [notify(at, Kind.STORE_FAILED, Severity.ALARM, _alarm_text(shared.me, awaited))]
+        return [notify(at, Kind.STORE_FAILED, Severity.ALARM, _alarm_text(shared, awaited))]
     if not progress.has_heard_all:
         progress.has_heard_all = True
         _inherit_promises(shared, progress, at)
@@ -112,10 +113,17 @@ def _highest_term(election: Election) -> int:
     return max(terms)
 
 
-def _alarm_text(me: NodeId, awaited: tuple[NodeId, ...]) -> Phrase:
+def _alarm_text(shared: ElectionContext, awaited: tuple[NodeId, ...]) -> Phrase:
     """Build the alarm text that lists the awaited voters and explains how to confirm that one is off."""
     text = message(
         "votes-forgotten", voters=[message("the-arbiter") if voter == ARBITER else voter for voter in awaited]
     )
+    if way_out(shared.cluster, shared.peers, shared.quorum):
+        unreachable = [name for name in shared.peers if name not in shared.live_peers()]
+        return message("if-majority-is-lost", first=text, command=command_for(unreachable))
     first_node = next((voter for voter in awaited if voter != ARBITER), None)
-    return text if first_node is None else message("if-voter-is-off", first=text, voter=first_node, node=me)
+    return (
+        text
+        if first_node is None
+        else message("if-voter-is-off", first=text, voter=first_node, node=shared.me)
+    )

@@ -6,6 +6,7 @@ This node evaluates its own eligibility from local state. For peers, it relies o
 from __future__ import annotations
 
 from agent.core import identity_conflicts
+from agent.core.authority.forced_quorum import way_out
 from agent.core.context import NodeContext
 from agent.core.effects import Failure
 from agent.core.enums import RUNS, PeerStanding, Trust
@@ -147,6 +148,8 @@ def _node_ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
     unreachable = next((voter for voter in missing if context.peer_status(voter) not in reachable), None)
     if unreachable is None:
         return context.authority.ineligibility_reason()
+    if force := way_out(context.state.cluster, context.state.peers, context.state.quorum):
+        return f"{context.authority.ineligibility_reason()}. {force}"
     advice = f"run on {context.state.me}: kage in-service {name} --owner-is-off {unreachable}"
     return f"{context.authority.ineligibility_reason()}. If {unreachable} is permanently off, {advice}"
 

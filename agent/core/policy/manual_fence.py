@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 from agent.core import identity_conflicts
+from agent.core.authority.forced_quorum import way_out
 from agent.core.context import NodeContext
 from agent.core.enums import PeerStanding, Reason
 from agent.core.ids import HierarchyId, NodeId
@@ -31,8 +32,11 @@ def confirmation_request(context: NodeContext, name: HierarchyId) -> str:
             "its agent was stopped" if unattended else describe_unreachable(owner, context.peer_status(owner))
         )
         advice = f"Start the agent on {owner}. Alternatively, if"
+    problem = f"{owner} owns {name} and may still be running it, but {cause}"
+    if force := way_out(context.state.cluster, context.state.peers, context.state.quorum):
+        return f"{problem}, and {me} has no quorum. Start the other nodes. {force}"
     return (
-        f"{owner} owns {name} and may still be running it, but {cause}. {advice} you are certain that "
+        f"{problem}. {advice} you are certain that "
         f"the host is powered off, run on {me}: kage in-service {name} --owner-is-off {owner}"
     )
 
