@@ -441,6 +441,25 @@ CASES = {
         [verdict_message("owner-removed", node="db-03")],
         ("kage in-service groupware --owner-is-off db-03",),
     ),
+    "its owner left, and no majority is reachable": Case(
+        structs.replace(
+            status(
+                hierarchy("db-02", ("stopped", "unknown"), why_not=("", "?"), tree=STOPPED, unattended=True),
+                LEFT,
+            ),
+            quorum="majority",
+            arbiter=ArbiterView(kind="dynamodb", trouble="timed out", needed=True),
+        ),
+        "warning",
+        [verdict_message("left-running", node="db-02")],
+        ("systemctl start kagemusha", "kage quorum force --nodes-are-off db-02"),
+    ),
+    "this node was removed": Case(
+        structs.replace(status(hierarchy(None, ("stopped", "stopped"), tree=STOPPED)), removed_by="db-02"),
+        "unknown",
+        [verdict_message("node-removed", node="db-01")],
+        ("systemctl disable --now kagemusha",),
+    ),
     "an operator is asked": Case(
         waiting_status("confirming"),
         "asks",
