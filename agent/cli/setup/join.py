@@ -109,7 +109,7 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> int:
     inviter, saw_mismatch = None, False
     _print_progress(
         options,
-        f"Waiting up to {format_duration(options.timeout)} for the inviting node on TCP port {port}.",
+        f"Waiting up to {format_duration(options.timeout)} for the inviting node to connect.",
     )
     with listener, ProgressLine(enabled=not options.json) as progress:
         listener.settimeout(ACCEPT_TIMEOUT_S)

@@ -122,6 +122,11 @@ class ReplicaSet:
         """Return the in-sync set if all of its nodes were removed, as by `kage quorum force`, or ()."""
         return () if any(replica.in_sync for replica in self.replicas) else self.listed_in_sync
 
+    @property
+    def _is_initialized(self) -> bool:
+        """Return whether the mirror has data, which is the case once the in-sync set lists any node."""
+        return bool(self.listed_in_sync) or any(replica.in_sync for replica in self.replicas)
+
     def nodes_at_risk(self, node: str) -> tuple[str, ...]:
         """Return the nodes whose writes may be lost if the replica on `node` is made authoritative."""
         in_sync_nodes = tuple(
@@ -214,7 +219,7 @@ class ReplicaSet:
             return f"the replica on {node} is in sync. To use it, run: kage in-service {self.hierarchy}"
         if replica.holds in REPLICA_DEFECTS:
             return f"the replica on {node} {REPLICA_DEFECTS[replica.holds]}"
-        if not any(other.in_sync for other in self.replicas) and replica.holds is not Holds.WHOLE:
+        if not self._is_initialized and replica.holds is not Holds.WHOLE:
             return f"no replica is in sync yet. First run: kage mirror create {self.tag} {node}"
         return ""
 
@@ -238,7 +243,7 @@ class ReplicaSet:
             )
         complete = [other for other in self.replicas if other.reachable and other.holds is Holds.WHOLE]
         # With an empty in-sync set, the mirror has no data yet as far as the voters know.
-        if not (initialized := any(other.in_sync for other in self.replicas) or bool(self.removed_in_sync)):
+        if not (initialized := self._is_initialized):
             complete = [other for other in complete if other.node not in {replica.node, *lose}]
         possibly_complete = self._possibly_complete(replica.node)
         option = f"--lose-writes-of {','.join(possibly_complete)}"

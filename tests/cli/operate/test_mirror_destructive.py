@@ -155,6 +155,21 @@ def test_suggested_force_option_works_without_in_sync_replica(
     assert agent.commands == [FORCE]
 
 
+def test_force_after_forced_quorum_needs_the_removed_writers_to_be_named(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent.statuses = [
+        stopped_mirror_status("db-09", db_01=replica_view("whole"), db_02=replica_view("blank"))
+    ]
+    assert kage("mirror", "status") in {0, 1}
+    assert f"kage mirror force {TAG} db-01" in capsys.readouterr().out
+    assert kage("mirror", "force", TAG, "db-01") == 2
+    warning = capsys.readouterr().err
+    assert "db-09 may have acknowledged writes that db-01 is missing" in warning
+    assert warning.endswith("add --lose-writes-of db-09\n")
+    assert kage("mirror", "force", TAG, "db-01", "--no-wait", "--lose-writes-of", "db-09") == 0
+
+
 def test_force_does_not_describe_blank_disk_as_complete_replica(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:

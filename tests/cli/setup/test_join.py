@@ -93,7 +93,12 @@ def test_join_installs_config_and_key_on_new_host(
     assert new.file.read_text() == text
     assert keys.load(key).ids == before
     assert stat.S_IMODE(new.file.stat().st_mode) == 0o600
-    assert "systemctl enable --now kagemusha" in capsys.readouterr().out
+    output, progress = capsys.readouterr()
+    assert "systemctl enable --now kagemusha" in output
+    assert progress.splitlines() == [
+        "Waiting up to 10min for the inviting node to connect.",
+        "The inviting node has connected. Checking the files for b.",
+    ]
     code, said = inviting.wait()
     assert code == 0
     assert json.loads(said)["accepted"]
@@ -132,7 +137,7 @@ def test_join_with_wrong_invitation_receives_nothing(
     other = str(Invitation(Invitation.parse(inviting.text).port))
     assert new.join(other, "--timeout", "30s") == 4
     said = capsys.readouterr().err
-    assert said.startswith("kage: 127.")
+    assert said.startswith("Waiting up to 30s for the inviting node to connect.\nkage: 127.")
     assert said.count("connected with a different invitation") == 1
     assert "TCP port" not in said, "the network isn't at fault"
     assert not new.file.exists()
