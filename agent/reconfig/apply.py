@@ -197,7 +197,10 @@ class ConfigCoordinator:
             if result.status is Status.REJECTED and change not in self._history.known():
                 return result
         alive = [peer for peer in context.peers if context.cluster.peer_status(peer) is PeerStanding.ALIVE]
-        has_quorum = context.cluster.has_majority(context.clock.boottime_ms())
+        # With two votes, as when a sole survivor adds a node, no change can be made without this node.
+        has_quorum = (
+            context.cluster.has_majority(context.clock.boottime_ms()) or context.config.cluster.voters <= 2
+        )
         missing = [node for node in self._remaining_nodes() if node not in {context.me, *alive}]
         responses = await self._send([context.me, *alive], ConfigRequest("version", change=change))
         states = [response.state or State.UNKNOWN for response in responses.values()]

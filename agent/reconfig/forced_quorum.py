@@ -151,6 +151,7 @@ class ForcedQuorum:
             time=context.clock.time(),
             node=request.by,
             applied=True,
+            ancestors=self._reloader.history.known(),
         )
         pending = PendingVersion(version, _attribute(message("forced"), request.user))
         self._reloader.history.pending = pending
