@@ -22,8 +22,8 @@ class VoterState:
     bound_until: Instant  # Until this time, the node must not vote for a different candidate.
     vote_serial: int = 0  # The disk write that must complete before the vote is sent to peers.
     register_serial: int = 0  # The disk write that contains the current register.
-    # Since when the candidate's heartbeats have echoed none of this node's; None if its latest one did.
-    unechoed_since: Instant | None = None
+    unechoed_at: Instant | None = None  # When the candidate's latest heartbeat arrived, if it had no echo.
+    unechoed_ms: int = 0  # How long the candidate has been sending heartbeats without an echo.
     is_suspended: bool = False  # The vote grants no lease, because the candidate receives nothing.
 
 

@@ -63,10 +63,13 @@ class Voter:
             if state.is_suspended:
                 self._extend_promise(candidate, at)
                 self._deadlines.mark_dirty()
-            state.unechoed_since, state.is_suspended = None, False
-        elif state.unechoed_since is None:
-            state.unechoed_since = at
-        elif not state.is_suspended and at - state.unechoed_since >= timeout_ms:
+            self._resume()
+            return
+        if state.unechoed_at is not None:
+            # A silence counts only in part, or a late heartbeat and a later restart would suspend the grant.
+            state.unechoed_ms += min(at - state.unechoed_at, timeout_ms // 2)
+        state.unechoed_at = at
+        if not state.is_suspended and state.unechoed_ms >= timeout_ms:
             state.is_suspended = True
             self._deadlines.mark_dirty()  # The report must change before the next heartbeat is echoed.
 
@@ -95,8 +98,12 @@ class Voter:
         if (term, candidate) != (state.vote.term, state.vote.candidate):
             state.vote = replace(state.vote, term=term, candidate=candidate)
             state.vote_serial = serial
-        state.unechoed_since, state.is_suspended = None, False
+        self._resume()
         self._extend_promise(candidate, at)
+
+    def _resume(self) -> None:
+        state = self._state
+        state.unechoed_at, state.unechoed_ms, state.is_suspended = None, 0, False
 
     def _extend_promise(self, candidate: NodeId, at: Instant) -> None:
         self._state.bound_until = max(self._state.bound_until, later(at, self._promise_ms(candidate)))
