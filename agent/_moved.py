@@ -522,7 +522,7 @@ NAMES = {
     "agent.api.views.drills": {"LONGEST": "MAX_HEADING_LENGTH", "drill_picture": "drill_chart"},
     "agent.api.views.events": {"seconds": "format_seconds"},
     "agent.api.views.plan": {"incident": "to_incident"},
-    "agent.api.views.quorum": {"missing_votes": "quorum_warning"},
+    "agent.api.views.quorum": {"missing_votes": "votes_warning"},
     "agent.api.views.upgrade_plan": {
         "PRESENT": "REACHABLE",
         "UNWATCHED": "UNMONITORED_REMARK",

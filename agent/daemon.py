@@ -359,6 +359,7 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
         restartable("announcements", services.announcements.run),
         restartable("cluster name check", services.collision_detector.run),
         restartable("pools", services.pools.run),
+        restartable("drills", services.drills.run),
     ]
     # A worker's instances are monitored by the pool coordinator instead, and never move to another node.
     if not is_worker(agent.me, agent.config):

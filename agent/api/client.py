@@ -146,18 +146,28 @@ class AgentClient:
         return self._command("/v1/config/preview")
 
     def apply_config(
-        self, text: str, *, dry_run: bool, instead_of: str = "", name: str = "", force: bool = False
+        self,
+        text: str,
+        *,
+        dry_run: bool,
+        instead_of: str = "",
+        name: str = "",
+        force: bool = False,
+        lose_quorum: bool = False,
     ) -> ChangeReport:
         """Activate the configuration `text` on all nodes or on none (two-phase commit).
 
         With `dry_run`, only validate the text and describe the changes. If `instead_of` is given, the change
         is rejected unless it equals the digest of the active configuration's text. `name` is the name of the
-        file that the text came from. `force` overwrites versions that the agent has missed. The request can
-        take up to `APPLIED_WITHIN_S` seconds. Follow a pending change with `config_change`.
+        file that the text came from. `force` overwrites versions that the agent has missed, and `lose_quorum`
+        permits a change that costs quorum. The request can take up to `APPLIED_WITHIN_S` seconds.
+        Follow a pending change with `config_change`.
         """
         body = {"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name}
         if force:  # An agent of an earlier release rejects the field.
             body["force"] = True
+        if lose_quorum:
+            body["lose_quorum"] = True
         return self._post_command("/v1/config/apply", msgspec.json.encode(body), ChangeReport)
 
     def config_change(self, change: str) -> ChangeReport:
@@ -211,9 +221,14 @@ class AgentClient:
         """Return the text of the active configuration on `node`."""
         return self._get(f"/v1/config/nodes/{_path_segment(node)}", ConfigText)
 
-    def depart(self) -> AnswerReport:
-        """Make the agent hand over or stop all its services, because its host is about to stop."""
-        return self._command("/v1/depart")
+    def depart(self, *, keep_quorum: bool = False) -> AnswerReport:
+        """Make the agent hand over or stop all its services, because its host is about to stop.
+
+        With `keep_quorum`, the agent refuses if the cluster would lose quorum without this node.
+        """
+        return self._command(
+            "/v1/depart", msgspec.json.encode({"keep_quorum": True}) if keep_quorum else None
+        )
 
     def bring_in_service(
         self,

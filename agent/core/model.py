@@ -189,6 +189,11 @@ class Cluster:
         return len(self.nodes) + (1 if self.arbiter else 0)
 
     @property
+    def votes_needed(self) -> int:
+        """Return the number of votes that quorum requires, which is 0 with `quorum = "none"`."""
+        return self.voters // 2 + 1 if self.quorum is Quorum.MAJORITY else 0
+
+    @property
     def needs_arbiter(self) -> bool:
         """Return whether there is an arbiter whose vote is needed for a majority after a node fails."""
         return self.arbiter and len(self.nodes) - 1 <= self.voters // 2

@@ -51,6 +51,7 @@ VOTER_LIST_VERSION = 2
 DEPARTURE_VERSION = 3  # the first version that dismisses stopping voters (`policy.departure`)
 DEFINITION_VERSION = 3  # the first version that records definitions in registers (`policy.definitions`)
 KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
+DRILL_UNDO_VERSION = 3  # the first version with the RPC `drill-undo` (`agent.services.drill_cleanup`)
 TAKEOVER_NEEDS_VERSION = 3  # the first version with the RPC `takeover-needs` (`agent.runtime.readiness`)
 FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)

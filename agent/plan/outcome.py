@@ -9,6 +9,7 @@ from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, Hierarchy
 from agent.core.policy.explanation import explain
+from agent.core.policy.vote_count import count_votes
 from agent.plan.incidents import ConfigReplaced, Incident, ResourceFailed
 from agent.plan.simulation import ClusterSimulation, SimulatedNode
 
@@ -55,14 +56,16 @@ def simulate_incident(
             outcome.after = _serving_node(simulation, outcome.hierarchy)
         elapsed_ms = simulation.now
         if (
-            elapsed_ms >= min_duration_ms
+            elapsed_ms >= simulation.last_shutdown_at + min_duration_ms
             and not simulation.awaiting_config
+            and not simulation.shutting_down
             and all(_is_settled(simulation, outcome) for outcome in outcomes)
         ):
             break
         if (
             elapsed_ms > max(simulation.last_progress_at, min_duration_ms) + idle_timeout_ms
             and not simulation.is_busy
+            and not simulation.shutting_down
         ):
             break
         yield
@@ -98,7 +101,7 @@ def _serving_node(simulation: ClusterSimulation, hierarchy: Hierarchy) -> NodeId
             return name
     for simulated in _nodes_with(simulation, hierarchy.name).values():
         register = simulated.node.context.authority.register(hierarchy.name)
-        if register.unattended and register.owner not in {None, *simulation.nodes}:
+        if register.unattended and register.owner not in {None, *simulation.nodes, *simulation.powered_off}:
             return register.owner
     return None
 
@@ -124,9 +127,22 @@ def _is_settled(simulation: ClusterSimulation, outcome: HierarchyOutcome) -> boo
     others = {phase for node, phase in phases.items() if node != outcome.after}
     if not others <= {Phase.STOPPED}:
         return False
+    if (owner := nodes.get(outcome.after or NodeId(""))) is not None and _is_running_out(
+        simulation, owner, name
+    ):
+        return False
     if outcome.after is not None:
         return phases.get(outcome.after, Phase.RUNNING) is Phase.RUNNING
     return any(simulated.node.context.authority.register(name).held for simulated in nodes.values())
+
+
+def _is_running_out(simulation: ClusterSimulation, owner: SimulatedNode, name: HierarchyId) -> bool:
+    """Return whether the owner depends on a lease that too few votes remain to renew."""
+    context = owner.node.context
+    return (
+        context.needs_lease(name)
+        and not count_votes(context, owner.clock(simulation.now), hierarchy=name).has_quorum
+    )
 
 
 def _detection_time_ms(cluster: Cluster, incident: Incident) -> int:
@@ -150,5 +166,5 @@ def _explain_outage(simulation: ClusterSimulation, name: HierarchyId) -> str:
     }
     return (
         "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
-        or "no remaining node is configured to run the hierarchy"
+        or "none of the nodes that are configured to run the hierarchy would be running"
     )

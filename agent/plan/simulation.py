@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from agent.core.effects import (
@@ -28,7 +28,7 @@ from agent.core.effects import (
     Send,
     StartAction,
 )
-from agent.core.enums import Action, ArbiterOutcome, Outcome, PathState
+from agent.core.enums import Action, ArbiterOutcome, Outcome, PathState, Phase
 from agent.core.events import (
     ActionFinished,
     ArbiterAnswered,
@@ -50,7 +50,9 @@ from agent.core.events import (
 )
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag, later
 from agent.core.messages import ArbiterRecord, Message
+from agent.core.model import Cluster
 from agent.core.node import Node
+from agent.core.policy.shutdown import is_waiting
 from agent.core.state import Activity, NodeState, RunningAction
 from agent.plan.durations import DurationEstimator
 from agent.plan.incidents import (
@@ -67,6 +69,8 @@ NETWORK_MS, DISK_MS, ARBITER_MS, PROBE_MS = 1, 5, 20, 20
 POLL_INTERVAL_MS = (
     50  # how often a node polls whether the resources that a new configuration changes have stopped
 )
+# The limits of a host shutdown: for `kage leave`, for its wait for a new owner, and for the agent's exit.
+LEAVE_TIMEOUT_MS, UNOWNED_GRACE_MS, AGENT_STOP_TIMEOUT_MS = 300_000, 2_000, 2_000
 REQUEST = RequestId("plan")
 # The actions that fail on a permanently broken resource.
 FAILING_ACTIONS = (Action.CHECK, Action.RESTORE, Action.RECOVER)
@@ -94,6 +98,7 @@ class SimulatedNode:
         tuple[PathId, NodeId]
     ]  # the (path, peer) pairs that were already down in the snapshot
     heartbeat_sent_at: int = 0
+    unowned_since: int | None = None  # during a shutdown: since when no node has taken over from this one
     next_tick: int = 0  # the simulation time of its next tick
     actions: dict[ActionId, tuple[Tag, Action]] = field(default_factory=dict)
 
@@ -116,6 +121,10 @@ class ClusterSimulation:
         self.nodes = {name: _node_from_snapshot(name, snapshot) for name, snapshot in snapshots.items()}
         # Nodes whose agent stopped cleanly; their services keep running.
         self.stopped_nodes = dict[NodeId, SimulatedNode]()
+        self.powered_off = set[NodeId]()  # nodes whose host has completed a clean shutdown
+        self.shutting_down = set[NodeId]()  # nodes whose host shutdown is still in progress
+        self.last_shutdown_at = 0
+        self.already_departing = [name for name, snapshot in snapshots.items() if snapshot.state.departing]
         self.notices: list[tuple[int, NodeId, Notice]] = []
         self.rejection = ""  # the reason why the simulated command was rejected, or ""
         self.last_progress_at = 0
@@ -127,6 +136,8 @@ class ClusterSimulation:
         for simulated in self.nodes.values():
             self._resume_operations(simulated)
             self._heartbeat_timer(simulated)
+        for name in self.already_departing:
+            self._shut_down(self.nodes[name])
 
     def inject(self, incident: Incident, receiver: NodeId) -> None:
         """Inject an incident at the current time. An operator's command is delivered to node `receiver`."""
@@ -138,7 +149,7 @@ class ClusterSimulation:
             case ResourceFailed(tag):
                 self._break_resource(tag)
             case NodeLeaves(node):
-                self._deliver(self.nodes[node], Departing)
+                self._shut_down(self.nodes[node])
             case AgentStops(node):
                 self._deliver(self.nodes[node], Stopping)
             case ConfigReplaced():
@@ -227,6 +238,61 @@ class ClusterSimulation:
         if key not in self._seen_notices:
             self._seen_notices.add(key)
             self.last_progress_at = self.now
+
+    # Host shutdown
+
+    def _shut_down(self, simulated: SimulatedNode) -> None:
+        """Shut a host down as systemd does: run `kage leave`, stop the agent, and power off."""
+        if simulated.name in self.shutting_down:
+            return
+        self.shutting_down.add(simulated.name)
+        context = simulated.node.context
+        owned = [
+            name for name in context.machines if context.authority.register(name).owner == simulated.name
+        ]
+        self._deliver(simulated, Departing)
+        self._schedule(POLL_INTERVAL_MS, self._await_handover, simulated, owned, self.now + LEAVE_TIMEOUT_MS)
+
+    def _await_handover(self, simulated: SimulatedNode, owned: list[HierarchyId], deadline: int) -> None:
+        """Stop the agent once `kage leave` would return, which is at `deadline` at the latest."""
+        context = simulated.node.context
+        is_stopped = all(machine.phase is Phase.STOPPED for machine in context.machines.values())
+        in_transit = [
+            name for name in owned if name in context.machines and self._is_in_transit(simulated, name)
+        ]
+        is_unowned = is_stopped and all(context.authority.register(name).owner is None for name in in_transit)
+        simulated.unowned_since = (simulated.unowned_since or self.now) if is_unowned else None
+        is_over = simulated.unowned_since is not None and (
+            not in_transit or self.now - simulated.unowned_since >= UNOWNED_GRACE_MS
+        )
+        if is_over or self.now >= deadline or simulated.name not in self.nodes:
+            if not simulated.node.state.stopping:
+                self._deliver(simulated, Stopping)
+            self._await_exit(simulated, self.now + AGENT_STOP_TIMEOUT_MS)
+        else:
+            self._schedule(POLL_INTERVAL_MS, self._await_handover, simulated, owned, deadline)
+
+    def _is_in_transit(self, simulated: SimulatedNode, name: HierarchyId) -> bool:
+        """Return whether a departing node has released a hierarchy that does not run on another node yet."""
+        context = simulated.node.context
+        register = context.authority.register(name)
+        if register.owner == simulated.name or register.held:
+            return False
+        report = context.peer_report(register.owner, name) if register.owner in context.state.peers else None
+        return report is None or report.phase is not Phase.RUNNING
+
+    def _await_exit(self, simulated: SimulatedNode, deadline: int) -> None:
+        """Power the host off once its agent has exited, or at `deadline` if the agent obtains no consent."""
+        if simulated.name in self.nodes and is_waiting(simulated.node.context):  # The core limits this wait.
+            deadline = self.now + AGENT_STOP_TIMEOUT_MS
+        if simulated.name in self.nodes and self.now < deadline:
+            self._schedule(POLL_INTERVAL_MS, self._await_exit, simulated, deadline)
+            return
+        self.nodes.pop(simulated.name, None)
+        self.stopped_nodes.pop(simulated.name, None)
+        self.shutting_down.discard(simulated.name)
+        self.powered_off.add(simulated.name)
+        self.last_shutdown_at = self.last_progress_at = self.now
 
     # Network
 
@@ -366,7 +432,8 @@ class ClusterSimulation:
         ):
             self._schedule(POLL_INTERVAL_MS, self._activate_config, target, new)
             return
-        self._deliver(target, ConfigLoaded, new.cluster, new.replaced, new.grown, new.altered)
+        cluster = _with_voters_of(target.node.state.cluster, new.cluster)
+        self._deliver(target, ConfigLoaded, cluster, new.replaced, new.grown, new.altered)
         self.awaiting_config.discard(target.name)
 
     # Initialization
@@ -410,6 +477,28 @@ class ClusterSimulation:
             running.id,
             Outcome.CANCELLED if running.cancelled else None,
         )
+
+
+def _with_voters_of(running: Cluster, new: Cluster) -> Cluster:
+    """Return `new` with the voters and comm paths of `running`, which a running core cannot change.
+
+    Real agents restart for such a change while their services keep running, and a new node has yet to join.
+    """
+    hierarchies = tuple(
+        replace(spec, nodes=tuple(node for node in spec.nodes if node in running.nodes))
+        for spec in new.hierarchies
+    )
+    return replace(
+        new,
+        hierarchies=hierarchies,
+        nodes=running.nodes,
+        paths=running.paths,
+        quorum=running.quorum,
+        arbiter=running.arbiter,
+        arbiters=running.arbiters,
+        replaced=running.replaced,
+        voters_mark=running.voters_mark,
+    )
 
 
 def _node_from_snapshot(name: NodeId, snapshot: Snapshot) -> SimulatedNode:

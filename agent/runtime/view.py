@@ -19,8 +19,8 @@ from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Maintenance, Register
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.policy import maintenance, preconditions
-from agent.core.policy.eligibility import best_successor
+from agent.core.policy import maintenance, preconditions, vote_count
+from agent.core.policy.eligibility import best_successor, ineligibility_reason
 from agent.core.policy.explanation import NodeExplanation, explain
 from agent.core.policy.reconcile import restart_rejection
 from agent.core.state import Activity
@@ -76,6 +76,10 @@ class ClusterView:
     def has_majority(self, at: Instant) -> bool:
         """Return whether this node has quorum, so that the unreachable nodes cannot form a majority."""
         return self._node_context.has_majority(at)
+
+    def quorum_loss(self, node: NodeId, at: Instant) -> str:
+        """Return the reason why the cluster would lose quorum without `node`, or "" if it would not."""
+        return vote_count.quorum_loss(self._node_context, at, node)
 
     def register(self, name: HierarchyId) -> Register | None:
         """Return the ownership record of a hierarchy, or None if the hierarchy is not configured."""
@@ -152,6 +156,14 @@ class ClusterView:
     def explain(self, name: HierarchyId, at: Instant) -> NodeExplanation | None:
         """Return why this node does or does not run a hierarchy, or None if it is not configured."""
         return explain(self._node_context, name, at) if name in self._node_context.machines else None
+
+    def is_eligible(self, name: HierarchyId, at: Instant) -> bool:
+        """Return whether this node could take a hierarchy over now."""
+        return name in self._node_context.machines and not ineligibility_reason(self._node_context, name, at)
+
+    def failure_reasons(self, name: HierarchyId) -> list[str]:
+        """Return the reasons of the failures of a hierarchy that this node has on record."""
+        return [failure.why for failure in self._node_context.state.failures if failure.hierarchy == name]
 
     def restart_blocker(self, name: HierarchyId, at: Instant) -> str | None:
         """Return the reason why a hierarchy cannot be restarted on this node now, or None if it can."""

@@ -2,14 +2,15 @@
 
 Invariants:
 - Each node injects the fault into itself, so all of the cluster's safety rules still apply.
-- Every drill ends automatically, even if the client or node that requested it is gone.
+- Every drill ends automatically, even if the client or node that requested it is gone (see `drill_cleanup`).
+- A drill that would cost quorum starts only if it is forced.
 """
 
 from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import msgspec
@@ -18,12 +19,15 @@ from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Phase
 from agent.core.events import Departing
-from agent.core.ids import Instant, NodeId, PathId, Tag, later
+from agent.core.ids import HierarchyId, Instant, NodeId, PathId, Tag, later
+from agent.core.messages import BringInService
 from agent.core.phrases import Phrase, message
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import REJECTION, Rejection, Result, Status
+from agent.services.drill_cleanup import DrillCleanup, Undo
 
+NODE_EVENTS = ("node-lost", "leave")  # The drills that stop a node's agent, and with it a vote.
 RPC_TIMEOUT_S = 2.0
 FENCE_DELAY_S = 0.1  # The delay before self-fencing, so that the RPC response can be sent first.
 # How long a comm path is ignored, in multiples of `dead_after`. It counts as down for the last two.
@@ -31,6 +35,8 @@ PATH_OUTAGE_FACTOR = 3
 # How long an injected failure lasts beyond two check intervals, to allow for a busy host.
 DETECTION_MARGIN_MS = 60_000
 LEAVE_TIMEOUT_S, POLL_INTERVAL_S = 300.0, 0.25
+START_TIMEOUT_MS = 10_000  # A drill other than `resource-failed` disturbs its hierarchies within this time.
+MAX_WAIT_MS = 86_400_000  # The upper limit for the waits that a client requests.
 
 
 class _DrillRequest(msgspec.Struct, frozen=True):
@@ -50,6 +56,11 @@ class _DrillRequest(msgspec.Struct, frozen=True):
             else message("asked-at", node=self.by)
         )
 
+    @property
+    def fault(self) -> Phrase:
+        """Return the message that the injected fault reports."""
+        return message("drill", whence=self.origin)
+
 
 DRILL = Method("drill", json_of(_DrillRequest), REJECTION, RPC_TIMEOUT_S)
 
@@ -65,35 +76,98 @@ class Faults:
     depart: Callable[[Departing], None]
 
 
+@dataclass(frozen=True, kw_only=True)
+class DrillOptions:
+    """The options of a drill; see `agent.api.reports.DrillWanted`."""
+
+    node: NodeId | None
+    force: bool
+    back: bool
+    timeout_ms: int
+    hold_ms: int
+
+
 class DrillRunner:
     """Sends drill requests to the affected nodes, and injects the faults that are requested of this node."""
 
     def __init__(self, context: ServiceContext, faults: Faults) -> None:
         self._context, self._faults = context, faults
+        self.cleanup = DrillCleanup(context, faults.fail_resource)
         context.rpc.register(DRILL, self._inject_fault)
 
-    async def start(self, event: str, name: str, user: str) -> Result:
+    async def start(self, event: str, name: str, user: str, options: DrillOptions) -> Result:
         """Start a drill for `user` on all affected nodes. The result is rejected if any node refuses."""
         request = _DrillRequest(self._context.me, event, name, user)
-        nodes = self._affected_nodes(event, name)
+        at = self._context.clock.boottime_ms()
+        loss = self._context.cluster.quorum_loss(NodeId(name), at) if event in NODE_EVENTS else ""
+        if loss and not options.force:
+            return Result.rejected(message("drill-needs-force", why=loss))
+        owner = self._target(request)
+        if owner is None or not (records := self._undo_records(request, owner, options)):
+            return await self._trigger(request, options)
+        rejection = await self.cleanup.send(owner, records)
+        result = Result.rejected(rejection) if rejection else await self._trigger(request, options)
+        if not result.accepted:
+            await self.cleanup.send(owner, records, discard=True)
+        return result
+
+    def _hierarchies(self, request: _DrillRequest) -> list[HierarchyId]:
+        """Return the hierarchies that a drill moves."""
+        context, event, name = self._context, request.event, request.name
+        return [
+            spec.name
+            for spec in context.config.cluster.hierarchies
+            if (event in NODE_EVENTS and context.cluster.owner_of(spec.name) == name)
+            or (event == "in-service" and spec.name == name)
+            or (event == "resource-failed" and any(resource.tag == name for resource in spec.resources))
+        ]
+
+    def _target(self, request: _DrillRequest) -> NodeId | None:
+        """Return the node that a drill takes hierarchies away from, or None if there is none."""
+        if request.event in NODE_EVENTS:
+            return NodeId(request.name)
+        return next(map(self._context.cluster.owner_of, self._hierarchies(request)), None)
+
+    def _undo_records(self, request: _DrillRequest, owner: NodeId, options: DrillOptions) -> list[Undo]:
+        """Return the records with which `owner` undoes the drill, or [] if nothing needs to be undone."""
+        failed = Tag(request.name) if request.event == "resource-failed" else None
+        if (failed is None and not options.back) or (request.event == "in-service" and options.node == owner):
+            return []
+        start_ms = START_TIMEOUT_MS if failed is None else self._detection_ms(failed)
+        timeout_ms, hold_ms = (min(max(ms, 0), MAX_WAIT_MS) for ms in (options.timeout_ms, options.hold_ms))
+        return [
+            Undo(
+                hierarchy=name,
+                term=register.term,
+                back=options.back,
+                failed=failed,
+                reason=in_english(request.fault),
+                user=request.user,
+                start_s=start_ms / 1_000,
+                hold_s=hold_ms / 1_000,
+                expiry_s=(start_ms + 2 * timeout_ms + hold_ms) / 1_000,
+            )
+            for name in self._hierarchies(request)
+            if (register := self._context.cluster.register(name)) is not None
+        ]
+
+    async def _trigger(self, request: _DrillRequest, options: DrillOptions) -> Result:
+        """Cause the drill's event. A switchover is an ordinary command; every other drill injects a fault."""
+        context = self._context
+        if request.event == "in-service":
+            command = BringInService(hierarchy=HierarchyId(request.name), node=options.node)
+            answer = await context.submit(command, request.user)
+            return Result.from_answer(answer.accepted, answer.text)
+        if request.event == "path-lost":
+            nodes = [context.me, *context.cluster.alive_peers()]
+        elif (target := self._target(request)) is not None:
+            nodes = [target]
+        else:
+            return Result.rejected(message("drill-no-owner", tag=request.name))
         outcomes = await asyncio.gather(*(self._start_on(node, request) for node in nodes))
         if reasons := [rejection.message for rejection in outcomes if rejection]:
             return Result.rejected(message("clauses", clauses=reasons))
-        return Result(Status.PENDING, message("drill-accepted", event=event, name=name))
-
-    def _affected_nodes(self, event: str, name: str) -> Sequence[NodeId]:
-        """Return the nodes that must inject the fault for a drill."""
-        cluster = self._context.cluster
-        if event == "path-lost":
-            return self._context.me, *cluster.alive_peers()
-        if event == "resource-failed":
-            owner = next(
-                cluster.owner_of(spec.name)
-                for spec in self._context.config.cluster.hierarchies
-                if any(resource.tag == name for resource in spec.resources)
-            )
-            return () if owner is None else (owner,)
-        return (NodeId(name),)
+        return Result(Status.PENDING, message("drill-accepted", event=request.event, name=request.name))
 
     async def _start_on(self, node: NodeId, request: _DrillRequest) -> Rejection | None:
         if node == self._context.me:
@@ -106,12 +180,11 @@ class DrillRunner:
     async def _inject_fault(self, request: _DrillRequest) -> Rejection | None:
         """Inject a drill's fault on this node. Return a rejection if that fails, and otherwise None."""
         context = self._context
-        drill = message("drill", whence=request.origin)
-        reason = in_english(drill)
+        reason = in_english(request.fault)
         loop = asyncio.get_running_loop()
         match request.event:
             case "node-lost":
-                context.emit(Kind.FENCING_MYSELF, Severity.ALARM, drill)
+                context.emit(Kind.FENCING_MYSELF, Severity.ALARM, request.fault)
                 loop.call_later(FENCE_DELAY_S, self._faults.fence_this_node, reason)
             case "path-lost":
                 self._faults.drop_path(
@@ -133,17 +206,23 @@ class DrillRunner:
         return None
 
     def _fail_resource(self, tag: Tag, reason: str) -> Rejection | None:
-        """Make a resource's checks fail temporarily. Return a rejection if it has no periodic check."""
+        """Make a resource's checks fail temporarily. Return a rejection if that would not be detected."""
+        if tag not in self._context.cluster.resources_in_service():
+            return Rejection(message("drill-no-owner", tag=tag))
+        if not (detection_ms := self._detection_ms(tag)):
+            return Rejection(message("drill-unchecked", tag=tag))
+        self._faults.fail_resource(tag, later(self._context.clock.boottime_ms(), detection_ms), reason)
+        return None
+
+    def _detection_ms(self, tag: Tag) -> int:
+        """Return the time within which a failure of a resource is detected, or 0 if it has no
+        periodic check.
+        """
         resources = (
             resource for spec in self._context.config.cluster.hierarchies for resource in spec.resources
         )
         interval_ms = next((resource.check_interval_ms for resource in resources if resource.tag == tag), 0)
-        if not interval_ms:
-            return Rejection(message("drill-unchecked", tag=tag))
-        self._faults.fail_resource(
-            tag, later(self._context.clock.boottime_ms(), 2 * interval_ms + DETECTION_MARGIN_MS), reason
-        )
-        return None
+        return 2 * interval_ms + DETECTION_MARGIN_MS if interval_ms else 0
 
     def _restart_after_leaving(self, deadline_s: float) -> None:
         """Terminate the agent once all hierarchies have left this node, or at the deadline.

@@ -33,6 +33,7 @@ from agent.api.reports import (
 from agent.api.server import serve
 from agent.api.transport.caller import current_caller
 from agent.api.views.facade import ClusterHistory
+from agent.api.views.quorum import VoteForecast
 from agent.api.views.services import Services
 from agent.core.admin.routing import DETAILS
 from agent.core.messages import AskKit, Command
@@ -65,6 +66,7 @@ class FakeAgent:
         self.commands: list[Command] = []
         self.callers = list[str]()  # The user who sent each of `commands`.
         self.departed = False
+        self.forecast = VoteForecast()  # The effect of any departure or configuration change on the votes.
         self.drills = list[PlanWanted]()
         self.drill_reports = list[DrillReport]()
         self.reloads = list[str]()
@@ -167,7 +169,12 @@ class FakeAgent:
     def watched(self) -> MonitoringStatus:
         return self.watched_state
 
-    def depart(self) -> AnswerReport:
+    async def forecast_votes(self, text: str, name: str) -> VoteForecast:
+        return self.forecast
+
+    def depart(self, *, keep_quorum: bool) -> AnswerReport:
+        if keep_quorum and self.forecast.quorum_loss:
+            return AnswerReport(accepted=False, text=self.forecast.quorum_loss)
         self.departed = True
         return self.response
 

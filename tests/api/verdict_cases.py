@@ -139,6 +139,24 @@ CASES = {
         ],
         ("kage check",),
     ),
+    "too few votes would remain for the standby": Case(
+        status(
+            structs.replace(
+                hierarchy(),
+                nodes={
+                    name: structs.replace(view, lacks_quorum="1 of 3 votes would remain")
+                    for name, view in hierarchy().nodes.items()
+                },
+            )
+        ),
+        "warning",
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("no-standby"),
+            verdict_message("no-quorum-without", node="db-02", owner="db-01"),
+        ],
+        ("kage plan node-lost db-01",),
+    ),
     "the standby has told the owner that it doesn't reach the arbiter": Case(
         structs.replace(
             status(other=structs.replace(peer(), lacks_arbiter=True)),

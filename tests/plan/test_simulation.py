@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from agent.core.effects import Kind
-from agent.core.enums import Action, Quorum
+from agent.core.enums import Action, OnShutdown, Quorum
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService
 from agent.plan.durations import DurationEstimate, DurationEstimator
@@ -34,10 +34,12 @@ from tests.core.reference import (
     GROUPWARE,
     A,
     B,
+    C,
     bring_in_service,
     chain,
     cluster,
     groupware,
+    running,
 )
 from tests.simulated.script import FAILS, ScriptedResult
 from tests.simulated.world import World
@@ -234,3 +236,30 @@ def test_prediction_follows_start_order_and_avoidance(incident: Incident) -> Non
     inject(world, incident)
     world.run(20_000)
     assert [web.after] == world.in_service(WEB) != world.in_service(DB)
+
+
+@pytest.mark.parametrize("on_shutdown", list(OnShutdown))
+@pytest.mark.parametrize("leaver", [A, B])
+@pytest.mark.parametrize("third", ["up", "off", "arbiter", "failed arbiter"])
+def test_shutdown_has_predicted_outcome_with_voters_already_down(
+    third: str, leaver: NodeId, on_shutdown: OnShutdown
+) -> None:
+    arbiter = "arbiter" in third
+    nodes = (A, B) if arbiter else (A, B, C)
+    world = running(groupware(on_shutdown=on_shutdown), quorum=Quorum.MAJORITY, nodes=nodes, arbiter=arbiter)
+    if third == "off":
+        world.power_off(C)
+    world.arbiter.away = third == "failed arbiter"
+    world.run(35_000)
+    _, outcome = predict(world, NodeLeaves(leaver))
+    world.shut_down(leaver)
+    world.run(40_000)
+    assert world.in_service(GROUPWARE) == ([] if outcome.after is None else [outcome.after])
+
+
+def test_plan_assumes_that_departing_voter_shuts_down() -> None:
+    world = running(groupware(), quorum=Quorum.MAJORITY, nodes=(A, B, C))
+    world.depart(C)
+    world.run(1_000)
+    simulation, outcome = predict(world, NodeLost(A))
+    assert (simulation.already_departing, outcome.after) == ([C], None)

@@ -32,6 +32,7 @@ from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.supervisor import Job, Supervisor, restartable
 from agent.services.connections.tracker import ConnectionTracker
+from agent.services.drill_cleanup import DrillCleanup
 from agent.services.health_policies import HierarchyHealth
 from agent.services.name_collision import NameCollisionDetector
 from agent.services.pools.coordinator import Coordinator
@@ -71,6 +72,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "announcements": (ScheduledEventMonitor, "run"),
     "cluster name check": (NameCollisionDetector, "run"),
     "pools": (Coordinator, "run"),
+    "drills": (DrillCleanup, "run"),
     "health": (HierarchyHealth, "run"),
     "connections": (ConnectionTracker, "run"),
 }

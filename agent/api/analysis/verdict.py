@@ -310,18 +310,24 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
         without_arbiter |= {status.node} if status.arbiter.trouble else set()
         obstacles += [_no_arbiter(name) for name in eligible if name in without_arbiter]
         eligible = [name for name in eligible if name not in without_arbiter]
+    obstacles += [_no_quorum(name, owner) for name in eligible if hierarchy.nodes[name].lacks_quorum]
+    eligible = [name for name in eligible if not hierarchy.nodes[name].lacks_quorum]
     passing = [name for name in eligible if hierarchy.nodes[name].eligible]
     takeover = (
         Saying(id="standby" if passing else "awaits-check", values={"nodes": passing or eligible})
         if eligible
-        else _last_resort(status, owner, obstacles)
+        else _last_resort(status, hierarchy, owner, obstacles)
     )
+    remedies = [obstacle.remedy for obstacle in (*obstacles, *cut_off)]
     return Verdict(
         id="in-service",
         tone="warning" if impaired or cut_off or not eligible else "ok",
         values={"node": owner},
         why=[*reasons, takeover, *(obstacle.reason for obstacle in (*obstacles, *cut_off))],
-        advice=[*resource_advice, *(obstacle.remedy for obstacle in (*obstacles, *cut_off))],
+        advice=[
+            *resource_advice,
+            *(remedy for i, remedy in enumerate(remedies) if remedy not in remedies[:i]),
+        ],
     )
 
 
@@ -329,6 +335,11 @@ def _no_arbiter(node: str) -> _Obstacle:
     values: Values = {"node": node}
     remedy = Advice(id="reach-arbiter", values=values, command="kage check", node=node)
     return _Obstacle(Saying(id="no-arbiter", values=values), remedy)
+
+
+def _no_quorum(node: str, owner: str) -> _Obstacle:
+    reason = Saying(id="no-quorum-without", values={"node": node, "owner": owner})
+    return _Obstacle(reason, Advice(id="restore-votes", command=f"kage plan node-lost {owner}"))
 
 
 def _is_adding_resources(resources: Sequence[ResourceOnNode]) -> bool:
@@ -356,7 +367,9 @@ def _reachability_obstacles(hierarchy: HierarchyView) -> Iterator[_Obstacle]:
             yield _Obstacle(Saying(id="reaches-less", values=values), remedy)
 
 
-def _last_resort(status: StatusReport, owner: str, obstacles: Sequence[_Obstacle]) -> Saying:
+def _last_resort(
+    status: StatusReport, hierarchy: HierarchyView, owner: str, obstacles: Sequence[_Obstacle]
+) -> Saying:
     """Return the message that says whether any node would take over although no standby is eligible.
 
     If there is only one other reachable node and its obstacle is a failed resource, that node still tries to
@@ -364,7 +377,9 @@ def _last_resort(status: StatusReport, owner: str, obstacles: Sequence[_Obstacle
     """
     reachable = {node.name for node in status.nodes if node.standing in REACHABLE}
     reasons = [obstacle.reason for obstacle in obstacles if obstacle.reason.values.get("node") in reachable]
-    if [saying.id for saying in reasons] != ["failed-there"]:
+    if [saying.id for saying in reasons] != ["failed-there"] or (
+        hierarchy.nodes[str(reasons[0].values["node"])].lacks_quorum
+    ):
         return Saying(id="no-standby")
     return Saying(id="last-resort", values={"node": reasons[0].values["node"], "owner": owner})
 

@@ -5,7 +5,18 @@ from __future__ import annotations
 import msgspec
 
 from agent.api.reports.history import TimelineReport
-from agent.api.reports.plans import PlannedHierarchy
+from agent.api.reports.plans import PlannedHierarchy, PlanWanted
+
+DRILL_HOLD_MS = 10_000
+
+
+class DrillWanted(PlanWanted, omit_defaults=True):
+    """The request body to start a drill. Defaults are omitted, because older agents reject these fields."""
+
+    force: bool = False  # Start the drill even if the cluster would lose quorum.
+    back: bool = False  # Return the hierarchies to their original nodes afterwards.
+    timeout_ms: int = 300_000  # The time limit for the takeover, and again for the switchback.
+    hold_ms: int = DRILL_HOLD_MS  # How long the cluster waits after the takeover before it undoes the drill.
 
 
 class DrilledHierarchy(msgspec.Struct, frozen=True, kw_only=True):

@@ -46,3 +46,4 @@ class PlanReport(msgspec.Struct, frozen=True, kw_only=True):
     refused: str = ""  # The reason why the simulated command would be rejected.
     hierarchies: list[PlannedHierarchy]
     remarks: list[str] = []  # Other obstacles and side effects.
+    quorum_loss: str = ""  # The reason why the event would cost quorum. The command then needs `--force`.

@@ -124,6 +124,8 @@ class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
     awaits_check: bool = False
     # The first few problems that the node's last readiness check found. It is empty on the owner.
     shortfalls: list[str] = msgspec.field(default_factory=list)
+    # The reason why this reachable standby would have no quorum if the owner failed, or "" if it would.
+    lacks_quorum: str = ""
 
 
 class Saying(msgspec.Struct, frozen=True, kw_only=True):

@@ -64,6 +64,12 @@ _HIERARCHY_SUBCOMMANDS = {
 _log = logging.getLogger(__name__)
 
 
+class DepartureBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The optional request body to make this node leave the cluster."""
+
+    keep_quorum: bool = False  # Reject the request if the cluster would lose quorum without this node.
+
+
 class InServiceBody(msgspec.Struct, forbid_unknown_fields=True):
     """The request body to start or move a hierarchy. If `node` is null, the cluster chooses the best node."""
 
@@ -175,7 +181,9 @@ class ClusterEndpoints:
             console_post(f"{resource}/recover", self.recover, "Recover a resource"),
             post(f"{resource}/stop", with_timeout(self.stop), "Stop a single resource", body=AloneBody),
             post(f"{resource}/start", with_timeout(self.start), "Start a stopped resource"),
-            post("/v1/depart", self.depart, "Hand over or stop all services on this node"),
+            post(
+                "/v1/depart", self.depart, "Hand over or stop all services on this node", body=DepartureBody
+            ),
         )
 
     def shut_down(self) -> None:
@@ -209,8 +217,13 @@ class ClusterEndpoints:
         report = self._reports.console()
         return to_json(report if self.privileged else replace(report, rights=[]))
 
-    async def depart(self, _request: Request) -> Response:
-        return command_response(self._core.depart())
+    async def depart(self, request: Request) -> Response:
+        body = decode(
+            await self._await_with_timeout(read_body(request)),
+            DepartureBody,
+            'send {"keep_quorum": true} or no body',
+        )
+        return command_response(self._core.depart(keep_quorum=body.keep_quorum))
 
     async def in_service(self, request: Request) -> Response:
         body = decode(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from dataclasses import replace
 from typing import Literal
 
 import msgspec
@@ -51,6 +52,7 @@ class Applied(msgspec.Struct, forbid_unknown_fields=True):
     instead_of: str = ""
     name: str = ""  # The name of the file that the text came from.
     force: bool = False  # Overwrite versions that other nodes have and this node has missed.
+    lose_quorum: bool = False  # Apply the configuration even if the cluster would lose quorum.
 
 
 class PlannedText(msgspec.Struct, forbid_unknown_fields=True):
@@ -129,6 +131,11 @@ class ConfigEndpoints:
         body = await _read_config_body(request)
         params = decode(body, Applied, 'send {"text": "…"}; add "dry_run": true to only preview the changes')
         async with asyncio.timeout(APPLIED_WITHIN_S):
+            forecast = await self._reports.forecast_votes(params.text, params.name)
+            if forecast.quorum_loss and not params.lose_quorum:
+                advice = "Bring the missing voters back first, or add --force to continue anyway"
+                refusal = ChangeResult(Status.REJECTED, f"{forecast.quorum_loss}. {advice}.")
+                return command_response(_change_report(refusal, dry_run=params.dry_run))
             result = await self._coordinator.apply(
                 params.text,
                 dry_run=params.dry_run,
@@ -137,6 +144,9 @@ class ConfigEndpoints:
                 user=current_caller(),
                 force=params.force,
             )
+        if result.accepted:
+            warnings = (*result.warnings, *forecast.remarks, *filter(None, [forecast.quorum_loss]))
+            result = replace(result, warnings=warnings)
         return command_response(_change_report(result, dry_run=params.dry_run))
 
     async def change(self, request: Request) -> Response:

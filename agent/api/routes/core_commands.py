@@ -6,8 +6,10 @@ from collections.abc import Callable
 
 from agent.api.reports import AnswerReport
 from agent.api.transport.caller import current_caller
+from agent.core.effects import Kind, Severity
 from agent.core.events import Departing
 from agent.core.messages import Command
+from agent.core.phrases import message
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 
@@ -23,8 +25,17 @@ class CoreCommands:
         answer = await self._context.submit(command, current_caller())
         return AnswerReport(accepted=answer.accepted, text=answer.text)
 
-    def depart(self) -> AnswerReport:
-        """Start handing over or stopping all services on this node, because its host is about to stop."""
+    def depart(self, *, keep_quorum: bool = False) -> AnswerReport:
+        """Start handing over or stopping all services on this node, because its host is about to stop.
+
+        With `keep_quorum`, refuse if the cluster would lose quorum without this node.
+        """
+        context = self._context
+        loss = context.cluster.quorum_loss(context.me, context.clock.boottime_ms())
+        if loss and keep_quorum:
+            return AnswerReport(accepted=False, text=loss)
+        if loss:
+            context.emit(Kind.DEPARTING, Severity.WARNING, message("leaves-without-quorum", why=loss))
         self._depart(Departing(self._context.clock.boottime_ms()))
         return AnswerReport(
             accepted=True, text=f"{self._context.me} is handing over or stopping its services"

@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import time
+from typing import TypeVar
 
 from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
+from agent.api.analysis.drill_maintenance import maintenance_conflict
 from agent.api.analysis.lookup import find_hierarchy, hierarchy_of_resource, unknown_name_message
-from agent.api.reports import DrillReport, DrillsReport, PlanReport, PlanWanted, StatusReport
+from agent.api.reports import (
+    AnswerReport,
+    DrillReport,
+    DrillsReport,
+    DrillWanted,
+    PlanReport,
+    PlanWanted,
+    StatusReport,
+)
 from agent.api.routes.core_commands import answer_report
 from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post
 from agent.api.transport.caller import current_caller
@@ -20,6 +30,8 @@ from agent.api.views.facade import Facade
 BODY_HINT = 'send {"event": "node-lost", "name": "NODE"}; docs/reference/api.md lists the events'
 
 MAX_REPORT_BYTES = 1 << 20
+
+_Wanted = TypeVar("_Wanted", bound=PlanWanted)
 
 
 class PlanEndpoints:
@@ -42,7 +54,7 @@ class PlanEndpoints:
                 "/v1/drills",
                 guard(with_timeout(self.drill)),
                 "Start a drill in the live cluster",
-                body=PlanWanted,
+                body=DrillWanted,
             ),
             console_post(
                 "/v1/drills/report",
@@ -65,7 +77,7 @@ class PlanEndpoints:
         A drill that stops a node's agent must be requested on another node, which can observe the result.
         """
         status = self._reports.status()
-        plan_request = _validate_request(decode(await read_body(request), PlanWanted, BODY_HINT), status)
+        plan_request = _validate_request(decode(await read_body(request), DrillWanted, BODY_HINT), status)
         if plan_request.event == "upgrade":
             raise HttpError(
                 400,
@@ -78,6 +90,8 @@ class PlanEndpoints:
                 "which then could not observe the result"
             )
             raise HttpError(400, text, "start the drill from another node")
+        if conflict := maintenance_conflict(status, plan_request):
+            return command_response(AnswerReport(accepted=False, text=conflict))
         return command_response(answer_report(await self._drills.start(plan_request, current_caller())))
 
     async def save_report(self, request: Request) -> Response:
@@ -106,7 +120,7 @@ class PlanEndpoints:
             raise HttpError(504, str(error), "run `kage nodes` to see the state of each node") from None
 
 
-def _validate_request(plan_request: PlanWanted, status: StatusReport) -> PlanWanted:
+def _validate_request(plan_request: _Wanted, status: StatusReport) -> _Wanted:
     """Validate the name in a plan request. For an in-service event, resolve a resource tag to its hierarchy.
 
     Raise `HttpError` if the named object does not exist, or if the named node is already unreachable.

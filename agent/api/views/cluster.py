@@ -15,7 +15,7 @@ from agent.api.reports import (
     ResourceOnNode,
     ResourceView,
 )
-from agent.api.views.quorum import authority_view, wait_view
+from agent.api.views.quorum import authority_view, takeover_quorum_problem, wait_view
 from agent.api.views.source import ReportSource
 from agent.config.model import Config
 from agent.core import reporting
@@ -116,6 +116,7 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
                 if name == register.owner
                 else agent.readiness.known.problems_of(name, spec.name),
                 awaits_check=report is not None and _awaits_check(agent.config, spec, name, report.why_not),
+                lacks_quorum=takeover_quorum_problem(node, spec.name, name, at) if report else "",
             )
             for name, report in reports.items()
         },

@@ -10,15 +10,14 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.api.analysis.timeline_svg import Bar, ChartRow, draw_chart
-from agent.api.reports import DrilledHierarchy, DrillReport, DrillsReport, PlanWanted
+from agent.api.reports import DrilledHierarchy, DrillReport, DrillsReport, DrillWanted
 from agent.api.views.events import drill_notices, format_seconds
-from agent.api.views.plan import to_incident
 from agent.core.effects import Notice
-from agent.core.messages import BringInService
+from agent.core.ids import NodeId
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 from agent.services.drill_store import DrillStore
-from agent.services.drills import DrillRunner
+from agent.services.drills import DrillOptions, DrillRunner
 
 MAX_HEADING_LENGTH = 110  # Maximum number of characters in a heading of the chart.
 
@@ -38,13 +37,20 @@ class Drills:
         self._context, self._store, self._add_notice = context, store, add_notice
         self._runner = runner
 
-    async def start(self, plan_request: PlanWanted, user: str) -> Result:
-        """Start a drill. A switchover is an ordinary command; every other drill injects a fault."""
-        event = to_incident(plan_request)
-        if isinstance(event, BringInService):
-            answer = await self._context.submit(event, user)
-            return Result.from_answer(answer.accepted, answer.text)
-        return await self._runner.start(plan_request.event, plan_request.name, user)
+    async def start(self, request: DrillWanted, user: str) -> Result:
+        """Start a drill on behalf of `user`."""
+        options = DrillOptions(
+            node=None if request.node is None else NodeId(request.node),
+            force=request.force,
+            back=request.back,
+            timeout_ms=request.timeout_ms,
+            hold_ms=request.hold_ms,
+        )
+        return await self._runner.start(request.event, request.name, user, options)
+
+    async def run(self) -> None:
+        """Undo the drills that affected this node and that their client has not undone, until cancelled."""
+        await self._runner.cleanup.run()
 
     async def save_report(self, report: DrillReport, user: str) -> DrillReport:
         """Log a drill's results as events, and store its report and SVG chart on this node.

@@ -28,7 +28,7 @@ from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
 from agent.api.views.plan import plan_report, to_incident
-from agent.api.views.quorum import arbiter_view
+from agent.api.views.quorum import VoteForecast, arbiter_view, forecast_change, forecast_departure
 from agent.api.views.readiness import ready_view
 from agent.api.views.services import Services
 from agent.api.views.source import ReportSource
@@ -42,8 +42,10 @@ from agent.core.ids import NodeId
 from agent.i18n import in_english
 from agent.pools.reports import MonitoringStatus
 from agent.reconfig.rejected_file import FileRejection
+from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.notice_replication import NodeSource
 from agent.runtime.readiness import PEER_CHECK_TIMEOUT_S, StandbyCheck
+from agent.system.clock import boottime_ms
 from agent.system.timeslice import run_in_slices
 
 
@@ -185,11 +187,25 @@ class Facade:
             return await plan_upgrade(
                 self._services.planner, plan_request.name, self.status(), self._agent.config.notes
             )
+        forecast = VoteForecast()
+        if plan_request.event in {"node-lost", "leave"}:
+            forecast = forecast_departure(self._agent.node, NodeId(plan_request.name), boottime_ms())
+        simulation = await self._services.planner.simulate(to_incident(plan_request))
         return plan_report(
             plan_request.event,
             plan_request.name,
-            await self._services.planner.simulate(to_incident(plan_request)),
+            simulation,
+            forecast.remarks,
+            quorum_loss=forecast.quorum_loss,
         )
+
+    async def forecast_votes(self, text: str, name: str) -> VoteForecast:
+        """Return the effect on the votes of applying the configuration `text`, from the file `name`."""
+        try:
+            config = await self._services.reloader.validator.read(text, name)
+        except ConfigRejectedError:
+            return VoteForecast()  # Applying the text reports the error.
+        return forecast_change(self._agent.node, config.cluster, boottime_ms())
 
     async def plan_config(self, text: str, name: str) -> PlanReport:
         """Predict how applying the configuration `text`, from the file `name`, would affect each hierarchy.
@@ -202,7 +218,9 @@ class Facade:
         simulation = await self._services.planner.simulate(
             await self._services.reloader.validator.build_incident(text, name)
         )
-        return plan_report("config-apply", name, simulation, checked.all_text.splitlines())
+        forecast = await self.forecast_votes(text, name)
+        remarks = [*checked.all_text.splitlines(), *forecast.remarks]
+        return plan_report("config-apply", name, simulation, remarks, quorum_loss=forecast.quorum_loss)
 
     def watched(self) -> MonitoringStatus:
         """Return the status of the managed pools and the health policies that this node supervises."""

@@ -43,7 +43,7 @@ def to_incident(plan_request: PlanWanted) -> Incident:
 
 
 def plan_report(
-    event: str, name: str, simulation: SimulationResult, remarks: Sequence[str] = ()
+    event: str, name: str, simulation: SimulationResult, remarks: Sequence[str] = (), *, quorum_loss: str = ""
 ) -> PlanReport:
     """Convert a simulation result to a plan report with each hierarchy's predicted outcome and steps."""
     events = _events(simulation)
@@ -52,9 +52,17 @@ def plan_report(
         event=event,
         name=name,
         refused=refused,
-        remarks=list(remarks),
+        remarks=[*remarks, *_assumptions(simulation)],
+        quorum_loss=quorum_loss,
         hierarchies=[_planned_hierarchy(course, events, simulation) for course in simulation.courses],
     )
+
+
+def _assumptions(simulation: SimulationResult) -> list[str]:
+    return [
+        f"{node} is leaving the cluster, so this plan assumes that its host shuts down."
+        for node in simulation.simulation.already_departing
+    ]
 
 
 def _events(simulation: SimulationResult) -> list[EventView]:

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
 from agent.api.views.source import ReportSource
+from agent.config.resolve.quorum import describe_voter_change
 from agent.config.schema.arbiter import KINDS
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.authority.election import ARBITER
 from agent.core.authority.state import ElectionState
 from agent.core.effects import Kind
-from agent.core.enums import PeerStanding, Quorum, Reason
+from agent.core.enums import Quorum, Reason
 from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import HierarchyReport, Register
-from agent.core.model import Hierarchy
+from agent.core.model import Cluster, Hierarchy
 from agent.core.node import Node
 from agent.core.policy import preconditions
+from agent.core.policy.vote_count import VoteCount, costs_quorum, count_after_change, count_votes, quorum_loss
 from agent.core.reporting import arbiter_errors
 
 
@@ -49,22 +52,64 @@ def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView 
     return AuthorityView(standing=standing.value, left_ms=left_ms, votes=dict(_votes(node, name, at)))
 
 
-def quorum_warning(node: Node, arbiter: ArbiterView | None) -> str:
-    """Return a warning if unreachable voters have cost this node its quorum, or if one more loss would.
+def votes_warning(count: VoteCount, me: NodeId, *, is_pinned: bool = False) -> str:
+    """Return a warning if missing votes have cost the cluster its quorum, or if one more loss would.
 
-    Return "" otherwise.
+    Return "" otherwise. `is_pinned` means that the services on this node run without a lease.
     """
-    cluster = node.state.cluster
-    missing = ["the arbiter"] if arbiter is not None and arbiter.trouble else []
-    missing += [name for name, peer in node.state.peers.items() if peer.standing is not PeerStanding.ALIVE]
-    reached, needed = cluster.voters - len(missing), cluster.voters // 2 + 1
-    if cluster.quorum is not Quorum.MAJORITY or not missing or reached > needed:
+    if not count.needed or not count.absent or count.spare > 0:
         return ""
-    no_quorum = f"services on {node.state.me} must stop as soon as their leases expire"
-    consequence = (
-        f"if one more vote is lost, services on {node.state.me} must stop" if reached == needed else no_quorum
+    if count.has_quorum:
+        consequence = f"if one more vote is lost, services on {me} must stop"
+    elif is_pinned:
+        consequence = f"services on {me} keep running, but are not recovered or moved until quorum is back"
+    else:
+        consequence = f"services on {me} must stop as soon as their leases expire"
+    return (
+        f"{len(count.present)} of {count.total} votes are available (missing: {count.missing}): {consequence}"
     )
-    return f"{reached} of {cluster.voters} votes are available (missing: {', '.join(missing)}): {consequence}"
+
+
+def takeover_quorum_problem(node: Node, name: HierarchyId, standby: NodeId, at: Instant) -> str:
+    """Return the reason why `standby` would have no quorum if the hierarchy's owner failed, or ""."""
+    owner = node.context.authority.register(name).owner
+    if owner is None or owner == standby:
+        return ""
+    count = count_votes(node.context, at, without=[owner], hierarchy=name, successor=standby)
+    return "" if count.has_quorum else count.describe_remainder()
+
+
+class VoteForecast(NamedTuple):
+    """The effect of an operation on the votes."""
+
+    remarks: Sequence[str] = ()
+    quorum_loss: str = ""  # The reason why the operation would cost quorum, or "".
+
+
+def forecast_departure(node: Node, voter: NodeId, at: Instant) -> VoteForecast:
+    """Return the effect on the votes if the node `voter` stops."""
+    count = count_votes(node.context, at, without=[voter])
+    return VoteForecast(_last_vote_remarks(count), quorum_loss(node.context, at, voter))
+
+
+def forecast_change(node: Node, after: Cluster, at: Instant) -> VoteForecast:
+    """Return the effect of the configuration `after` on the votes and on the cluster's fault tolerance."""
+    before = node.state.cluster
+    if after.quorum is not Quorum.MAJORITY or before.voters_mark == after.voters_mark:
+        return VoteForecast()
+    count = count_after_change(node.context, at, after)
+    remarks = [*describe_voter_change(before, after), *_last_vote_remarks(count)]
+    if not costs_quorum(node.context, at, count):
+        return VoteForecast(remarks)
+    return VoteForecast(
+        remarks, f"the cluster would lose quorum with this change: {count.describe_remainder()}"
+    )
+
+
+def _last_vote_remarks(count: VoteCount) -> list[str]:
+    if not count.needed or not count.absent or count.spare:
+        return []
+    return [f"Afterwards, the loss of one more vote would cost quorum: {count.describe_remainder()}."]
 
 
 def wait_view(

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from agent.api.reports import HierarchyOnNode, HierarchyView, ReadyView, ShortfallView, StandbyView
 from agent.core.ids import NodeId
-from agent.runtime.readiness import StandbyCheck
+from agent.runtime.readiness import NO_ARBITER, StandbyCheck
 
 
 def ready_view(hierarchy: HierarchyView, results: Mapping[NodeId, Sequence[StandbyCheck] | str]) -> ReadyView:
@@ -42,6 +42,14 @@ def _standby_view(
         if isinstance(results, str)
         else next((result for result in results if result.hierarchy == name), None)
     )
+    if node_status.lacks_quorum and (check is None or NO_ARBITER not in check.shortfalls):
+        shortfalls.append(
+            ShortfallView(
+                about="quorum",
+                problem=f"this standby would have no quorum if the owner failed: {node_status.lacks_quorum}",
+                remedy="bring the missing voters back; `kage status` shows the state of each",
+            )
+        )
     if check is None:
         unknown = (
             results

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from agent.api.reports import ArbiterView
-from agent.api.views.quorum import quorum_warning
+from agent.api.views.quorum import votes_warning
 from agent.api.views.source import ReportSource
 from agent.comm.wire import DropReason
 from agent.core.enums import PeerStanding
@@ -13,8 +13,10 @@ from agent.core.ids import NodeId
 from agent.core.node import Node
 from agent.core.phrases import message
 from agent.core.policy import removal, strays
+from agent.core.policy.vote_count import count_votes
 from agent.i18n import in_english
 from agent.reconfig.reload import Reloader
+from agent.system.clock import boottime_ms
 
 
 def status_warnings(
@@ -35,7 +37,8 @@ def status_warnings(
     if arbiter is not None and arbiter.trouble:
         since = f" (since {_format_time(arbiter.since_time)})" if arbiter.since_time is not None else ""
         messages.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
-    if votes := quorum_warning(node, arbiter):
+    is_pinned = bool(node.state.left_alone) and not node.context.lease_deadlines()
+    if votes := votes_warning(count_votes(node.context, boottime_ms()), agent.me, is_pinned=is_pinned):
         messages.append(votes)
     messages += [in_english(text) for text in strays.describe_all(node.context)]
     if node.state.ownership.store_failed:

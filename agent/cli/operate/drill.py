@@ -1,9 +1,11 @@
 """`kage drill`: cause a real failure or switchover, measure the outage, and compare it with `kage plan`.
 
 Invariants:
-- A drill does not start if the plan predicts that a hierarchy would stay out of service.
+- A drill does not start during maintenance, or if the plan predicts that a hierarchy would stay out of
+  service. `--force` overrides only an outage that is due to a loss of quorum.
 - A drill does not start without the operator's confirmation.
 - The injected fault is undone afterwards. With `--back`, hierarchies also return to their original nodes.
+  If this process ends early, the agents do both (see `agent.services.drill_cleanup`).
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from contextlib import nullcontext
 
 from msgspec.structs import replace
 
+from agent.api.analysis.drill_maintenance import maintenance_conflict
 from agent.api.analysis.event_filter import MAX_LIMIT, HistoryQuery
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.analysis.timeline import with_stop_steps
@@ -26,11 +29,14 @@ from agent.api.reports import (
     DrilledHierarchy,
     DrillReport,
     DrillsReport,
+    DrillWanted,
     HierarchyView,
     PlannedHierarchy,
     PlanReport,
     PlanWanted,
+    StatusReport,
 )
+from agent.api.reports.drills import DRILL_HOLD_MS
 from agent.cli import exits
 from agent.cli.common.polling import POLL_INTERVAL_S, Observation, in_service_on, wait
 from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, OutageProbe
@@ -56,11 +62,15 @@ CONFIRMATION_WARNINGS = {
 def drill(options: Namespace) -> int:
     """Run `kage drill`: show the plan, ask for confirmation, run the drill, and save and show its report."""
     client, screen = AgentClient(options.socket), Screen.for_stdout()
-    node = options.node or (_best_standby(client, options.name) if options.event == "in-service" else None)
+    status = client.status()
+    node = options.node or (_best_standby(status, options.name) if options.event == "in-service" else None)
     request = PlanWanted(event=options.event, name=options.name, node=node)
+    if conflict := maintenance_conflict(status, request):
+        print_error(f"{'skipped' if options.skip_in_maintenance else 'cannot start'} the drill: {conflict}")
+        return exits.OK if options.skip_in_maintenance else exits.REFUSED
     plan = client.plan(request)
     probe = OutageProbe(options.client) if options.client is not None else None
-    if reason := _refusal_reason(plan, probe):
+    if reason := _refusal_reason(plan, probe, force=options.force):
         print_error(f"cannot start the drill: {reason}", "`kage plan` shows what would happen")
         return exits.REFUSED
     if not options.json:
@@ -69,7 +79,7 @@ def drill(options: Namespace) -> int:
         return exits.REFUSED
     start_time = client.status().time
     with probe or nullcontext():
-        response = client.drill(request)
+        response = client.drill(_drill_request(options, node))
         if not response.accepted:
             print_error(f"refused: {response.text}", "`kage status` shows the current state")
             return exits.REFUSED
@@ -98,9 +108,22 @@ def drill(options: Namespace) -> int:
     return exits.OK if all(result.reached and not result.returned for result in results) else exits.REFUSED
 
 
-def _best_standby(client: AgentClient, name: str) -> str | None:
+def _drill_request(options: Namespace, node: str | None) -> DrillWanted:
+    """Build the request that starts the drill. The agents wait for the test client before they undo it."""
+    return DrillWanted(
+        event=options.event,
+        name=options.name,
+        node=node,
+        force=options.force,
+        back=options.back,
+        timeout_ms=options.timeout,
+        hold_ms=DRILL_HOLD_MS + (0 if options.client is None else options.timeout),
+    )
+
+
+def _best_standby(status: StatusReport, name: str) -> str | None:
     """Return the highest-priority eligible standby of a hierarchy, or None if there is none."""
-    hierarchy = find_hierarchy(client.status(), name)
+    hierarchy = find_hierarchy(status, name)
     if hierarchy is None:
         return None  # The agent reports the unknown name when the plan is requested.
     eligible = [(state.priority, node) for node, state in hierarchy.nodes.items() if state.eligible]
@@ -118,12 +141,14 @@ def _affected_hierarchies(plan: PlanReport) -> list[PlannedHierarchy]:
     return [planned for planned in serving if planned.out_ms or planned.before != planned.after]
 
 
-def _refusal_reason(plan: PlanReport, probe: OutageProbe | None) -> str:
+def _refusal_reason(plan: PlanReport, probe: OutageProbe | None, *, force: bool) -> str:
     """Return why the drill must not start, or "" if it may."""
     if plan.refused:
         return plan.refused
+    if plan.quorum_loss and not force:
+        return f"{plan.quorum_loss}. Bring the missing voters back first, or add --force to continue anyway"
     for planned in plan.hierarchies:
-        if planned.after is None and planned.before is not None:
+        if planned.after is None and planned.before is not None and not plan.quorum_loss:
             return f"{planned.hierarchy} would stay out of service: {planned.why_not}"
         if plan.event == "path-lost" and (planned.out_ms or planned.before != planned.after):
             return f"{planned.hierarchy} would fail over, because no other comm path is up"
@@ -240,7 +265,8 @@ def _switch_back(client: AgentClient, options: Namespace, drilled: DrilledHierar
         return ""
 
     def can_take(hierarchy: HierarchyView) -> Observation:
-        return Observation(reached=hierarchy.owner == node or hierarchy.nodes[node or ""].eligible)
+        is_eligible = hierarchy.owner == node or hierarchy.nodes[node or ""].eligible
+        return Observation(reached=is_eligible or hierarchy.maintenance is not None)
 
     timeout_s = options.timeout / 1_000
     with ProgressLine(
@@ -249,6 +275,8 @@ def _switch_back(client: AgentClient, options: Namespace, drilled: DrilledHierar
         eligibility = wait(client, name, can_take, timeout_s=timeout_s, on_progress=progress.update)
         if not eligibility.reached:
             return eligibility.text
+        if conflict := maintenance_conflict(client.status(), PlanWanted(event="in-service", name=name)):
+            return conflict
         try:
             response = client.bring_in_service(name, node)
         except ApiError as error:

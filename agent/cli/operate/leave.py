@@ -1,11 +1,12 @@
 """`kage leave`: switch over or stop everything that runs on this node, before the host shuts down.
 
 kagemusha-shutdown.service runs the command when systemd shuts the host down. The node does not take over any
-hierarchy until its agent is restarted.
+hierarchy until its agent is restarted. Without `--force`, the command refuses to cost the cluster its quorum.
 """
 
 from __future__ import annotations
 
+import os
 import time
 from argparse import Namespace
 from collections.abc import Collection
@@ -25,7 +26,12 @@ def leave(options: Namespace) -> int:
     started_at = time.monotonic()
     before = client.status()
     owned = [hierarchy.name for hierarchy in before.hierarchies if hierarchy.owner == before.node]
-    client.depart()
+    response = client.depart(keep_quorum=True)
+    if not response.accepted:
+        if not options.force and not _is_stop_command():
+            return _report_refusal(response.text, json=options.json)
+        print_error(f"warning: {response.text}")
+        client.depart()
     with ProgressLine(
         enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
     ) as progress:
@@ -45,6 +51,26 @@ def leave(options: Namespace) -> int:
     else:
         print_line(f"{text} (took {elapsed_s:.1f} s)")
     return exits.TIMED_OUT if pending else exits.OK
+
+
+def _is_stop_command() -> bool:
+    """Return whether systemd runs this command to stop a unit, which is when it sets SERVICE_RESULT.
+
+    The shutdown units of earlier releases, and copies of them, pass no `--force`. Their host shuts down
+    whatever this command does, so a refusal would only skip the handover.
+    """
+    return "SERVICE_RESULT" in os.environ
+
+
+def _report_refusal(reason: str, *, json: bool) -> int:
+    if json:
+        print_json(MoveReport(accepted=False, reached=False, text=reason, took_ms=0))
+    else:
+        print_error(
+            f"refused: {reason}",
+            "bring the missing voters back first; to leave anyway, add --force",
+        )
+    return exits.REFUSED
 
 
 def _await_handover(

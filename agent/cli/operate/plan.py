@@ -44,7 +44,12 @@ def _show(options: Namespace, report: PlanReport) -> int:
         )
     else:
         screen.show(plan_page(report, width=screen.width, bar="░" if screen.terminal else "-"))
-    return exits.REFUSED if report.refused else exits.OK
+    return exits.REFUSED if report.refused or _needs_force(report) else exits.OK
+
+
+def _needs_force(report: PlanReport) -> bool:
+    """Return whether the plan is for a command that is refused without `--force`."""
+    return bool(report.quorum_loss) and report.event != "node-lost"
 
 
 def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
@@ -63,6 +68,9 @@ def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
             f"measured: {', '.join(dict.fromkeys(estimated))}."
         )
         page += [Row(), Row((Cell(text, "dim"),))]
+    if report.quorum_loss:
+        advice = " The command is refused without --force." if _needs_force(report) else ""
+        page += [Row(), Row((Cell(f"warning: {report.quorum_loss}.{advice}", "bold red"),))]
     if report.remarks:
         page += [Row(), *(Row((Cell(remark),)) for remark in report.remarks)]
     return page[1:] or [Row((Cell("No hierarchies are configured.", "dim"),))]

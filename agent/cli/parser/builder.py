@@ -131,6 +131,15 @@ def add_dry_run(parser: ArgumentParser) -> None:
     )
 
 
+def add_force_quorum(parser: ArgumentParser) -> None:
+    """Add `--force` to a subcommand that can cost the cluster its quorum."""
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="continue even if the cluster would lose quorum",
+    )
+
+
 def add_state_dir(parser: ArgumentParser) -> None:
     """Add `--state-dir` to a subcommand that reads or writes the agent's state files directly."""
     parser.add_argument(

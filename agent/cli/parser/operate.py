@@ -6,6 +6,7 @@ from argparse import ArgumentParser
 
 from agent.cli.parser.builder import (
     CommandGroup,
+    add_force_quorum,
     add_hierarchy,
     add_hierarchy_or_all,
     add_timeout,
@@ -107,6 +108,7 @@ def _leave(commands: CommandGroup) -> None:
         "operate.leave:leave",
         "move everything that runs on this node to other nodes, before the host is shut down",
     )
+    add_force_quorum(parser)
     add_timeout(parser, "5min")
 
 

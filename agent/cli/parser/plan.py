@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.cli.parser.builder import CommandGroup, add_file, add_package, add_timeout
+from agent.cli.parser.builder import CommandGroup, add_file, add_force_quorum, add_package, add_timeout
 from agent.cli.parser.values import host_port
 
 
@@ -79,6 +79,14 @@ def _drill(commands: CommandGroup) -> None:
             )
         event.add_argument(
             "--yes", action="store_true", help="start the drill without asking for confirmation"
+        )
+        event.set_defaults(force=False)
+        if name in {"node-lost", "leave"}:
+            add_force_quorum(event)
+        event.add_argument(
+            "--skip-in-maintenance",
+            action="store_true",
+            help="exit with code 0 instead of 1 if maintenance prevents the drill",
         )
         event.add_argument(
             "--back",

@@ -11,6 +11,7 @@ from agent.cli.parser.builder import (
     CommandGroup,
     add_dry_run,
     add_file,
+    add_force_quorum,
     add_hierarchy,
     add_node,
     add_state_dir,
@@ -18,7 +19,10 @@ from agent.cli.parser.builder import (
 )
 from agent.cli.parser.values import account, duration_ms, node_override, path_address, region
 
-_FORCE_HELP = "overwrite a configuration version that another node has and this node has missed"
+_FORCE_HELP = (
+    "overwrite a configuration version that another node has and this node has missed, "
+    "and continue even if the cluster would lose quorum"
+)
 
 
 def _agent(commands: CommandGroup) -> None:
@@ -217,6 +221,7 @@ def _node(commands: CommandGroup) -> None:
     )
     _add_node_overrides(parser)
     _add_change_options(parser)
+    add_force_quorum(parser)
     parser = actions.add(
         "add",
         "setup.node:add",
@@ -232,11 +237,13 @@ def _node(commands: CommandGroup) -> None:
     )
     _add_node_overrides(parser)
     _add_change_options(parser)
+    add_force_quorum(parser)
     parser = actions.add(
         "remove", "setup.node:remove", "remove a node from the cluster configuration; stop its agent first"
     )
     parser.add_argument("node", metavar="NODE", help="the node to remove")
     _add_change_options(parser)
+    add_force_quorum(parser)
     parser = actions.add(
         "invite",
         "setup.invite:invite",

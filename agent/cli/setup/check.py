@@ -7,15 +7,21 @@ import socket
 import sys
 from argparse import Namespace
 from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
 from agent.api.reports import CheckReport, ProblemView
 from agent.cli import exits
-from agent.cli.common.config_file import load_file
+from agent.cli.common.config_file import AGENT_TIMEOUT_S, load_file
 from agent.cli.common.host_checks import run_host_checks
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.model import Config
+from agent.config.resolve.quorum import describe_voter_change
+from agent.core.enums import Quorum
+from agent.core.ids import NodeId
 from agent.system.hostname import this_node
 from agent.system.text import sanitize
 
@@ -44,7 +50,11 @@ def check(options: Namespace) -> int:
         valid=True,
         digest=config.digest,
         node=node,
-        notes=[*config.notes, *notes],
+        notes=[
+            *config.notes,
+            *notes,
+            *([] if options.offline else _voter_change_notes(config, options.socket)),
+        ],
         findings=findings,
     )
     if options.json:
@@ -52,6 +62,23 @@ def check(options: Namespace) -> int:
     else:
         sys.stdout.write(sanitize(_format_report(report, config, offline=options.offline)))
     return exits.REFUSED if findings else exits.OK
+
+
+def _voter_change_notes(config: Config, socket: Path) -> list[str]:
+    """Describe how `config` would change the fault tolerance of the cluster that the local agent runs."""
+    try:
+        status = AgentClient(socket, AGENT_TIMEOUT_S).status()
+    except ApiError:
+        return []  # Without an agent, there is no active configuration to compare with.
+    if status.cluster != config.cluster.name:
+        return []
+    active = replace(
+        config.cluster,
+        nodes=tuple(NodeId(node.name) for node in status.nodes),
+        arbiter=status.arbiter is not None,
+        quorum=Quorum(status.quorum),
+    )
+    return list(describe_voter_change(active, config.cluster))
 
 
 def _report_invalid(error: ConfigError, *, json: bool) -> int:

@@ -161,6 +161,7 @@ def apply_config_text(options: Namespace, text: str, base_digest: str = "", name
             instead_of=base_digest,
             name=name,
             force=getattr(options, "overwrite", False),
+            lose_quorum=getattr(options, "overwrite", False) or getattr(options, "force", False),
         )
     return _finish(options, report, _HISTORY_HINT)
 

@@ -26,6 +26,7 @@ from agent.cli.ui.terminal import ProgressLine, print_error, print_json_line, pr
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
 from agent.config.model import Config
+from agent.config.resolve.quorum import even_votes_notes
 from agent.reconfig.history import HISTORY_FILE
 from agent.system.hostname import this_node
 
@@ -76,6 +77,13 @@ def _wait_for_join(options: Namespace, config: Config) -> int:
     if options.json:
         print_json_line({"node": node, "invitation": str(invitation)})
     else:
+        for note in even_votes_notes(config.cluster):
+            print_line(f"warning: {note}")
+        if (needed := config.cluster.votes_needed) >= config.cluster.voters - 1 > 0:
+            print_line(
+                f"Quorum needs {needed} of {config.cluster.voters} votes, so no "
+                f"other voter may stop until {node} has joined."
+            )
         print_line(
             f"The new host needs the Kagemusha package, the host name {node}, and the address "
             f"{' or '.join(addresses)} (to change addresses, use `kage node replace`).\nRun `kage join` "

@@ -95,17 +95,52 @@ def notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
             f"{'one vote' if cluster.voters == 1 else 'two votes'}, so the loss of any voter stops all "
             "services. Add voters with `kage node add` or an [arbiter] until there are three."
         )
-    if cluster.voters >= 4 and cluster.voters % 2 == 0:
-        extra_voter = "a witness" if cluster.arbiter else "an [arbiter] or a witness"
-        yield (
-            f"With {cluster.voters} votes, the cluster can lose "
-            f"{(cluster.voters - 1) // 2} of them and keep quorum, "
-            f"which is no more than with {cluster.voters - 1} votes. Add a vote ({extra_voter}), or remove "
-            "one."
-        )
+    yield from even_votes_notes(cluster)
     if cluster.fencing is not Fencing.REQUIRED:
         yield from _watchdog_notes(cluster, watchdog)
     yield from _self_fence_notes(cluster)
+
+
+def even_votes_notes(cluster: Cluster) -> Iterator[str]:
+    """Yield a warning if the number of votes is even, so that the last vote adds risk but no tolerance."""
+    if cluster.quorum is not Quorum.MAJORITY or cluster.voters < 4 or cluster.voters % 2:
+        return
+    needed = cluster.votes_needed
+    risk, fix = (
+        (f"The arbiter now helps only if {needed - 1} nodes are up", "Add a witness, or remove the [arbiter]")
+        if cluster.arbiter
+        else (
+            "A split into equal halves stops all services",
+            "Add an [arbiter] or a witness, or remove a node",
+        )
+    )
+    yield (
+        f"With {cluster.voters} votes, the cluster can lose "
+        f"{cluster.voters - needed} of them and keep quorum, "
+        f"which is no more than with {cluster.voters - 1} votes. {risk}. {fix}."
+    )
+
+
+def describe_voter_change(before: Cluster, after: Cluster) -> Iterator[str]:
+    """Yield sentences that explain how the voters of `after` change the cluster's fault tolerance."""
+    if before.quorum is not Quorum.MAJORITY or after.quorum is not Quorum.MAJORITY:
+        return
+    if (before.voters, before.arbiter) == (after.voters, after.arbiter):
+        return
+    old_needed, new_needed = before.votes_needed, after.votes_needed
+    old_spare, new_spare = before.voters - old_needed, after.voters - new_needed
+    yield (
+        f"Quorum changes from {old_needed} of {before.voters} votes to "
+        f"{new_needed} of {after.voters}. The cluster "
+        f"can then lose {new_spare} of them, "
+        f"{'as before' if new_spare == old_spare else f'instead of {old_spare}'}."
+    )
+    old_nodes, new_nodes = old_needed - before.arbiter, new_needed - after.arbiter
+    if new_nodes > old_nodes and new_spare <= old_spare:
+        yield (
+            f"Fault tolerance decreases: services need at least {new_nodes} running nodes instead of "
+            f"{old_nodes}{', even with the arbiter' if after.arbiter else ''}."
+        )
 
 
 def _cluster_value(key: str, table: Table, problems: Problems) -> Any:

@@ -36,6 +36,18 @@ class Absence(Enum):
     REJOINING = "rejoining"  # The node reports no vote, usually because it is new or has lost its state.
     BOUND = "bound"  # A promise, such as the one assumed after a restart, keeps the vote from the owner.
     ARBITER_ERROR = "arbiter-error"
+    NEW = "new"  # A configuration change adds the node or replaces its host.
+
+
+# The remarks that follow a missing voter's name. A voter that is simply gone needs none.
+_REMARKS = {
+    Absence.STOPPING: " is stopping",
+    Absence.DEPARTING: " is leaving",
+    Absence.STORE_FAILED: " cannot write its state",
+    Absence.REJOINING: " does not vote yet",
+    Absence.BOUND: " cannot vote for the owner yet",
+    Absence.NEW: " has yet to join",
+}
 
 
 @dataclass(frozen=True)
@@ -61,10 +73,20 @@ class VoteCount:
         """Return whether the votes that count are enough to run a hierarchy."""
         return self.spare >= 0
 
+    @property
+    def missing(self) -> str:
+        """Return the absent voters and their reasons as text, starting with the arbiter."""
+        return ", ".join(
+            ("the arbiter" if voter == ARBITER else voter) + _REMARKS.get(self.absent[voter], "")
+            for voter in sorted(self.absent, key=lambda voter: voter != ARBITER)
+        )
 
-def votes_needed(cluster: Cluster) -> int:
-    """Return the number of votes that quorum requires, which is 0 with `quorum = "none"`."""
-    return cluster.voters // 2 + 1 if cluster.quorum is Quorum.MAJORITY else 0
+    def describe_remainder(self) -> str:
+        """Describe this count as the result of an operation that has not happened yet."""
+        missing = f" (missing: {self.missing})" if self.absent else ""
+        return (
+            f"{len(self.present)} of {self.total} votes would remain{missing}, and quorum needs {self.needed}"
+        )
 
 
 def count_votes(
@@ -73,20 +95,71 @@ def count_votes(
     *,
     without: Collection[NodeId] = (),
     hierarchy: HierarchyId | None = None,
+    successor: NodeId | None = None,
 ) -> VoteCount:
     """Count the votes that remain for `hierarchy` once the voters in `without` have gone.
 
     If the hierarchy's owner remains, these are the votes that the owner can use. Otherwise they are the votes
-    that a successor can obtain. Without `hierarchy`, return the lowest count of any hierarchy.
+    that `successor`, or any remaining node, can obtain. Without `hierarchy`, return the lowest count of any
+    hierarchy.
     """
-    if hierarchy is not None:
-        return _count(context, at, without, hierarchy)
-    counts = [_count(context, at, without, name) for name in context.machines]
-    return min(counts or [_count(context, at, without, None)], key=lambda count: count.spare)
+    names: list[HierarchyId | None] = [*context.machines] if hierarchy is None else [hierarchy]
+    counts = [_count(context, at, without, name, successor=successor) for name in names or [None]]
+    return min(counts, key=lambda count: count.spare)
+
+
+def count_after_change(context: NodeContext, at: Instant, after: Cluster) -> VoteCount:
+    """Count the votes that remain directly after the configuration `after` has been activated."""
+    before = context.state.cluster
+    new = [
+        node
+        for node in after.nodes
+        if node not in before.nodes or after.replaced.count(node) > before.replaced.count(node)
+    ]
+    count = count_votes(
+        context, at, without=[*new, *(node for node in before.nodes if node not in after.nodes)]
+    )
+    voters = [*after.nodes, ARBITER] if after.arbiter else [*after.nodes]
+    absent = {
+        voter: Absence.NEW if voter in new else count.absent[voter]
+        for voter in voters
+        if voter in new or voter in count.absent
+    }
+    return VoteCount(tuple(voter for voter in voters if voter not in absent), absent, after.votes_needed)
+
+
+def costs_quorum(context: NodeContext, at: Instant, remaining: VoteCount) -> bool:
+    """Return whether an operation that leaves the votes `remaining` would cost the cluster its quorum.
+
+    An operation costs nothing if it loses no vote that counts, or if quorum is already lost and no owner is
+    reachable. An owner may still be running on votes that no longer count, such as a departing node's.
+    """
+    current = count_votes(context, at)
+    if remaining.has_quorum or remaining.spare >= current.spare:
+        return False
+    owners = (context.authority.register(name).owner for name in context.machines)
+    return current.has_quorum or any(owner is not None and _is_reachable(context, owner) for owner in owners)
+
+
+def quorum_loss(context: NodeContext, at: Instant, node: NodeId) -> str:
+    """Return the reason why the cluster would lose quorum without `node`, or "" if it would not."""
+    remaining = count_votes(context, at, without=[node])
+    if not costs_quorum(context, at, remaining):
+        return ""
+    return f"the cluster would lose quorum without {node}: {remaining.describe_remainder()}"
+
+
+def _is_reachable(context: NodeContext, node: NodeId) -> bool:
+    return context.peer_status(node) in (None, PeerStanding.ALIVE)
 
 
 def _count(
-    context: NodeContext, at: Instant, without: Collection[NodeId], name: HierarchyId | None
+    context: NodeContext,
+    at: Instant,
+    without: Collection[NodeId],
+    name: HierarchyId | None,
+    *,
+    successor: NodeId | None,
 ) -> VoteCount:
     cluster = context.state.cluster
     absent = dict[NodeId, Absence]()
@@ -102,15 +175,16 @@ def _count(
                 absent[node] = Absence.BOUND
     present = [node for node in cluster.nodes if node not in absent]
     if cluster.arbiter:
+        user = owner or successor
         if ARBITER in without:
             absent[ARBITER] = Absence.EXCLUDED
-        elif (absence := _arbiter_absence(context, name, present if owner is None else [owner])) is not None:
+        elif (absence := _arbiter_absence(context, name, present if user is None else [user])) is not None:
             absent[ARBITER] = absence
         elif name is not None and owner is not None and _is_arbiter_bound(context, name, owner, at):
             absent[ARBITER] = Absence.BOUND
         else:
             present.append(ARBITER)
-    return VoteCount(tuple(present), absent, votes_needed(cluster))
+    return VoteCount(tuple(present), absent, cluster.votes_needed)
 
 
 def _node_absence(context: NodeContext, node: NodeId, name: HierarchyId | None) -> Absence | None:

@@ -12,7 +12,13 @@ from pathlib import Path
 import pytest
 
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
-from agent.api.views.quorum import authority_view, quorum_warning, wait_view
+from agent.api.views.quorum import (
+    authority_view,
+    forecast_change,
+    takeover_quorum_problem,
+    votes_warning,
+    wait_view,
+)
 from agent.arbiters.cluster_identity import ClusterFingerprint, NameCollision, cluster_fingerprint
 from agent.core.authority.election import ARBITER
 from agent.core.effects import DurableState, Kind, Notice, Severity
@@ -21,6 +27,7 @@ from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import ArbiterRecord, Confirm, Register
 from agent.core.model import Confirmation, VoterList
 from agent.core.node import Node
+from agent.core.policy.vote_count import count_votes
 from agent.core.reporting import OUTDATED_VOTER_LIST
 from agent.daemon import build_backend, build_reloader, build_services
 from agent.runtime.agent import Agent
@@ -75,13 +82,51 @@ def test_authority_view_is_none_without_quorum() -> None:
     assert authority_view(world.node(A), GROUPWARE, world.machines[A].clock(world.now)) is None
 
 
+def warning(node: Node) -> str:
+    return votes_warning(count_votes(node.context, node.state.stepped_at), node.state.me)
+
+
+def test_standby_lacks_quorum_for_takeover_while_witness_is_leaving() -> None:
+    world = running(groupware(nodes=(A, B)), quorum=Quorum.MAJORITY, nodes=(A, B, C))
+    node = world.node(A)
+    assert takeover_quorum_problem(node, GROUPWARE, B, node.state.stepped_at) == ""
+    world.depart(C)
+    world.run(1_000)
+    assert takeover_quorum_problem(node, GROUPWARE, B, node.state.stepped_at) == (
+        "1 of 3 votes would remain (missing: db-01, db-03 is leaving), and quorum needs 2"
+    )
+
+
+def test_adding_third_node_beside_arbiter_reports_lower_tolerance_and_needs_every_vote() -> None:
+    world = running(quorum=Quorum.MAJORITY, arbiter=True)
+    node = world.node(A)
+    after = replace(world.cluster, nodes=(A, B, C), voters_mark="abc")
+    assert forecast_change(node, world.cluster, node.state.stepped_at) == ((), "")
+    forecast = forecast_change(node, after, node.state.stepped_at)
+    assert forecast.remarks == [
+        "Quorum changes from 2 of 3 votes to 3 of 4. The cluster can then lose 1 of them, as before.",
+        (
+            "Fault tolerance decreases: services need at least 2 running "
+            "nodes instead of 1, even with the arbiter."
+        ),
+        (
+            "Afterwards, the loss of one more vote would cost quorum: 3 of 4 votes would remain "
+            "(missing: db-03 has yet to join), and quorum needs 3."
+        ),
+    ]
+    assert not forecast.quorum_loss
+    world.arbiter.away = True
+    world.run(60_000)
+    assert "2 of 4 votes would remain" in forecast_change(node, after, node.state.stepped_at).quorum_loss
+
+
 def test_quorum_warning_appears_when_no_spare_vote_remains() -> None:
     world = running(groupware(nodes=(A, B)), **THREE_VOTERS)
-    assert quorum_warning(world.node(A), None) == ""
+    assert warning(world.node(A)) == ""
     world.power_off(B)
     world.run(5_000)
     node = world.node(A)
-    assert quorum_warning(node, None) == (
+    assert warning(node) == (
         "2 of 3 votes are available (missing: db-02): if one more vote is lost, services on db-01 must stop"
     )
     alone = Node.starting(
@@ -91,11 +136,11 @@ def test_quorum_warning_appears_when_no_spare_vote_remains() -> None:
         Instant(1),
         same_boot=True,
     )
-    assert quorum_warning(alone, ArbiterView(kind="s3", trouble="throttled")) == (
+    assert warning(alone) == (
         "1 of 4 votes are available (missing: the arbiter, db-02, db-03): services "
         "on db-01 must stop as soon as their leases expire"
     )
-    assert quorum_warning(running().node(A), None) == "", "nobody votes"
+    assert warning(running().node(A)) == "", "nobody votes"
 
 
 def test_fencing_error_is_shown_locally_and_target_on_all_nodes() -> None:
@@ -174,6 +219,10 @@ def agent(tmp_path: Path) -> Agent:
 def test_arbiter_error_is_reported_with_start_time(agent: Agent) -> None:
     facade, seat = make_backend(agent).reports, agent.node.state.quorum.seats[NAME]
     assert facade.status().arbiter == ArbiterView(kind="dynamodb", needed=True)
+    assert any("missing: the arbiter" in each for each in facade.status().warnings), (
+        "it has not responded yet"
+    )
+    seat.arbiter.read = True
     assert not any("arbiter" in each for each in facade.status().warnings)
 
     seat.arbiter.trouble = "AccessDenied"
@@ -206,6 +255,7 @@ def test_arbiter_with_newer_voter_list_counts_as_missing_vote(agent: Agent) -> N
     newer = VoterList(number=2, mark="0123456789ab")
     record = ArbiterRecord(register=Register(hierarchy=NAME), term=4, candidate=ME, voter_list=newer)
     agent.node.state.quorum.seats[NAME].arbiter.record = record
+    agent.node.state.quorum.learning = None
     warnings = make_backend(agent).reports.status().warnings
     assert f"the arbiter is unavailable: {OUTDATED_VOTER_LIST}" in warnings
     assert any(each.startswith("1 of 3 votes are available (missing: the arbiter, b)") for each in warnings)

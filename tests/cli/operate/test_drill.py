@@ -10,7 +10,7 @@ import socket
 import pytest
 from msgspec import structs
 
-from agent.api.reports import PlanReport, PlanWanted
+from agent.api.reports import MaintenanceView, PlanReport, PlanWanted
 from agent.cli.common import polling
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
@@ -111,3 +111,14 @@ def test_drill_with_back_returns_hierarchy_to_original_owner(
     assert "Switched back to db-01." in capsys.readouterr().out
     assert [each.node for each in agent.drills] == ["db-02"], "the best standby"
     assert agent.commands == [BringInService(hierarchy=HierarchyId("groupware"), node=NodeId("db-01"))]
+
+
+def test_agent_rejects_drill_during_maintenance(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Maintenance may start while the operator is reading the confirmation prompt."""
+    window = MaintenanceView(until_time=2.0, since_time=1.0)
+    agent.statuses = [status(), status(), status(structs.replace(hierarchy("db-01"), maintenance=window))]
+    assert kage("drill", "in-service", "groupware", "--yes") == 1
+    assert "refused: groupware is in maintenance" in capsys.readouterr().err
+    assert not agent.drills

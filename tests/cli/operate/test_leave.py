@@ -10,6 +10,7 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import MaintenanceView
+from agent.api.views.quorum import VoteForecast
 from agent.cli.operate import leave
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
@@ -96,3 +97,32 @@ def test_leave_does_not_wait_for_hierarchy_whose_prerequisite_is_down(agent: Fak
     taken = hierarchy("db-02", ("stopped", "stopped"), tree=resources("OSU", "OSU"))
     set_statuses(agent, ON_DB_01, STOPPING, structs.replace(taken, awaited=["db"]))
     assert kage("leave", "--timeout", "5s") == 0
+
+
+def test_leave_that_costs_quorum_is_refused(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("SERVICE_RESULT", raising=False)
+    agent.forecast = VoteForecast(quorum_loss="quorum would be lost")
+    assert kage("leave") == 1
+    assert "refused: quorum would be lost" in capsys.readouterr().err
+    assert kage("leave", "--json") == 1
+    assert not json.loads(capsys.readouterr().out)["accepted"]
+    assert not agent.departed
+
+
+@pytest.mark.parametrize("is_old_unit", [False, True])
+def test_forced_leave_and_shutdown_unit_without_force_warn_and_hand_over(
+    agent: FakeAgent,
+    kage: Kage,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    is_old_unit: bool,
+) -> None:
+    agent.forecast = VoteForecast(quorum_loss="quorum would be lost")
+    set_statuses(agent, ON_DB_01, ON_DB_02)
+    if is_old_unit:
+        monkeypatch.setenv("SERVICE_RESULT", "success")
+    assert kage("leave", *([] if is_old_unit else ["--force"]), "--timeout", "5min") == 0
+    assert agent.departed
+    assert "warning: quorum would be lost" in capsys.readouterr().err

@@ -9,7 +9,7 @@ import pytest
 from agent.core.authority.election import ARBITER
 from agent.core.enums import Quorum
 from agent.core.ids import NodeId
-from agent.core.policy.vote_count import Absence, VoteCount, count_votes
+from agent.core.policy.vote_count import Absence, VoteCount, count_votes, quorum_loss
 from tests.core.reference import A, B, C, running
 from tests.simulated.world import World
 
@@ -59,8 +59,8 @@ def test_every_node_discounts_voter_that_is_gone_or_going(
 
 def test_voter_that_lost_its_state_counts_once_it_votes_again() -> None:
     world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C))
-    world.power_off(C)
     world.lose_disk(C)
+    world.machines[C].id = "i-2"
     world.boot(C)
     world.run(1_000)
     assert count(world, A).absent == count(world, C).absent == {C: Absence.REJOINING}
@@ -89,3 +89,19 @@ def test_unavailable_arbiter_does_not_count() -> None:
 
 def test_cluster_without_quorum_needs_no_votes() -> None:
     assert count(running(), A, A, B).has_quorum
+
+
+def test_only_a_vote_that_is_still_needed_costs_quorum() -> None:
+    world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C))
+
+    def loss(node: NodeId) -> str:
+        return quorum_loss(world.node(B).context, world.node(B).state.stepped_at, node)
+
+    assert not loss(B)
+    world.depart(C)
+    world.run(1_000)
+    assert loss(B) == (
+        "the cluster would lose quorum without db-02: 1 of 3 votes would remain "
+        "(missing: db-02, db-03 is leaving), and quorum needs 2"
+    )
+    assert not loss(C), "its vote no longer counts"
