@@ -279,7 +279,8 @@ class ConfigCoordinator:
         """
         others = [node for node in responses if node not in owners]
         if owners:
-            await self._commit_on(owners, request, responses, timeout_s)
+            first = msgspec.structs.replace(request, await_owners=len(owners) > 1)
+            await self._commit_on(owners, first, responses, timeout_s)
             if not any(responses[node].state in {State.ACTIVE, State.AWAITING_RESTART} for node in owners):
                 await self._release(others, request)
                 responses.update(dict.fromkeys(others, ConfigResponse(state=State.IDLE)))

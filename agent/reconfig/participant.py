@@ -38,6 +38,7 @@ class ConfigRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     change: str = ""  # the id of the new version
     base: Base | None = None  # None if the base version is not to be checked
     ancestors: tuple[str, ...] = ()  # the ids of the versions that the new version supersedes
+    await_owners: bool = False  # whether other nodes are stopping resources for the change at the same time
 
 
 class ConfigResponse(msgspec.Struct, frozen=True):
@@ -183,7 +184,8 @@ class Participant:
                 PendingVersion(version, how) if request.number else None,
                 # The node's own file may have been reloaded since the first phase.
                 precondition=lambda: self._check_base(request),
-                await_owners=not late,
+                # An older coordinator, which sends no attempt, commits on all nodes at once.
+                await_owners=request.await_owners or not (late or request.attempt),
             )
         finally:
             self._part = self._part.finish(self._commit_result.status)

@@ -277,6 +277,23 @@ def test_change_that_deletes_resources_on_two_owners_is_applied() -> None:
     simulate(scenario)
 
 
+def test_change_is_rejected_promptly_if_owner_of_deleted_resource_is_away() -> None:
+    """Waiting for that owner to stop the resource would block all other changes for minutes."""
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        text = cluster_toml(NODES, preset="conservative")
+        await cluster.start(text + SLOW)
+        (owner,) = cluster.hosts_running("slow")
+        await cluster[owner].stop_agent()
+        await asyncio.sleep(1)
+        host = next(cluster[name] for name in NODES if name != owner)
+        result = await host.call(host.services.config_coordinator.apply(text, dry_run=False))
+        assert result.status is Status.REJECTED, result.text
+        assert host.config_file.read_text() == text + SLOW
+
+    simulate(scenario)
+
+
 if __name__ == "__main__":
     for number in range(int(sys.argv[1]), int(sys.argv[1]) + int(sys.argv[2])):
         done = run_seed(number)
