@@ -61,6 +61,8 @@ class Operators:
             scenario = self.random.choice([self._change_during_fault, self._change_while_node_is_away])
             await scenario()
             await asyncio.sleep(self.random.uniform(0, 10))
+        if self.random.random() < 0.5:  # No later change replaces this edit, so it causes drift.
+            self._edit_file(self.random.choice(self.hosts))
         await self._check_convergence()
         checking.cancel()
 
@@ -92,11 +94,15 @@ class Operators:
             host.power_off()
         elif kind == "cut":
             network.isolate(host.name)
-        elif kind == "edit" and host.is_up and host.config_file.read_text() == host.agent.config.text:
-            host.edit_config(self._with_marker(host.agent.config.text, next(self._numbers)))
+        elif kind == "edit":
+            self._edit_file(host)
         await asyncio.sleep(random.uniform(1, 20))
         network.heal()
         host.boot()
+
+    def _edit_file(self, host: Host) -> None:
+        if host.is_up and host.config_file.read_text() == host.agent.config.text:
+            host.edit_config(self._with_marker(host.agent.config.text, next(self._numbers)))
 
     @staticmethod
     def _with_marker(text: str, number: int) -> str:
