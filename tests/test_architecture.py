@@ -57,7 +57,7 @@ ALLOWED = {
     "recovery_kits": (
         "agent.core",
         "agent.aws",
-        *(f"agent.system.{name}" for name in ("atomic_file", "blocking", "memory", "programs")),
+        *(f"agent.system.{name}" for name in ("addresses", "atomic_file", "blocking", "memory", "programs")),
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),
         "agent.config.errors",
         "agent.config.toml.host_port",
