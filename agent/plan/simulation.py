@@ -52,6 +52,7 @@ from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, Reque
 from agent.core.messages import ArbiterRecord, Message
 from agent.core.model import Cluster
 from agent.core.node import Node
+from agent.core.policy import ordering
 from agent.core.policy.shutdown import is_waiting
 from agent.core.state import Activity, NodeState, RunningAction
 from agent.plan.durations import DurationEstimator
@@ -278,6 +279,8 @@ class ClusterSimulation:
         register = context.authority.register(name)
         if register.owner == simulated.name or register.held:
             return False
+        if register.owner is not None and ordering.not_running(context, name):
+            return False  # `kage leave` does not wait for an owner that waits for other hierarchies.
         report = context.peer_report(register.owner, name) if register.owner in context.state.peers else None
         return report is None or report.phase is not Phase.RUNNING
 
