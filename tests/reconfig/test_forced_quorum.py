@@ -83,7 +83,7 @@ def test_sole_survivor_serves_across_a_reboot_and_grows_without_an_outage() -> N
         await cluster["b"].reboot()
         await cluster.settle()
         since_s = cluster.now_s
-        await add_node(cluster, "d")
+        await add_node(cluster, "d", "--force")
         await add_node(cluster, "a")  # The old host joins again with its old disk.
         assert not cluster.happened("stopped", "fenced", since_s=since_s)
         assert not any("Quorum was forced" in warning for warning in cluster["b"].status().warnings)
@@ -91,6 +91,22 @@ def test_sole_survivor_serves_across_a_reboot_and_grows_without_an_outage() -> N
         await asyncio.sleep(5)
         cluster["b"].power_off()
         await cluster.until(lambda: cluster.hosts_running("app-db") == ["d"])
+
+    simulate(scenario)
+
+
+def test_node_that_never_joins_is_removed_again_without_an_outage() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("abc", settings=GRACE))
+        await lose(cluster, "ac")
+        await force(cluster, "b", "ac")
+        since_s = cluster.now_s
+        assert (await cluster["b"].kage("node", "add", "d", "net1=10.0.1.4", "--force")).code == 0
+        await asyncio.sleep(10)
+        await force(cluster, "b", "d")
+        await asyncio.sleep(5)
+        assert not cluster.happened("stopped", "fenced", since_s=since_s)
+        assert not cluster["b"].status().hierarchies[0].unattended
 
     simulate(scenario)
 

@@ -16,8 +16,9 @@ from agent.system.text import sanitize
 
 POLL_INTERVAL_S = 0.3
 _NEXT_STEPS = (
-    "Terminate the lost hosts now, so that they cannot return. Then check `kage status`, and add voters with "
-    "`kage node add`."
+    "Terminate the lost hosts now, so that they cannot return. Then "
+    "run `kage status`, which shows how to add "
+    "voters again."
 )
 
 

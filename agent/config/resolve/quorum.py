@@ -93,7 +93,8 @@ def notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
         yield (
             f"Quorum was forced without {', '.join(dict.fromkeys(cluster.forced))}. The cluster has only "
             f"{'one vote' if cluster.voters == 1 else 'two votes'}, so the loss of any voter stops all "
-            "services. Add voters with `kage node add` or an [arbiter] until there are three."
+            f"services. Add voters with `kage node add{' --force' if cluster.voters == 1 else ''}` or an "
+            "[arbiter] until there are three."
         )
     yield from even_votes_notes(cluster)
     if cluster.fencing is not Fencing.REQUIRED:
