@@ -20,6 +20,8 @@ class Layout:
     preset: str
     stop_s: float
     paths: int
+    start_s: float
+    load_s: float  # the longest time that a new agent process needs to load
     hierarchies: dict[str, str]  # the nodes of each hierarchy, in order of priority
 
     @classmethod
@@ -28,7 +30,16 @@ class Layout:
         hierarchies = {"app": nodes}
         if random.random() < 0.4:
             hierarchies["web"] = nodes[::-1][: random.choice((2, 3))]
-        return cls(nodes, preset, random.choice(STOP_TIMES_S[preset]), random.choice((1, 1, 2)), hierarchies)
+        start_s, load_s = random.choice(STOP_TIMES_S[preset][:3]), random.choice((0.8, 0.8, 3))
+        return cls(
+            nodes,
+            preset,
+            random.choice(STOP_TIMES_S[preset]),
+            random.choice((1, 1, 2)),
+            start_s,
+            load_s,
+            hierarchies,
+        )
 
     @property
     def dead_after_s(self) -> float:
@@ -36,7 +47,7 @@ class Layout:
 
     @property
     def text(self) -> str:
-        stop = f"{round(self.stop_s * 1_000)}ms"
+        start, stop = (f"{round(time_s * 1_000)}ms" for time_s in (self.start_s, self.stop_s))
         # A short extended lease keeps the wait for its end short.
         silence = f'arbiter_silence = "{3 * PRESETS[self.preset].dead_after_ms + 2_000}ms"'
         return cluster_toml(
@@ -44,10 +55,13 @@ class Layout:
             preset=self.preset,
             paths=self.paths,
             hierarchies=self.hierarchies,
+            start=start,
             stop=stop,
             settings=silence,
         )
 
     async def start(self, cluster: VirtualCluster) -> None:
         cluster.log(str(self))
+        for host in cluster.hosts.values():
+            host.start_s = (0.3, self.load_s)
         await cluster.start(self.text)

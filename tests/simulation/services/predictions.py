@@ -102,7 +102,7 @@ async def _wait_until_quiet(cluster: VirtualCluster, layout: Layout) -> None:
     """Wait until nothing has started or stopped for longer than any lease or stop lasts."""
     specs = [host.agent.config.cluster for host in cluster.hosts.values() if host.is_up]
     lease_s = max((spec.alone_ms + 3 * spec.runs_ms for spec in specs), default=0) / 1_000
-    since_s, quiet_s = cluster.now_s, lease_s + layout.stop_s + 1
+    since_s, quiet_s = cluster.now_s, lease_s + max(layout.start_s, layout.stop_s) + 1
     await cluster.until(
         lambda: cluster.now_s - max(since_s, cluster.history[-1].at_s) > quiet_s, 600, what="a stable state"
     )
