@@ -7,6 +7,7 @@ from collections.abc import Coroutine
 from dataclasses import replace
 from typing import Any
 
+from agent.core.policy import departure
 from agent.runtime.agent import Agent
 from tests.simulation.services.layouts import Layout
 from tests.simulation.services.registry import Patch, mutant, simulation
@@ -102,7 +103,13 @@ async def _restart_for_change(cluster: VirtualCluster, layout: Layout) -> None:
     )
 
 
-@mutant(planned_operations, "fenced", first_seed=2)
+@mutant(planned_operations, "fenced")
 def agent_exits_without_consent() -> list[Patch]:
     """Make a stopping agent exit without a majority's consent to leave its hierarchies running."""
     return [(Agent, "_shut_down", lambda _agent: asyncio.sleep(0))]
+
+
+@mutant(planned_operations, "a planned operation", first_seed=13)
+def voter_exits_without_waiting_for_owners() -> list[Patch]:
+    """Make a stopping voter exit although an owner still needs its vote."""
+    return [(departure, "awaited_owners", lambda _context: [])]
