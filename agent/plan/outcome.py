@@ -70,6 +70,8 @@ def simulate_incident(
             break
         yield
     for outcome in outcomes:
+        # The loop does not run if the incident has removed the last node.
+        outcome.after = _serving_node(simulation, outcome.hierarchy)
         if outcome.after is None:
             outcome.outage_reason = _explain_outage(simulation, outcome.hierarchy.name)
     return outcomes
@@ -99,11 +101,7 @@ def _serving_node(simulation: ClusterSimulation, hierarchy: Hierarchy) -> NodeId
     for name, simulated in (simulation.nodes | simulation.stopped_nodes).items():
         if tags <= simulated.working:
             return name
-    for simulated in _nodes_with(simulation, hierarchy.name).values():
-        register = simulated.node.context.authority.register(hierarchy.name)
-        if register.unattended and register.owner not in {None, *simulation.nodes, *simulation.powered_off}:
-            return register.owner
-    return None
+    return simulation.unattended_owners.get(hierarchy.name)
 
 
 def _nodes_with(simulation: ClusterSimulation, name: HierarchyId) -> dict[NodeId, SimulatedNode]:

@@ -122,7 +122,13 @@ class ClusterSimulation:
         self.nodes = {name: _node_from_snapshot(name, snapshot) for name, snapshot in snapshots.items()}
         # Nodes whose agent stopped cleanly; their services keep running.
         self.stopped_nodes = dict[NodeId, SimulatedNode]()
-        self.powered_off = set[NodeId]()  # nodes whose host has completed a clean shutdown
+        # The hierarchies that run on a node whose agent had already stopped. No incident affects them.
+        self.unattended_owners = {
+            register.hierarchy: register.owner
+            for snapshot in snapshots.values()
+            for register in snapshot.state.ownership.registers.values()
+            if register.unattended and register.owner is not None and register.owner not in snapshots
+        }
         self.shutting_down = set[NodeId]()  # nodes whose host shutdown is still in progress
         self.last_shutdown_at = 0
         self.already_departing = [name for name, snapshot in snapshots.items() if snapshot.state.departing]
@@ -294,7 +300,6 @@ class ClusterSimulation:
         self.nodes.pop(simulated.name, None)
         self.stopped_nodes.pop(simulated.name, None)
         self.shutting_down.discard(simulated.name)
-        self.powered_off.add(simulated.name)
         self.last_shutdown_at = self.last_progress_at = self.now
 
     # Network

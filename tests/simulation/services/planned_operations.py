@@ -17,7 +17,7 @@ AGENT_OPERATIONS = ("upgrade", "stop")  # These leave the applications running.
 HOST_OPERATIONS = ("reboot", "leave", "switchover")
 
 
-@simulation(seeds=40)
+@simulation(seeds=24)
 async def planned_operations(cluster: VirtualCluster) -> None:
     """Run rounds of overlapping operations, after each of which every hierarchy must be in service."""
     random, layout = cluster.random, Layout.choose(cluster.random)

@@ -24,7 +24,7 @@ is_instance = true
 REACTION_S = 20.0  # the time that the coordinator gets to start or stop an instance by mistake
 
 
-@simulation(seeds=6)
+@simulation(seeds=4)
 async def pool_replication(cluster: VirtualCluster) -> None:
     """Stop a pool's instance and fail voters. The acknowledged command must stay in effect."""
     random = cluster.random

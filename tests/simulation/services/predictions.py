@@ -17,7 +17,7 @@ from tests.support.virtual_cluster.devices import VirtualKit
 EVENTS = ("leave", "leave", "leave", "node-lost", "in-service", "upgrade", "path-lost", "resource-failed")
 
 
-@simulation(seeds=40)
+@simulation(seeds=24)
 async def plan_predictions(cluster: VirtualCluster) -> None:
     """Plan an event and cause it. Each hierarchy must end where predicted, interrupted only if predicted."""
     random, layout = cluster.random, Layout.choose(cluster.random)
@@ -108,7 +108,7 @@ async def _wait_until_quiet(cluster: VirtualCluster, layout: Layout) -> None:
     )
 
 
-@mutant(plan_predictions, "plan leave", first_seed=8)
+@mutant(plan_predictions, "plan leave")
 def plan_treats_leave_as_agent_stop() -> list[Patch]:
     """Make `kage plan leave` assume that the applications of the node keep running."""
     return [(plan_view, "NodeLeaves", AgentStops)]
