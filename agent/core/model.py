@@ -116,7 +116,7 @@ class Hierarchy:
         for resource in self.resources:
             dependencies_ms = max([chain_ms[child] for child in resource.depends_on], default=0)
             chain_ms[resource.tag] = resource.limits.remove_ms + dependencies_ms
-        return max(chain_ms.values(), default=0)
+        return max(list(chain_ms.values()), default=0)
 
     @property
     def replicated(self) -> tuple[Tag, ...]:

@@ -16,8 +16,11 @@ from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
 from agent.cli.common.polling import BLOCKED_GRACE_S, POLL_INTERVAL_S
-from agent.cli.ui.status import describe_actions
+from agent.cli.ui.status import describe_actions, is_making_progress
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
+from agent.system import sd_notify
+
+EXIT_MARGIN_S = 30  # systemd kills the command this long after its own timeout.
 
 
 def leave(options: Namespace) -> int:
@@ -79,13 +82,17 @@ def _await_handover(
     """Poll until the handover is complete, and return the last status and the hierarchies that timed out.
 
     A hierarchy that has stopped on this node and that no other node takes over is not waited for, and does
-    not count as timed out.
+    not count as timed out. During a host shutdown, the timeout starts when the local resources have stopped,
+    which their own `remove` timeouts limit.
     """
     deadline = time.monotonic() + timeout_s
     unowned_since: float | None = None
     while True:
         status, now = client.status(), time.monotonic()
         pending = _unfinished(status, owned)
+        if _is_stop_command() and any(_is_stopping_locally(status, hierarchy) for hierarchy in pending):
+            deadline = now + timeout_s
+            sd_notify.notify(f"EXTEND_TIMEOUT_USEC={round((timeout_s + EXIT_MARGIN_S) * 1_000_000)}")
         all_unowned = all(
             hierarchy.owner is None and _is_stopped_locally(status, hierarchy) for hierarchy in pending
         )
@@ -109,6 +116,11 @@ def _unfinished(status: StatusReport, owned: Collection[str]) -> list[HierarchyV
 def _is_stopped_locally(status: StatusReport, hierarchy: HierarchyView) -> bool:
     state = hierarchy.nodes.get(status.node)
     return state is None or state.phase == "stopped"
+
+
+def _is_stopping_locally(status: StatusReport, hierarchy: HierarchyView) -> bool:
+    state = hierarchy.nodes.get(status.node)
+    return state is not None and state.phase == "stopping" and is_making_progress(hierarchy)
 
 
 def _is_in_transit(status: StatusReport, hierarchy: HierarchyView, owned: Collection[str]) -> bool:

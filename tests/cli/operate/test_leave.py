@@ -9,10 +9,10 @@ import json
 import pytest
 from msgspec import structs
 
-from agent.api.reports import MaintenanceView
+from agent.api.reports import MaintenanceView, ResourceOnNode
 from agent.api.views.quorum import VoteForecast
 from agent.cli.operate import leave
-from tests.api.example_reports import hierarchy, resources, status
+from tests.api.example_reports import TAGS, hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 from tests.support.messages import english
@@ -126,3 +126,15 @@ def test_forced_leave_and_shutdown_unit_without_force_warn_and_hand_over(
     assert kage("leave", *([] if is_old_unit else ["--force"]), "--timeout", "5min") == 0
     assert agent.departed
     assert "warning: quorum would be lost" in capsys.readouterr().err
+
+
+def test_leave_at_shutdown_extends_timeouts_while_local_resources_stop(
+    agent: FakeAgent, kage: Kage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    notifications = list[str]()
+    monkeypatch.setenv("SERVICE_RESULT", "success")
+    monkeypatch.setattr("agent.system.sd_notify.notify", notifications.append)
+    tree = resources({TAGS[0]: ResourceOnNode(state="ISU", action="remove")})
+    set_statuses(agent, ON_DB_01, *[hierarchy("db-01", ("stopping", "stopped"), tree=tree)] * 5, ON_DB_02)
+    assert kage("leave", "--timeout", "1ms") == 0
+    assert notifications == ["EXTEND_TIMEOUT_USEC=30001000"] * 5

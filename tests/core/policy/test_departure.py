@@ -7,12 +7,16 @@ from itertools import permutations
 
 import pytest
 
-from agent.core.enums import Action, OnAuthorityLost, Outcome
+from agent.config.tables import PRESETS
+from agent.core.enums import Action, OnAuthorityLost, Outcome, Quorum
 from agent.core.events import AddressChecked, ReplicasChanged
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.model import Cluster
+from tests.core.reference import GROUPWARE, A, B, C
+from tests.core.reference import cluster as reference_cluster
 from tests.simulated.script import ScriptedResult
+from tests.simulated.world import World
 from tests.simulation.directed import (
     CANDIDATE,
     CLUSTER,
@@ -88,6 +92,27 @@ def test_hosts_reboot_in_any_order_with_graceful_stop(
         scene.power_off(node)
         scene.boot(node)
     assert scene.run_until(lambda: scene.in_service(SERVICE), 10 * GRANT_MS)
+
+
+@pytest.mark.parametrize("preset", PRESETS)
+@pytest.mark.parametrize("nodes", [(A, B), (A, B, C)], ids=["arbiter", "three nodes"])
+def test_standbys_restart_together_at_every_preset(preset: str, nodes: tuple[NodeId, ...]) -> None:
+    settings = reference_cluster(
+        nodes=nodes, quorum=Quorum.MAJORITY, arbiter=len(nodes) == 2, heartbeat=PRESETS[preset]
+    )
+    world = World(settings)
+    world.start()
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], 20 * world.grant_ms)
+    world.run(world.grant_ms)
+    since = world.now
+    for node in nodes[1:]:
+        world.stop(node)
+    world.run(4 * world.grant_ms)
+    assert world.counts["goodbyes"] == len(nodes) - 1
+    world.start()
+    world.run(4 * world.grant_ms)
+    assert world.holders(GROUPWARE) == world.in_service(GROUPWARE) == [A]
+    assert {start.action for at, _, start in world.actions if at > since} <= {Action.CHECK, Action.REASSERT}
 
 
 def test_standby_hosts_stay_until_owner_has_released_and_restart_without_it() -> None:
