@@ -2,7 +2,7 @@
 
 The product's rules decide whether a change may start (`check_base`) and which hierarchies block it
 (`in_service`). Each core then receives `Retiring` and `ConfigLoaded` at its own pace. The protocol itself is
-simulated with the real services, in tests/reconfig/test_simulated_changes.py.
+simulated with the real services, in tests/simulation/services/configuration_changes.py.
 """
 
 from __future__ import annotations
