@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from agent.core import identity_conflicts
-from agent.core.authority.membership import is_outdated
 from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
 from agent.core.messages import HierarchyReport, Report, shorten_reason
 from agent.core.model import VoterList
 from agent.core.policy import definitions, maintenance_timers, ordering, reachability, strays
 from agent.core.policy.eligibility import active_failure, ineligibility_reason
+from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, arbiter_errors  # noqa: F401 (released here)
 from agent.core.protocol_version import VOTER_LIST_VERSION
-from agent.core.state import NodeState
-
-OUTDATED_VOTER_LIST = "the arbiter's record has a newer voter list than this node's configuration"
 
 
 def build_report(context: NodeContext, at: Instant) -> Report:
@@ -43,18 +40,6 @@ def _voter_list(context: NodeContext) -> VoterList | None:
     quorum = context.state.quorum
     is_unsure = quorum.learning is not None and context.protocol_version >= VOTER_LIST_VERSION
     return quorum.voter_list if quorum.voter_list.number or is_unsure else None
-
-
-def arbiter_errors(state: NodeState) -> dict[HierarchyId, str]:
-    """Return the hierarchies for which this node cannot get the arbiter's vote, each with the reason."""
-    errors = dict[HierarchyId, str]()
-    for name, election in state.quorum.seats.items():
-        record = election.arbiter.record
-        if election.arbiter.trouble:
-            errors[name] = election.arbiter.trouble
-        elif record is not None and is_outdated(state.quorum.voter_list, record.voter_list):
-            errors[name] = OUTDATED_VOTER_LIST
-    return errors
 
 
 def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant) -> HierarchyReport:

@@ -28,7 +28,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.model import VoterList
 from agent.core.phrases import Phrase, Text, message
-from agent.core.reporting import arbiter_errors
+from agent.core.policy.vote_count import arbiter_errors
 from agent.reconfig.active import replace_config_file
 from agent.reconfig.history import PendingVersion, Version, save_pending_restart
 from agent.reconfig.reload import Reloader

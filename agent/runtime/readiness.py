@@ -28,8 +28,8 @@ from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.phrases import message
 from agent.core.policy import reachability
+from agent.core.policy.vote_count import arbiter_errors
 from agent.core.protocol_version import TAKEOVER_NEEDS_VERSION
-from agent.core.reporting import arbiter_errors
 from agent.executor.preflight import unavailable_parts, validation_findings
 from agent.executor.probe import Probe
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier

@@ -26,6 +26,7 @@ from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.policy import maintenance, maintenance_timers, ordering
 from agent.core.policy.placement import UNREACHABLE_REASONS, UNREPORTED
+from agent.core.policy.vote_count import arbiter_errors
 from agent.core.state import NodeState, PeerState
 from agent.executor.probe import is_negative_result
 from agent.system.clock import boottime_ms
@@ -47,7 +48,7 @@ def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
             version=agent.version,
             keys=[key_id.hex() for key_id in agent.comm.key_ids],
             maintenance=maintenance_window,
-            lacks_arbiter=bool(reporting.arbiter_errors(node.state)),
+            lacks_arbiter=bool(arbiter_errors(node.state)),
         )
     peer, info = node.state.peers[name], agent.comm.peer_info().get(name)
     paths = [

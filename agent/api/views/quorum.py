@@ -20,8 +20,14 @@ from agent.core.messages import HierarchyReport, Register
 from agent.core.model import Cluster, Hierarchy
 from agent.core.node import Node
 from agent.core.policy import preconditions
-from agent.core.policy.vote_count import VoteCount, costs_quorum, count_after_change, count_votes, quorum_loss
-from agent.core.reporting import arbiter_errors
+from agent.core.policy.vote_count import (
+    VoteCount,
+    arbiter_errors,
+    costs_quorum,
+    count_after_change,
+    count_votes,
+    quorum_loss,
+)
 
 
 def arbiter_view(agent: ReportSource, node: Node) -> ArbiterView | None:

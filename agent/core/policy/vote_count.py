@@ -15,13 +15,16 @@ from dataclasses import dataclass
 from enum import Enum
 
 from agent.core.authority.election import ARBITER
+from agent.core.authority.membership import is_outdated
 from agent.core.authority.voter import promise_duration_ms
 from agent.core.context import NodeContext
 from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import HierarchyId, Instant, NodeId, later
 from agent.core.messages import VoteState
 from agent.core.model import Cluster
-from agent.core.reporting import arbiter_errors
+from agent.core.state import NodeState
+
+OUTDATED_VOTER_LIST = "the arbiter's record has a newer voter list than this node's configuration"
 
 
 class Absence(Enum):
@@ -147,6 +150,18 @@ def quorum_loss(context: NodeContext, at: Instant, node: NodeId) -> str:
     if not costs_quorum(context, at, remaining):
         return ""
     return f"the cluster would lose quorum without {node}: {remaining.describe_remainder()}"
+
+
+def arbiter_errors(state: NodeState) -> dict[HierarchyId, str]:
+    """Return the hierarchies for which this node cannot get the arbiter's vote, each with the reason."""
+    errors = dict[HierarchyId, str]()
+    for name, election in state.quorum.seats.items():
+        record = election.arbiter.record
+        if election.arbiter.trouble:
+            errors[name] = election.arbiter.trouble
+        elif record is not None and is_outdated(state.quorum.voter_list, record.voter_list):
+            errors[name] = OUTDATED_VOTER_LIST
+    return errors
 
 
 def _is_reachable(context: NodeContext, node: NodeId) -> bool:

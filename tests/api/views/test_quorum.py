@@ -27,8 +27,7 @@ from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import ArbiterRecord, Confirm, Register
 from agent.core.model import Confirmation, VoterList
 from agent.core.node import Node
-from agent.core.policy.vote_count import count_votes
-from agent.core.reporting import OUTDATED_VOTER_LIST
+from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, count_votes
 from agent.daemon import build_backend, build_reloader, build_services
 from agent.runtime.agent import Agent
 from agent.runtime.readiness import NO_ARBITER
