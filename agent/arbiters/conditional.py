@@ -1,7 +1,9 @@
 """An arbiter that is built on any document store with conditional writes (compare-and-swap).
 
 Invariants:
-- Each read or write ends within `timeout_s`.
+- Each read or write ends within the timeout. Only the read after a slowly rejected write may exceed it.
+- A slow request is not abandoned before the timeout. Additional reads run beside it, in case it was lost. A
+  write is never sent twice.
 - An unreadable record is never overwritten.
 - A write without a response is treated as neither applied nor lost until a read shows its outcome.
 
@@ -24,12 +26,15 @@ from agent.arbiters.contract import (
     WriteConflictError,
 )
 from agent.arbiters.documents import UnreadableRecordError, UnsupportedFormatError, decode, encode
+from agent.arbiters.hedging import hedge
 from agent.arbiters.store import DocumentStore, VersionMismatchError
 from agent.aws.errors import AwsError, AwsFault
+from agent.aws.timeouts import GROWTH, TimeoutScale
 from agent.core.ids import HierarchyId
 from recovery_kits.contract import Finding
 
-WRITE_SHARE = 2 / 3  # The share of the timeout for a write. The rest is for reading the record back.
+WRITE_SHARE = 2 / 3  # The share of `timeout_s` after which a request is hedged with a read.
+MAX_REQUESTS = 4  # Hedging sends at most this many requests within the timeout.
 # The document for `kage check` and cluster fingerprints. Its name is not a valid hierarchy name.
 PROBE_DOCUMENT = ".check"
 NONEXISTENT_VERSION = Version("0" * 32)
@@ -38,14 +43,19 @@ NONEXISTENT_VERSION = Version("0" * 32)
 class ConditionalArbiter:
     """The `Arbiter` implementation, which stores one cluster's records in a `DocumentStore`."""
 
-    def __init__(self, store: DocumentStore, *, timeout_s: float) -> None:
-        self._store, self._timeout_s = store, timeout_s
+    def __init__(self, store: DocumentStore, *, timeout_s: float, max_timeout_s: float = 0.0) -> None:
+        """Create an arbiter that expects a response within `timeout_s`, and waits up to `max_timeout_s`."""
+        self._store, self._timeout_s = store, max(timeout_s, max_timeout_s)
+        self._probe_timeout_s = 4 * timeout_s
+        self._hedge_s = max(timeout_s * WRITE_SHARE, self._timeout_s / MAX_REQUESTS)
+        # This scale delays the read-back while the store applies writes slowly but serves reads quickly.
+        self._write_scale = TimeoutScale(self._timeout_s / timeout_s / WRITE_SHARE if max_timeout_s else 1.0)
 
     async def read(self, hierarchy: HierarchyId) -> tuple[Record, Version] | None:
         """Return the hierarchy's record and its version, or None if there is no record yet."""
         with _translate_errors(self._store):
             async with asyncio.timeout(self._timeout_s):
-                return await self._read_record(hierarchy)
+                return await self._hedged_read(hierarchy)
 
     async def write(self, hierarchy: HierarchyId, record: Record, expected: Version | None) -> Version:
         """Store `record` if the current version is `expected`, and return the new version.
@@ -53,19 +63,34 @@ class ConditionalArbiter:
         Raise `WriteConflictError` if the arbiter holds a different version.
         """
         assert record.register.hierarchy == hierarchy, record
-        deadline = asyncio.get_running_loop().time() + self._timeout_s
+        clock, factor = asyncio.get_running_loop().time, self._write_scale.factor
+        started_s, hedge_s = clock(), self._hedge_s * factor
+        deadline = started_s + self._timeout_s
         with _translate_errors(self._store):
             try:
-                async with asyncio.timeout(self._timeout_s * WRITE_SHARE):
-                    return await self._store.put(hierarchy, encode(record), expected)
+                async with asyncio.timeout_at(deadline):
+                    put = self._store.put(hierarchy, encode(record), expected)
+                    result = await hedge(put, lambda: self._read_record(hierarchy), hedge_s)
             except VersionMismatchError:
-                write_error = ""
-            except TimeoutError:
-                write_error = f"the write to the arbiter timed out after {self._timeout_s * WRITE_SHARE:g} s"
+                # A store that was slow to reject the write needs as long again for the read.
+                write_error, deadline = "", max(deadline, clock() + GROWTH * (clock() - started_s))
+            except TimeoutError as error:
+                raise ArbiterUnavailableError(
+                    f"the write to the arbiter timed out after {self._timeout_s:g} s; cannot read the "
+                    "arbiter's record to check whether the write was applied"
+                ) from error
             except AwsError as error:
                 if not error.unanswered or error.kind is AwsFault.THROTTLED:
                     raise  # The write was definitely not applied.
                 write_error = str(error)
+            else:
+                if isinstance(result, str):
+                    self._write_scale.record_response((clock() - started_s) / self._hedge_s)
+                    return result
+                if (result[1] if result else None) == expected:
+                    self._write_scale.record_timeout(factor)
+                write_error = f"the write to the arbiter timed out after {hedge_s:g} s"
+                return _write_outcome(result, record, expected, write_error)
             return await self._resolve_write(
                 hierarchy, record, expected, write_error=write_error, deadline=deadline
             )
@@ -75,7 +100,7 @@ class ConditionalArbiter:
         try:
             await self.warm_up()
             with _translate_errors(self._store):
-                async with asyncio.timeout(4 * self._timeout_s):
+                async with asyncio.timeout(self._probe_timeout_s):
                     return await self._probe()
         except ArbiterRefusedError as error:
             return [Finding(error.text, error.remedy)]
@@ -127,7 +152,7 @@ class ConditionalArbiter:
         """
         try:
             async with asyncio.timeout_at(deadline):
-                current = await self._read_record(hierarchy)
+                current = await self._hedged_read(hierarchy)
         except (AwsError, TimeoutError) as error:
             cause, read_error = (
                 write_error or "another node wrote first",
@@ -137,14 +162,10 @@ class ConditionalArbiter:
                 f"{cause}; cannot read the arbiter's record to check whether "
                 f"the write was applied: {read_error}"
             ) from error
-        found, version = current or (None, None)
-        if found and version and found.nonce == record.nonce:
-            return version
-        if write_error and version == expected:
-            raise ArbiterUnavailableError(
-                f"{write_error}; the write has not been applied, but may still be applied later"
-            )
-        raise WriteConflictError(found, version)
+        return _write_outcome(current, record, expected, write_error)
+
+    async def _hedged_read(self, hierarchy: HierarchyId) -> tuple[Record, Version] | None:
+        return await hedge(self._read_record(hierarchy), lambda: self._read_record(hierarchy), self._hedge_s)
 
     async def _read_record(self, hierarchy: HierarchyId) -> tuple[Record, Version] | None:
         try:
@@ -203,6 +224,20 @@ class ConditionalArbiter:
         except VersionMismatchError:
             return True
         return False
+
+
+def _write_outcome(
+    current: tuple[Record, Version] | None, record: Record, expected: Version | None, write_error: str
+) -> Version:
+    """Return the version of `record` if the read-back `current` shows it. Otherwise, raise an error."""
+    found, version = current or (None, None)
+    if found and version and found.nonce == record.nonce:
+        return version
+    if write_error and version == expected:
+        raise ArbiterUnavailableError(
+            f"{write_error}; the write has not been applied, but may still be applied later"
+        )
+    raise WriteConflictError(found, version)
 
 
 @contextmanager

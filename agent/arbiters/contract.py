@@ -4,7 +4,7 @@ Invariants:
 - An arbiter holds one record per hierarchy and updates it only by compare-and-swap. Of several writers that
   have read the same version, exactly one succeeds.
 - Reads are strongly consistent: a read reflects every write that was acknowledged before it.
-- Every call ends within the arbiter's timeout, and no call is retried.
+- Every call ends within a bounded time, and no write is retried.
 - An arbiter uses no timestamps. To establish that a record has been unchanged for some time, the caller reads
   it twice and measures the interval with its own clock.
 

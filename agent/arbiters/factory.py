@@ -15,11 +15,19 @@ MIN_TIMEOUT_S, MAX_TIMEOUT_S = 0.2, 5.0  # The bounds of a call's timeout, regar
 
 
 def call_timeout_s(dead_after_ms: int) -> float:
-    """Return the timeout of one arbiter call in seconds.
+    """Return the time in seconds within which an arbiter call is expected to end.
 
     It is a third of `dead_after`, within fixed bounds, so that an owner can retry before its lease expires.
     """
     return min(max(dead_after_ms / 3_000, MIN_TIMEOUT_S), MAX_TIMEOUT_S)
+
+
+def max_call_timeout_s(dead_after_ms: int) -> float:
+    """Return the time in seconds after which a slow arbiter call is abandoned.
+
+    It is half of `dead_after`. A lease counts from its request, so a slower renewal would come too late.
+    """
+    return max(dead_after_ms / 2_000, MIN_TIMEOUT_S)
 
 
 def open_arbiter(
@@ -29,27 +37,33 @@ def open_arbiter(
     region: str | None,
     dead_after_ms: int,
     thread_setup: Callable[[], None] | None = None,
+    connect_timeout_ms: int = 0,
 ) -> ConditionalArbiter:
     """Create the arbiter client for the named cluster. `region` applies if `parameters` specify none.
 
     Call this function in the event loop's thread, and `close` the result. The arbiter gets its own AWS
     session, so that votes and recovery kits never wait for each other's calls. `thread_setup` runs in that
-    session's worker threads (see `precede` of `AwsSession`).
+    session's worker threads (see `precede` of `AwsSession`). The connect timeout follows from
+    `dead_after_ms`, and `connect_timeout_ms` can raise it.
     """
-    timeout_s = call_timeout_s(dead_after_ms)
-    # A worker thread then times out at about the same time as its caller.
-    write_ms = round(timeout_s * WRITE_SHARE * 1_000)
+    timeout_s, max_timeout_s = call_timeout_s(dead_after_ms), max_call_timeout_s(dead_after_ms)
+    max_ms = round(max_timeout_s * 1_000)  # A worker thread times out at about the same time as its caller.
     aws = AwsSession(
         parameters.region or region,
-        connect_timeout_ms=write_ms // 2,
-        read_timeout_ms=write_ms,
+        connect_timeout_ms=min(max(round(timeout_s * WRITE_SHARE * 500), connect_timeout_ms), max_ms),
+        read_timeout_ms=max_ms,
         precede=thread_setup,
+        keep_connected=True,
     )
     match parameters:
         case DynamoDbParameters():
-            return ConditionalArbiter(DynamoDbStore(parameters, cluster, aws), timeout_s=timeout_s)
+            return ConditionalArbiter(
+                DynamoDbStore(parameters, cluster, aws), timeout_s=timeout_s, max_timeout_s=max_timeout_s
+            )
         case S3Parameters():
-            return ConditionalArbiter(S3Store(parameters, cluster, aws), timeout_s=timeout_s)
+            return ConditionalArbiter(
+                S3Store(parameters, cluster, aws), timeout_s=timeout_s, max_timeout_s=max_timeout_s
+            )
 
 
 def arbiter_permissions(

@@ -23,6 +23,7 @@ from agent.aws.credentials import CachedCredentials
 from agent.aws.error_mapping import translate_errors
 from agent.aws.guard import CallGuard, GuardedBody
 from agent.aws.setup import CallLimits, new_session
+from agent.aws.transport import Transport
 from recovery_kits.contract import Authority
 
 MAX_BODY_BYTES = 65_536
@@ -42,6 +43,7 @@ class Client:
             session = new_session()
             session.register_component("credential_provider", credentials)
             self._client = session.create_client(service, region, config=limits.config())
+            self.transport = Transport(self._client, limits)
         self._client.meta.events.register("before-send", self._before_send)
         _read_certificates_once(self._client)
 
@@ -61,7 +63,7 @@ class Client:
     ) -> dict[str, Any]:
         """Call an API method, such as "replace_route", and return its response. Raise AwsError on failure.
 
-        The call normally blocks for at most the connect timeout plus the read timeout. Slow DNS resolution
+        The call normally blocks for at most the connect timeout plus the read timeout. A second address
         and a response that arrives very slowly can take longer, so the caller needs an overall timeout.
 
         A streamed "Body" is replaced by its first `MAX_BODY_BYTES` bytes, and the rest is discarded. If
@@ -77,7 +79,8 @@ class Client:
             return response
 
     def close(self) -> None:
-        """Close the pooled connections."""
+        """Close the pooled connections, and abort the calls in progress."""
+        self.transport.close()
         self._client.close()
 
     def _before_send(self, request: AWSPreparedRequest, **_: object) -> None:

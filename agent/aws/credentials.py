@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -31,6 +32,8 @@ from agent.aws.error_mapping import translate_errors
 from agent.aws.errors import CREDENTIALS_HINT, AwsError, AwsFault
 from agent.aws.metadata import require_no_role
 from agent.aws.setup import CallLimits, new_session
+from agent.aws.timeouts import CALL_TIMEOUTS
+from agent.aws.transport import Transport
 
 # Credentials are refreshed this long before they expire. IMDS has new ones by then, and the margin covers a
 # temporary IMDS outage.
@@ -95,6 +98,9 @@ class CachedCredentials(Credentials):
         """
         return self
 
+    def refresh_addresses(self) -> None:
+        """Do nothing. Subclasses that connect to a host name refresh its addresses here."""
+
     def close(self) -> None:
         """Do nothing. Subclasses that have network connections close them here."""
 
@@ -115,6 +121,7 @@ class AssumedRoleCredentials(CachedCredentials):
             session = new_session()
             session.register_component("credential_provider", source_credentials)
             self._sts: Any = session.create_client("sts", region, config=limits.config())
+            self._transport = Transport(self._sts, limits)
         request = {
             "RoleArn": role,
             "RoleSessionName": session_name,
@@ -123,8 +130,13 @@ class AssumedRoleCredentials(CachedCredentials):
         assume = create_assume_role_refresher(self._sts, request)
         super().__init__(lambda: DeferredRefreshableCredentials(assume, "assume-role"), role)
 
+    def refresh_addresses(self) -> None:
+        """Refresh the addresses of STS in the background if they are due."""
+        self._transport.refresh_addresses()
+
     def close(self) -> None:
         """Close the connections to STS."""
+        self._transport.close()
         self._sts.close()
 
 
@@ -140,9 +152,13 @@ def _find_node_credentials() -> Credentials | None:
     botocore also returns None while IMDS is not responding, so that result is confirmed with IMDS, which
     raises AwsError if the instance may have a role.
     """
-    credentials = new_session().get_credentials()
+    session, timeouts = new_session(), CALL_TIMEOUTS.get()
+    timeout_s = timeouts.read_s if timeouts else METADATA_TIMEOUT_S
+    if timeout_s > session.get_config_variable("metadata_service_timeout"):
+        session.set_config_variable("metadata_service_timeout", math.ceil(timeout_s))
+    credentials = session.get_credentials()
     if credentials is None and os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() != "true":
-        require_no_role(METADATA_TIMEOUT_S)
+        require_no_role(timeout_s)
     return credentials
 
 

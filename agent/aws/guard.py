@@ -1,7 +1,7 @@
 """Aborts an AWS request at the last possible moment if this node's authority over the hierarchy has expired.
 
-DNS resolution, the TCP connect and the TLS handshake all happen after botocore's last event hook. They can
-take seconds, because DNS resolution has no timeout. The authority is therefore checked twice: in that hook,
+The TCP connect and the TLS handshake happen after botocore's last event hook. They can take seconds,
+especially if an address does not respond. The authority is therefore checked twice: in that hook,
 and again after the request headers have been sent, just before the body. A request without its body has no
 effect, because EC2 and Elastic Load Balancing read the operation from the body, and Route 53 reads the
 changes from it.

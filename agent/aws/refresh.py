@@ -3,7 +3,7 @@ wait.
 
 Every `POLL_INTERVAL_S`, the task checks whether credentials are due for a refresh, and whether a network
 interface has been added or removed since the instance identity was read. These checks use only memory and the
-kernel. IMDS or STS is contacted only if a refresh is needed.
+kernel. IMDS or STS is contacted only if a refresh is needed. The task also starts DNS look-ups when due.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ class SessionRefresher:
         renewals: Callable[[], dict[str, Callable[[], Awaitable[object]]]],
         links_changed: Callable[[], bool],
         refresh: Callable[[], Awaitable[object]],
+        refresh_addresses: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the refresher.
 
@@ -37,6 +38,7 @@ class SessionRefresher:
         the identity. `refresh` rereads the instance identity after `links_changed` has returned true.
         """
         self._renewals, self._links_changed, self._refresh = renewals, links_changed, refresh
+        self._refresh_addresses = refresh_addresses
         self._rereads_left = 0
         self._logged_failures = set[str]()
 
@@ -50,6 +52,7 @@ class SessionRefresher:
         """Refresh the credentials that are due, and reread the instance identity after an interface
         change.
         """
+        self._refresh_addresses()
         for identity, renew in self._renewals().items():
             await self._try(
                 f"cannot renew the AWS credentials of {identity}; the current "

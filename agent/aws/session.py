@@ -3,8 +3,9 @@
 An agent uses one session for all of its kits, and separate sessions for purposes such as the arbiter.
 
 Invariants:
-- No call keeps its caller waiting beyond its timeout, even if the worker thread hangs (slow DNS, or a
-  response that arrives very slowly). A hung thread holds its slot until it finishes.
+- No call keeps its caller waiting beyond its timeout, even if the worker thread hangs (on a response
+  that arrives very slowly, for example). A hung thread holds its slot until it finishes.
+- The timeouts of a service grow after one has expired (see `agent.aws.timeouts`).
 - At most `THREADS` calls are in flight. A caller that gets no free slot before its timeout receives an error.
 - Each client is created once. Concurrent callers wait for the same worker thread to create it.
 - The session does not retry failed calls, except for one throttled page of a list, because only the caller
@@ -21,6 +22,7 @@ import math
 import re
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
@@ -32,6 +34,15 @@ from agent.aws.metadata import OPERATION, Machine, local_mac_addresses, read_mac
 from agent.aws.pagination import fetch_all_pages
 from agent.aws.rate_limit import CHANGES, READS, ROUTE53, Rate, TokenBucket
 from agent.aws.refresh import SessionRefresher
+from agent.aws.timeouts import (
+    CALL_TIMEOUTS,
+    GRACE_S,
+    Timeouts,
+    TimeoutScale,
+    budget_per_call_s,
+    time_budget,
+    using,
+)
 from recovery_kits.contract import Authority, Service
 
 if TYPE_CHECKING:
@@ -45,10 +56,11 @@ ClientKey = tuple[Service, str | None]  # a service and the ARN of the assumed r
 SERVICES_REQUIRING_AUTHORITY = frozenset({"ec2", "route53", "elbv2"})
 THREADS = 16  # Also the connection pool size, so this many route tables can be changed concurrently.
 MAX_RATE_LIMIT_WAIT_S = 2.0  # the longest that a call waits for the client-side rate limiter
-GRACE_S = 0.5  # the time that a call may take in addition to its connect and read timeouts
+MIN_GROWTH_LIMIT = 4.0  # Timeouts can grow by at least this factor, however short the lease is.
+BACKGROUND_BUDGET_S = 300.0  # the time budget for preloading and renewals, which delay no call
 RENEW_TIMEOUT_S = 10.0  # for a background refresh of credentials, which delays no call
 LOAD_TIMEOUT_S = 20.0  # Loading botocore takes 0.5 s on an idle host.
-METADATA_TIMEOUT_S = 1.0  # for each IMDS request, which the physical host serves locally
+METADATA_TIMEOUT_S = 1.0  # the minimum for each IMDS request, which the physical host serves locally
 METADATA_TOTAL_TIMEOUT_S = 3.0  # for all IMDS requests that read the instance identity
 MAX_IMDS_LAG_S = 60.0  # IMDS has been seen to list a new interface up to 30 s later than the kernel.
 # The characters that STS rejects in a role session name, and the maximum length of that name.
@@ -74,6 +86,8 @@ class AwsSession:
         changes: Rate = CHANGES,
         route53: Rate = ROUTE53,
         precede: Callable[[], None] | None = None,
+        lease_ms: int = 0,
+        keep_connected: bool = False,
     ) -> None:
         """Create a session for `region`, or for this instance's region if that is None.
 
@@ -88,6 +102,9 @@ class AwsSession:
         If `precede` is given, API calls run in a dedicated thread pool whose threads call `precede` when they
         start, for example to raise their priority. Clients, credentials and metadata still load in the
         ordinary pool.
+
+        The read timeout can grow to `lease_ms`, and at least to four times its configured value. With
+        `keep_connected`, each client reopens its connection when the endpoint closes it.
         """
         self._name = INVALID_SESSION_NAME_CHARS.sub("-", name)[:MAX_SESSION_NAME_LENGTH]
         self._buckets = {
@@ -99,6 +116,9 @@ class AwsSession:
         self._buckets["route53", True] = self._buckets["route53", False] = TokenBucket(route53)
         self._region = region  # None selects this instance's region.
         self._connect_s, self._read_s = connect_timeout_ms / 1_000, read_timeout_ms / 1_000
+        max_factor = max(lease_ms / read_timeout_ms, MIN_GROWTH_LIMIT)
+        self._scales = defaultdict[str, TimeoutScale](lambda: TimeoutScale(max_factor))  # by API
+        self._keep_connected = keep_connected
         self._threads = self._call_threads = ThreadPoolExecutor(THREADS, thread_name_prefix="aws")
         if precede is not None:
             self._call_threads = ThreadPoolExecutor(
@@ -135,12 +155,13 @@ class AwsSession:
     async def warm_up(self, services: Iterable[Service] = ("ec2",)) -> None:
         """Preload the clients of `services` and the instance identity, so that the first real call is fast.
 
-        Raise AwsError if the instance identity or the credentials are unavailable. Later calls then try to
-        load them again.
+        Also start to resolve the endpoints, without waiting for the result. Raise AwsError if the instance
+        identity or the credentials are unavailable. Later calls then try to load them again.
         """
-        for service in services:
-            await self.load(service)
-        await self.identity()
+        with time_budget(BACKGROUND_BUDGET_S):
+            for service in services:
+                (await self.load(service)).transport.resolve_endpoint()
+            await self.identity()
 
     async def ec2(
         self,
@@ -174,14 +195,23 @@ class AwsSession:
         read_only = operation.startswith(READ_ONLY_PREFIXES)
         if service in SERVICES_REQUIRING_AUTHORITY and authority is None and not read_only:
             raise TypeError(f"{operation} is a mutating operation and requires the `authority` argument")
-        timeout_s = self._connect_s + self._read_s + GRACE_S
 
         async def send(parameters: Mapping[str, Any]) -> dict[str, Any]:
             if service in SERVICES_REQUIRING_AUTHORITY:
                 await self._wait_for_rate_limit(service, operation, read_only=read_only)
             client = await self.load(service, role)
             call = partial(client.call, operation, parameters, authority)
-            return await self._in_thread(operation, timeout_s, call, role=role, pool=self._call_threads)
+            return await self._with_timeouts(
+                service,
+                self._timeouts(),
+                lambda timeouts: self._in_thread(
+                    operation,
+                    timeouts.total_s,
+                    partial(_run_with, timeouts, call),
+                    role=role,
+                    pool=self._call_threads,
+                ),
+            )
 
         if service == "ec2" and read_only:
             return await fetch_all_pages(
@@ -199,7 +229,9 @@ class AwsSession:
         if client := self._clients.get(key):
             return client
         if key not in self._pending_clients:
-            creation = asyncio.ensure_future(self._in_thread("load", None, lambda: self._load(key, region)))
+            creation = asyncio.ensure_future(
+                self._with_credentials("load", None, lambda: self._load(key, region))
+            )
             creation.add_done_callback(lambda future: self._on_client_created(key, future))
             self._pending_clients[key] = creation
         try:
@@ -256,8 +288,13 @@ class AwsSession:
         first_seen_s = now_s if self._first_seen_s else -math.inf
         self._first_seen_s = {mac: self._first_seen_s.get(mac, first_seen_s) for mac in macs}
         new = frozenset(mac for mac, at_s in self._first_seen_s.items() if now_s - at_s < MAX_IMDS_LAG_S)
-        machine = await self._in_thread(
-            OPERATION, METADATA_TOTAL_TIMEOUT_S, lambda: read_machine(METADATA_TIMEOUT_S)
+        minimum = Timeouts(METADATA_TIMEOUT_S, METADATA_TIMEOUT_S, METADATA_TOTAL_TIMEOUT_S)
+        machine = await self._with_timeouts(
+            OPERATION,
+            minimum.scaled(self._read_s / METADATA_TIMEOUT_S),
+            lambda timeouts: self._in_thread(
+                OPERATION, timeouts.total_s, lambda: read_machine(timeouts.read_s)
+            ),
         )
         self._macs, self._machine = macs, replace(machine, new=new)
         return self._machine
@@ -265,19 +302,29 @@ class AwsSession:
     def _start_refresher(self) -> None:
         """Start the background refresh task unless it is already running. `close` cancels it."""
         if self._refresh_task is None:
-            refresher = SessionRefresher(self._renewals, self._links_changed, self.refresh_identity)
+            refresher = SessionRefresher(
+                self._renewals, self._links_changed, self.refresh_identity, self._refresh_addresses
+            )
             self._refresh_task = asyncio.create_task(refresher.run(), name="aws upkeep")
 
+    def _refresh_addresses(self) -> None:
+        # Copy the values, because worker threads add entries.
+        for client in list(self._clients.values()):
+            client.transport.refresh_addresses()
+        for credentials in list(self._credentials_by_role.values()):
+            credentials.refresh_addresses()
+
     def _renewals(self) -> dict[str, Callable[[], Awaitable[object]]]:
-        def renewal(credentials: CachedCredentials) -> Callable[[], Awaitable[object]]:
-            return lambda: self._in_thread(
-                "credentials", RENEW_TIMEOUT_S, credentials.renew, role=credentials.role
-            )
+        async def renew(credentials: CachedCredentials) -> None:
+            with time_budget(BACKGROUND_BUDGET_S):
+                await self._with_credentials(
+                    "credentials", RENEW_TIMEOUT_S, credentials.renew, credentials.role
+                )
 
         cached = list(
             self._credentials_by_role.values()
         )  # Copy the values, because worker threads add entries.
-        return {entry.role or "this node": renewal(entry) for entry in cached if entry.needs_refresh}
+        return {entry.role or "this node": partial(renew, entry) for entry in cached if entry.needs_refresh}
 
     def _links_changed(self) -> bool:
         try:
@@ -298,6 +345,8 @@ class AwsSession:
             connect_timeout_s=self._connect_s, read_timeout_s=self._read_s, connections=THREADS
         )
         client = Client(service, region, self._credentials(role, region, limits), limits)
+        if self._keep_connected:
+            client.transport.keep_warm()
         return self._clients.setdefault(key, client)
 
     def _credentials(self, role: str | None, region: str, limits: CallLimits) -> CachedCredentials:
@@ -316,6 +365,41 @@ class AwsSession:
         del self._pending_clients[key]
         if not future.cancelled():
             future.exception()  # Mark the exception as retrieved, in case every caller has timed out.
+
+    def _timeouts(self) -> Timeouts:
+        return Timeouts(self._connect_s, self._read_s, self._connect_s + self._read_s + GRACE_S)
+
+    async def _with_timeouts(self, api: str, base: Timeouts, call: Callable[[Timeouts], Awaitable[T]]) -> T:
+        """Await `call` with the current timeouts of `api`, and adapt them to the time that it takes."""
+        scale, max_s = self._scales[api], budget_per_call_s()
+        factor, started_s = scale.factor, time.monotonic()
+        timeouts = base.scaled(factor, max_s)
+        try:
+            result = await call(timeouts)
+        except AwsError as error:
+            elapsed_s = time.monotonic() - started_s
+            if error.kind is not AwsFault.NETWORK:
+                scale.record_response(elapsed_s / base.read_s)
+            elif max_s and elapsed_s >= min(timeouts.connect_s, timeouts.read_s):
+                scale.record_timeout(factor)
+            raise
+        scale.record_response((time.monotonic() - started_s) / base.read_s)
+        return result
+
+    async def _with_credentials(
+        self, operation: str, timeout_s: float | None, work: Callable[[], T], role: str | None = None
+    ) -> T:
+        """Run `work`, which may request credentials from IMDS or STS, in a worker thread."""
+        return await self._with_timeouts(
+            "credentials",
+            self._timeouts(),
+            lambda timeouts: self._in_thread(
+                operation,
+                timeout_s and max(timeout_s, timeouts.total_s),
+                partial(_run_with, timeouts, work),
+                role=role,
+            ),
+        )
 
     async def _in_thread(
         self,
@@ -360,3 +444,9 @@ class AwsSession:
         self._slots.release()
         if not call.cancelled():
             call.exception()  # Mark the exception as retrieved, in case the caller has timed out.
+
+
+def _run_with(timeouts: Timeouts, work: Callable[[], T]) -> T:
+    """Run `work` in this worker thread, and apply `timeouts` to the requests that it sends."""
+    with using(CALL_TIMEOUTS, timeouts):
+        return work()

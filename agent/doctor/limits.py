@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from agent.aws.session import GRACE_S
+from agent.aws.timeouts import GRACE_S
 from agent.config.model import Config
 from agent.config.toml.durations import format_duration
 from agent.core.enums import Quorum

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from agent.aws.timeouts import time_budget
 from agent.core.effects import StartAction
 from agent.core.enums import Action, Fault, Health, Outcome
 from agent.core.events import ActionFinished
@@ -181,7 +182,8 @@ class ActionRunner:
             # The health check has its own timeout, so this wait does not count toward the kit's.
             await asyncio.wait([monitor.first_result, cancelled], return_when=asyncio.FIRST_COMPLETED)
         work = _perform(kit, request.action, monitor, partial(self.record_progress, request.tag))
-        task = asyncio.create_task(work, name=f"kit of {request.tag}")
+        with time_budget(request.limit_ms / 1_000):
+            task = asyncio.create_task(work, name=f"kit of {request.tag}")
         try:
             await _wait_until_deadline(running, task, cancelled)
             in_time = task.done() or cancelled.done()

@@ -91,6 +91,7 @@ class KitFactory:
             connect_timeout_ms=connect_timeout_ms(config),
             read_timeout_ms=config.aws.read_timeout_ms,
             name=f"{config.cluster.name}.{me}",
+            lease_ms=config.cluster.heartbeat.dead_after_ms,
         )
         self._kit_classes = kits()
         self.kits: Mapping[Tag, Kit[Any]] = {}

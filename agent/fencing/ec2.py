@@ -24,12 +24,14 @@ from typing import Any
 
 from agent.aws import AwsError, AwsFault
 from agent.aws.stop_detection import StopDetector
+from agent.aws.timeouts import time_budget
 from agent.config.schema.fencing import Ec2Target
 from agent.core.ids import NodeId
 from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
 from recovery_kits.contract import ALWAYS, Ec2, Finding, Permission
 
 POLL_S, POLL_MAX_S = 0.25, 2.0  # DescribeInstances shares a rate limit with the whole account.
+CALLS_PER_STOP = 2  # A stop is confirmed by a second call, so no call may use up the time limit.
 TRANSIENT_STATE_ERRORS = frozenset(
     {"IncorrectInstanceState", "IncorrectState"}
 )  # The instance is pending or shutting down.
@@ -91,7 +93,8 @@ class Ec2Fence:
         target, progress = self._target(node), _Progress()
         try:
             async with asyncio.timeout(target.limit_ms / 1_000):
-                state = await self._stop(target.instance, progress)
+                with time_budget(target.limit_ms / 1_000, CALLS_PER_STOP):
+                    state = await self._stop(target.instance, progress)
         except TimeoutError as error:
             timeout_s = target.limit_ms / 1_000
             text = (
@@ -101,7 +104,8 @@ class Ec2Fence:
             raise FenceUnconfirmedError(text) from error
         evidence = f"{target.instance} is {state}"
         if target.action == "reboot" and state == "stopped":
-            evidence += await self._start(target.instance)
+            with time_budget(target.limit_ms / 1_000, CALLS_PER_STOP):
+                evidence += await self._start(target.instance)
         return evidence
 
     def _target(self, node: NodeId) -> Ec2Target:

@@ -26,6 +26,7 @@ from agent.arbiters.contract import (
 from agent.aws import AwsSession
 from agent.aws.errors import AwsError
 from agent.config.model import Config
+from agent.config.schema.fencing import Ec2Level
 from agent.config.toml.host_port import HostPort
 from agent.core.authority.joint_arbiter import VersionedRecord, merge_records, split_version
 from agent.core.effects import AskArbiter
@@ -64,7 +65,12 @@ class ExternalRequests:
         # timeout. With the normal timeout, it could never renew the lease at a slow arbiter.
         self._extended_lease_arbiters = _open_arbiters(platform, config, config.cluster.alone_ms)
         self._extended_leases = set[HierarchyId]()
-        self._aws = AwsSession(config.aws.region)  # A separate session keeps fencing from waiting for kits.
+        self._aws = AwsSession(  # A separate session keeps fencing from waiting for kits.
+            config.aws.region,
+            connect_timeout_ms=config.aws.connect_timeout_ms,
+            read_timeout_ms=config.aws.read_timeout_ms,
+            lease_ms=config.cluster.heartbeat.dead_after_ms,
+        )
         self._levels = open_levels(config.fencing_levels, me, self._aws.ec2)
         self.warmed_up = asyncio.Event()  # Arbiter requests wait until `warm_up` sets this.
         self._tasks = set[asyncio.Task[None]]()
@@ -75,7 +81,7 @@ class ExternalRequests:
         return self._arbiters[-1] if self._arbiters else None
 
     async def warm_up(self) -> None:
-        """Initialize the arbiter clients in advance, so that the first vote request is not delayed."""
+        """Initialize the clients for the arbiter and EC2 fencing, so that no request has to wait for them."""
         try:
             for arbiter in self._arbiters:
                 await arbiter.warm_up()
@@ -83,6 +89,11 @@ class ExternalRequests:
             _log.warning("The arbiter is not available yet: %s", error)
         finally:
             self.warmed_up.set()
+        if any(isinstance(level, Ec2Level) for level in self._config.fencing_levels):
+            try:
+                await self._aws.warm_up()
+            except AwsError as error:
+                _log.warning("Cannot initialize the AWS client for fencing yet: %s", error)
 
     def update_config(self, config: Config) -> None:
         """Use the isolation check addresses of a reloaded configuration. Other settings require a restart."""
@@ -241,6 +252,7 @@ def _open_arbiters(platform: Platform, config: Config, lease_ms: int) -> tuple[A
             region=config.aws.region,
             dead_after_ms=lease_ms // len(config.arbiters),
             thread_setup=raise_thread_priority,
+            connect_timeout_ms=config.aws.connect_timeout_ms,
         )
         for parameters in config.arbiters
     )

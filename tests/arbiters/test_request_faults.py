@@ -168,9 +168,7 @@ def test_throttled_request_reports_unavailable_without_further_requests(
     runner.run(scene())
 
 
-@pytest.mark.parametrize(
-    "trouble", [StoreFault.BROKEN, StoreFault.LOST_BEFORE, StoreFault.HANG], ids=lambda each: each.name
-)
+@pytest.mark.parametrize("trouble", [StoreFault.BROKEN, StoreFault.LOST_BEFORE], ids=lambda each: each.name)
 def test_failed_read_reports_unavailable_without_retry(
     runner: asyncio.Runner, bench: Bench, trouble: StoreFault
 ) -> None:

@@ -28,12 +28,15 @@ from cryptography.x509.oid import NameOID
 
 
 def make_certificate(directory: Path, name: str, address: str) -> tuple[Path, Path]:
-    """Create a self-signed certificate for one IP address, and return the paths of the certificate and its
-    key.
+    """Create a self-signed certificate for one IP address or host name, and return the paths of the
+    certificate and its key.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)
+    alternative = (
+        x509.DNSName(address) if address.endswith(".test") else x509.IPAddress(ipaddress.ip_address(address))
+    )
     certificate = (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -42,7 +45,7 @@ def make_certificate(directory: Path, name: str, address: str) -> tuple[Path, Pa
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - datetime.timedelta(hours=1))
         .not_valid_after(now + datetime.timedelta(hours=1))
-        .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))]), False)
+        .add_extension(x509.SubjectAlternativeName([alternative]), False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
         .sign(key, hashes.SHA256())
     )

@@ -20,7 +20,7 @@ from agent.api.reports import StatusReport
 from agent.api.routes.backend import Backend
 from agent.api.views.services import Services
 from agent.arbiters.conditional import ConditionalArbiter
-from agent.arbiters.factory import call_timeout_s
+from agent.arbiters.factory import call_timeout_s, max_call_timeout_s
 from agent.cli.main import main as kage_main
 from agent.core.ids import Instant, NodeId
 from agent.runtime.agent import Agent
@@ -345,7 +345,9 @@ class Host:
         ) -> ConditionalArbiter:
             location = f"{getattr(parameters, 'table', None) or parameters.bucket}/{cluster}"
             return ConditionalArbiter(
-                ArbiterStore(process, location), timeout_s=call_timeout_s(dead_after_ms)
+                ArbiterStore(process, location),
+                timeout_s=call_timeout_s(dead_after_ms),
+                max_timeout_s=max_call_timeout_s(dead_after_ms),
             )
 
         async def fence_self(reason: str, _setup: object) -> None:
