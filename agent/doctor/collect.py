@@ -28,11 +28,14 @@ T = TypeVar("T")
 PERMISSION = Permission(
     why="Doctor",
     actions=(
+        "ec2:DescribeDhcpOptions",
         "ec2:DescribeInstances",
+        "ec2:DescribeNatGateways",
         "ec2:DescribeNetworkInterfaces",
         "ec2:DescribeRouteTables",
         "ec2:DescribeSecurityGroups",
         "ec2:DescribeSubnets",
+        "ec2:DescribeVpcEndpoints",
         "ec2:DescribeVpcs",
     ),
 )
