@@ -64,7 +64,10 @@ def answers(scratch: Path) -> Iterator[tuple[str, dict[str, Any]]]:
 
 def agent_for_queries() -> FakeAgent:
     """Return a fake agent whose status, events and timelines have a value in every field."""
-    agent = FakeAgent(filled(StatusReport))
+    status = filled(StatusReport)
+    if hasattr(status, "removed_by"):  # A removed node has a fixed verdict. Earlier releases lack the field.
+        status = msgspec.structs.replace(status, removed_by="")
+    agent = FakeAgent(status)
     agent.stored_events, agent.stored_timelines = [filled(EventView)], [filled(TimelineReport)]
     return agent
 
