@@ -62,7 +62,7 @@ async def _fail_temporarily(host: Host) -> None:
     await asyncio.sleep(random.uniform(0, 8))
 
 
-@mutant(pool_replication, "faults of voters", first_seed=2)
+@mutant(pool_replication, "faults of voters", first_seed=8)
 def pool_state_not_loaded_from_disk() -> list[Patch]:
     """Make a restarted voter forget the desired state that it has stored."""
     return [(replication.StateReplicator, "load", lambda _replicator: asyncio.sleep(0))]
