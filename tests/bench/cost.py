@@ -25,7 +25,6 @@ WITHOUT_AWS: Settings = {
     **DEFAULT_CHECKS,
     **WITHOUT_QUORUM,
     f"{RESOURCE}.route-vip": None,
-    f"{RESOURCE}.ip-vip.depends_on": ["cyss_cbgrn"],
 }
 
 

@@ -20,7 +20,7 @@ ADDRESS_AND_ROUTE: Settings = {
     f"{RESOURCE}.cyss_cbgrn": None,
     f"{RESOURCE}.cyde_5_0": None,
     f"{RESOURCE}.fs-dir1": None,
-    f"{RESOURCE}.route-vip.depends_on": [],
+    f"{RESOURCE}.ip-vip.depends_on": [],
 }
 ENGINE = ("python3", "-BES", str(EXAMPLE / "apps/cyde.py"), "start", str(PORT), "/run/data", "/run/lock")
 
@@ -54,7 +54,7 @@ def address_beside_route(times: int) -> Iterator[Figure]:
 
     The result has no budget. It is reported for comparison with `address_and_route`.
     """
-    with ClusterLab({**ADDRESS_AND_ROUTE, f"{RESOURCE}.ip-vip.depends_on": []}) as lab:
+    with ClusterLab({**ADDRESS_AND_ROUTE, f"{RESOURCE}.route-vip.depends_on": []}) as lab:
         client = _start_cluster(lab, ENGINE)
         samples = [_switchover(lab, client) for _ in range(times)]
         yield _figure("the same, address beside route", samples, None)

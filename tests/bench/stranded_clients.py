@@ -22,7 +22,7 @@ SETTINGS: Settings = {
     f"{RESOURCE}.cyde_5_0": None,
     f"{RESOURCE}.cyss_cbgrn": None,
     f"{RESOURCE}.server": {"depends_on": ["fs-dir1"], **SERVER.table},
-    f"{RESOURCE}.route-vip.depends_on": ["server"],
+    f"{RESOURCE}.ip-vip.depends_on": ["server"],
 }
 ENVIRONMENT = {"PGHOST": VIRTUAL_ADDRESS, "PGUSER": "postgres", "PGCONNECT_TIMEOUT": "10"}
 # One transaction in ten is slow, so that some clients have nothing to retransmit when the node disappears.

@@ -17,7 +17,7 @@ from tests.machines.settings import Settings
 from tests.machines.supervisor import ForkedAgent
 
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
-TAGS = ("fs-dir1", "cyde_5_0", "cyss_cbgrn", "route-vip", "ip-vip")  # In restore order, children first.
+TAGS = ("fs-dir1", "cyde_5_0", "cyss_cbgrn", "ip-vip", "route-vip")  # In restore order, children first.
 APPLICATIONS = {"cyde_5_0": "cyde", "cyss_cbgrn": "cyss"}  # Maps a resource tag to its id.
 SCRIPT = "/mnt/disk/etc/script.sh"
 GRANT_MS, MARGIN_MS = 2_000, 500

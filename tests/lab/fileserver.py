@@ -22,7 +22,7 @@ from tests.machines.supervisor import SupervisedAgent
 
 EXAMPLE = PROJECT / "examples/nfs/cluster.toml"
 NFS = "nfs-dir1"
-ORDER = (TAG, "fs-dir1", NFS, "route-files", "ip-files")  # Dependencies first.
+ORDER = (TAG, "fs-dir1", NFS, "ip-files", "route-files")  # Dependencies first.
 CLIENT = "app-01"
 # Replacements that adapt the example's names and addresses to the lab.
 _REPLACEMENTS = {

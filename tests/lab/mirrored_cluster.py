@@ -23,7 +23,7 @@ from tests.machines.reference import CLIENTS, HIERARCHY, NODES, PORT, RESOURCE, 
 from tests.machines.settings import Settings
 
 TAG, DATA = "mirror-dir1", "/mnt/DIR1/cyde.data"
-ORDER = (TAG, "fs-dir1", "cyde_5_0", "cyss_cbgrn", "route-vip", "ip-vip")  # Dependencies first.
+ORDER = (TAG, "fs-dir1", "cyde_5_0", "cyss_cbgrn", "ip-vip", "route-vip")  # Dependencies first.
 OTHER = dict(zip(NODES, reversed(NODES), strict=True))
 WAIT_TIMEOUT_S = 300.0  # The waits take about a minute on an idle host.
 CHUNK_BYTES = 65_536

@@ -71,15 +71,15 @@ kit = "systemd"
 depends_on = ["fs-data"]
 unit = "recorder.service"
 check_interval = "30s"
-[hierarchy.{HIERARCHY}.resource.ip-vip]
-kit = "ip"
-depends_on = ["route-vip"]
-address = "{VIRTUAL_ADDRESS}/32"
-device = "eth0"
 [hierarchy.{HIERARCHY}.resource.route-vip]
 kit = "route"
-depends_on = ["recorder"]
+depends_on = ["ip-vip"]
 destination = "{VIRTUAL_ADDRESS}/32"
+device = "eth0"
+[hierarchy.{HIERARCHY}.resource.ip-vip]
+kit = "ip"
+depends_on = ["recorder"]
+address = "{VIRTUAL_ADDRESS}/32"
 device = "eth0"
 """
 

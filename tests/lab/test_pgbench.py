@@ -29,11 +29,11 @@ WITHOUT_DATABASE: Settings = {
     f"{RESOURCE}.{TAG}": {"kit": "mirror", "disk": "/dev/vda", "name": "dir1"},
     f"{RESOURCE}.cyde_5_0": None,
     f"{RESOURCE}.cyss_cbgrn": None,
-    f"{RESOURCE}.route-vip.depends_on": ("fs-dir1",),
+    f"{RESOURCE}.ip-vip.depends_on": ("fs-dir1",),
 }
 WITH_DATABASE: Settings = {
     f"{RESOURCE}.db": {"kit": "postgresql", "depends_on": ("fs-dir1",), "data": DATA},
-    f"{RESOURCE}.route-vip.depends_on": ("db",),
+    f"{RESOURCE}.ip-vip.depends_on": ("db",),
 }
 # The guests see the host's /usr and /etc, but have a /var of their own.
 PREPARE_NODE = "install -d -o postgres -g postgres /run/postgresql /var/log/postgresql"

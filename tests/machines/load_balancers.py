@@ -22,7 +22,7 @@ BACKENDS: Mapping[str, str] = MappingProxyType(
 )
 BALANCER_SETTINGS: Settings = {
     **{f"{RESOURCE}.{tag}": None for tag in ("cyss_cbgrn", "cyde_5_0", "fs-dir1")},
-    f"{RESOURCE}.route-vip.depends_on": ("lb-web",),
+    f"{RESOURCE}.ip-vip.depends_on": ("lb-web",),
     f"{RESOURCE}.lb-web.kit": "haproxy",
     f"{RESOURCE}.lb-web.listen": (f"{VIRTUAL_ADDRESS}:{WEB_PORT}",),
     f"{RESOURCE}.lb-web.pool": "shop",

@@ -27,7 +27,7 @@ def test_owner_power_loss_fails_over_and_clients_resume_writing(cluster: Cluster
     timeline = cluster.timelines("db-02")[0]
     assert (timeline.cause, timeline.complete, timeline.node) == ("failover", True, "db-02")
     names = [step.name for step in timeline.steps]
-    restored = ["fs-dir1", "cyde_5_0", "cyss_cbgrn", "route-vip", "ip-vip"]
+    restored = ["fs-dir1", "cyde_5_0", "cyss_cbgrn", "ip-vip", "route-vip"]
     assert names == ["silence of db-01", "ownership", *(f"restore {tag}" for tag in restored)]
     assert {step.outcome for step in timeline.steps} == {"ok"}
     assert timeline.steps[-1].start_ms + timeline.steps[-1].length_ms <= timeline.total_ms

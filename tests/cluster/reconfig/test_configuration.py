@@ -84,6 +84,9 @@ def test_unextend_removes_standby_and_extend_adds_it_back(cluster: Cluster) -> N
     cluster.wait_eligible("db-02")
 
 
+@pytest.mark.parametrize(
+    "cluster", [{f"{RESOURCE}.route-vip.depends_on": ("cyss_cbgrn",)}], ids=["route beside ip"], indirect=True
+)
 def test_changed_running_resource_restarts_alone_and_only_on_explicit_reload(cluster: Cluster) -> None:
     mark = now_ms()
     cluster.configure({f"{RESOURCE}.ip-vip.address": "10.1.0.11/32"})

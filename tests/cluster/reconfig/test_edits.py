@@ -37,7 +37,7 @@ ONE, OTHER = NODES
 # Each restart order is a sequence of groups. The agents in one group restart together.
 RESTARTS = (((ONE,),), ((OTHER,),), ((ONE,), (OTHER,)), ((OTHER,), (ONE,)), (NODES,))
 HIERARCHY_TABLE = f"hierarchy.{HIERARCHY}"
-NEW = f'\n[{RESOURCE}.new]\nkit = "generic"\nid = "new"\ndepends_on = ["ip-vip"]\n'
+NEW = f'\n[{RESOURCE}.new]\nkit = "generic"\nid = "new"\ndepends_on = ["route-vip"]\n'
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ MISTAKES = {
         delete_table_tree(HIERARCHY_TABLE), "the new configuration deletes the hierarchy"
     ),
     "resource deleted": Mistake(
-        chain_edits(delete_table(f"{RESOURCE}.route-vip"), replace_text('"route-vip"', '"cyss_cbgrn"')),
+        chain_edits(delete_table(f"{RESOURCE}.ip-vip"), replace_text('"ip-vip"', '"cyss_cbgrn"')),
         "deleting the resource would also stop",
     ),
     "node left out": Mistake(
@@ -93,7 +93,7 @@ MISTAKES = {
         in_resource("ip-vip", "10.1.0.10/32", "10.0.3.4/32"), "is the fixed address of a node"
     ),
     "another address": Mistake(
-        in_resource("ip-vip", "10.1.0.10/32", "10.1.0.100/32"), "would take ip-vip out of service"
+        in_resource("route-vip", "10.1.0.10/32", "10.1.0.100/32"), "would take route-vip out of service"
     ),
     "new resource, script mistyped": Mistake(
         append_text(f'{NEW}restore = "/opt/strat"\nremove = "/opt/stop"\n'), "/opt/strat", refused_by=(ONE,)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.aws_server import REGION, ApiBehavior, Rule, throttle
-from tests.cluster.cluster import MAX_OUTAGE_S, TIMEOUT_S, Cluster, now_ms
+from tests.cluster.cluster import MAX_OUTAGE_S, RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.machines import cloud
 from tests.machines.client import now_s
 from tests.machines.lab import HIERARCHY, NODES
@@ -20,6 +20,10 @@ pytestmark = pytest.mark.cluster
 
 MOVES = ("failover-begun", "move-begun", "ownership-sought", "ownership-lost")
 CHANGES = ("ec2:ReplaceRoute", "ec2:CreateRoute")
+ADDRESS_AFTER_ROUTE = {
+    f"{RESOURCE}.ip-vip.depends_on": ("route-vip",),
+    f"{RESOURCE}.route-vip.depends_on": ("cyss_cbgrn",),
+}
 STEAL = """
 import boto3, sys
 boto3.client("ec2").replace_route(
@@ -85,6 +89,15 @@ def test_switchover_during_aws_outage_moves_route_when_aws_returns(cluster: Clus
 
     cluster.cloud.set_faults()
     cluster.wait_in_service("db-02")
+    assert cluster.routes_lead_to("db-02")
+
+
+@pytest.mark.parametrize("cluster", [ADDRESS_AFTER_ROUTE], ids=["address after route"], indirect=True)
+def test_takeover_completes_while_ec2_responds_after_read_timeout(cluster: Cluster) -> None:
+    cluster.cloud.set_faults(Rule(operation="ec2:*", delay_after_s=3.0))
+    cluster.power_off("db-01")
+    cluster.wait_in_service("db-02", 60 + TIMEOUT_S)
+    assert cluster.holds_address("db-02")
     assert cluster.routes_lead_to("db-02")
 
 

@@ -39,8 +39,8 @@ def second_hierarchy_settings(cluster: Cluster) -> Settings:
     at = f"{OTHER_ADDRESS}/32"
     route = {"destination": at, "device": "eth0", "route_tables": list(cluster.world.route_tables)}
     resources = {
-        "ip-other": {"kit": "ip", "address": at, "device": "eth0", "depends_on": ["route-other"]},
-        "route-other": {"kit": "route", "depends_on": ["lb-other"], **route},
+        "ip-other": {"kit": "ip", "address": at, "device": "eth0", "depends_on": ["lb-other"]},
+        "route-other": {"kit": "route", "depends_on": ["ip-other"], **route},
         "lb-other": {"kit": "haproxy", "listen": [f"{OTHER_ADDRESS}:{WEB_PORT}"], "pool": "shop"},
     }
     tables = {f"hierarchy.{OTHER}.resource.{tag}": each for tag, each in resources.items()}

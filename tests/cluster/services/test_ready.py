@@ -111,7 +111,7 @@ def database(kept: ClusterCache, request: pytest.FixtureRequest) -> Iterator[Clu
             f"{RESOURCE}.cyss_cbgrn": None,
             f"{RESOURCE}.fs-dir1.device": SHARED,
             f"{RESOURCE}.db": {"kit": "postgresql", "data": DATA, "depends_on": ["fs-dir1"]},
-            f"{RESOURCE}.route-vip.depends_on": ["db"],
+            f"{RESOURCE}.ip-vip.depends_on": ["db"],
         }
     )
     try:

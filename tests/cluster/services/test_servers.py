@@ -68,7 +68,7 @@ def bare(kept: ClusterCache, server: Server, request: pytest.FixtureRequest) -> 
             f"{RESOURCE}.cyde_5_0": None,
             f"{RESOURCE}.cyss_cbgrn": None,
             f"{RESOURCE}.server": {"check_interval": "1s", "depends_on": ["fs-dir1"], **server.table},
-            f"{RESOURCE}.route-vip.depends_on": ["server"],
+            f"{RESOURCE}.ip-vip.depends_on": ["server"],
         }
     )
     yield cluster
