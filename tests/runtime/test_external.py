@@ -55,7 +55,7 @@ class ExternalHarness:
         monkeypatch.setattr(
             module,
             "_open_arbiters",
-            lambda _config, ms: tuple(
+            lambda _platform, _config, ms: tuple(
                 RecordingArbiter(store, ms, self.write_lease_ms) for store in self.stores
             ),
         )

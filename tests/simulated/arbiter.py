@@ -42,6 +42,7 @@ class Arbiter:
         self.away = self.refuses = False
         self.unreachable = set[NodeId]()
         self.loss_rate = 0.0  # The probability of losing a request, and separately a response.
+        self.timeout_divisor = 3  # With 2, a call waits as long as the real client does for a slow store.
         self.min_latency_ms = 1  # The minimum one-way latency.
         # The maximum extra latency. A request may be applied long after its client has timed out.
         self.max_extra_latency_ms = 0
@@ -124,7 +125,7 @@ class Arbiter:
     def _timeout_ms(self, client: NodeId, call: AskArbiter) -> int:
         fingerprints = arbiter_fingerprints(self.world.machines[client].cluster)
         records = [self.stores[mark].get(call.hierarchy, (None, None)) for mark in fingerprints]
-        held, limit_ms = merge_records(records, client)[0], self.world.grant_ms // 3
+        held, limit_ms = merge_records(records, client)[0], self.world.grant_ms // self.timeout_divisor
         if call.write and call.write.long and held and held.long and held.candidate == client:
             return max(limit_ms, EXTENDED_TIMEOUT_MS)
         return limit_ms

@@ -139,6 +139,12 @@ class ArbiterVote:
             later(self._state.known_at, max_age_ms + 1), at
         )
 
+    def has_just_responded(self, at: Instant) -> bool:
+        """Return whether the latest request has just succeeded, so that no read could be more recent."""
+        return not self._state.trouble and not self._deadlines.passed(
+            later(self._state.next_at, RETRY_MS), at
+        )
+
     def read(self, at: Instant) -> list[AskArbiter]:
         """Read the arbiter's record now, unless a request is pending or the retry delay has not elapsed."""
         return self._send(at) if self._may_send(at) else []
@@ -223,7 +229,7 @@ class ArbiterVote:
         if event.outcome in {ArbiterOutcome.UNANSWERED, ArbiterOutcome.REFUSED}:
             state.trouble, state.next_at = event.why or event.outcome.value, later(event.at, RETRY_MS)
             return None
-        state.trouble, state.known_at = "", vote.requested_at
+        state.trouble, state.known_at, state.next_at = "", vote.requested_at, event.at
         if not state.read or event.version != state.version:
             state.read, state.record, state.version = True, event.record, event.version
             state.seen_at = event.at

@@ -120,9 +120,15 @@ def step_down(election: Election, at: Instant) -> None:
 def _has_fresh_arbiter_record(election: Election, at: Instant) -> bool:
     """Return whether the cached arbiter record is recent enough to campaign on.
 
-    An owner that can reach the arbiter may have renewed its vote since an older read.
+    An owner that can reach the arbiter may have renewed its vote since an older read. A slow arbiter's record
+    is already old when it arrives, and is accepted if a vote that is as slow would end within the campaign.
+    Safety does not depend on the age, because the vote is a compare-and-swap on this record.
     """
-    return election.arbiter is not None and election.arbiter.is_fresh(at, election.shared.grant_ms // 4)
+    arbiter, grant_ms = election.arbiter, election.shared.grant_ms
+    return arbiter is not None and (
+        arbiter.is_fresh(at, grant_ms // 4)
+        or (arbiter.has_just_responded(at) and arbiter.is_fresh(at, grant_ms // 2))
+    )
 
 
 def _arbiter_is_free(election: Election, at: Instant) -> bool:

@@ -110,6 +110,14 @@ def test_lone_owner_tolerates_slow_arbiter(heartbeat: Heartbeat) -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
+def test_takeover_completes_with_arbiter_that_responds_within_half_of_lease(world: World) -> None:
+    world.arbiter.timeout_divisor, world.arbiter.min_latency_ms = 2, world.grant_ms // 5  # each way
+    world.power_off(A)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], 5 * world.grant_ms)
+    world.run(20 * world.grant_ms)
+    assert world.in_service(GROUPWARE) == [B]
+
+
 def test_extended_lease_is_shortened_when_peer_returns(world: World) -> None:
     world.power_off(B)
     world.run(20 * world.grant_ms)
