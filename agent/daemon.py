@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from agent import version
 from agent.comm import keys
 from agent.config.errors import ConfigError
+from agent.config.local_node import local_node, named_node
 from agent.config.model import Config
 from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId
@@ -40,10 +41,10 @@ from agent.reconfig.validation import ChangeValidator
 from agent.runtime.agent import Agent
 from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.supervisor import Job, critical, restartable
+from agent.storage.node_name import read_node_name, save_node_name
 from agent.storage.state import StoreError
 from agent.system import log, sd_notify
 from agent.system.blocking import DiskRunner
-from agent.system.hostname import this_node
 from agent.system.instance_lock import DirectoryInUseError, lock_directories, mark_restarting
 from agent.system.memory import tune_malloc
 from agent.system.realtime import enable_realtime
@@ -103,7 +104,7 @@ def prepare(
     installed = version()
     startup = select_startup_config(config_path, state_dir, installed, partial(_localize_config, node=node))
     config = startup.config
-    me = _resolve_node_name(config, node)
+    me = _resolve_node_name(config, node, state_dir)
     keyring = select_startup_keys(config, state_dir)
     open_agent = partial(
         Agent.open,
@@ -434,20 +435,35 @@ def _queue_reload(changes: asyncio.Queue[bool], *, explicit: bool = False) -> No
     changes.put_nowait(explicit)
 
 
-def _resolve_node_name(config: Config, node: str | None) -> NodeId:
-    me = this_node(config.cluster.nodes, node)
+def _resolve_node_name(config: Config, node: str | None, state_dir: Path) -> NodeId:
+    """Return the name of this node, and record it in the state directory.
+
+    The addresses never turn one node into another: a clone of a node's disk may have been given the addresses
+    of a different node.
+    """
+    me = local_node(config, node)
     if me is None:
         name, known = node or socket.gethostname(), ", ".join(config.cluster.nodes)
+        addresses = "" if node else ", and this host's addresses do not identify exactly one node"
         raise StartupError(
-            f"{config.source}: no node is named {name!r} (configured nodes: {known}). "
+            f"{config.source}: no node is named {name!r} (configured nodes: {known}){addresses}. "
             "Set the hostname to one of these names, or select a node with kage agent --node NAME."
         )
+    if named_node(config, node) is None:
+        if (former := read_node_name(state_dir)) not in (None, me):
+            raise StartupError(
+                f"{state_dir} belongs to node {former}, but this host has an address of node {me}, and its "
+                f"hostname names no node. It may be a clone. If it is meant to be {me}, set the hostname "
+                f"to {me}."
+            )
+        _log.info("The hostname %s names no node. This host has an address of %s.", socket.gethostname(), me)
+    save_node_name(state_dir, me)
     return me
 
 
 def _localize_config(config: Config, node: str | None) -> Config:
     """Return this node's view of `config`, or `config` unchanged if it does not list this node."""
-    me = this_node([*config.cluster.nodes, *config.guests], node)
+    me = local_node(config, node)
     return config if me is None else config_for_node(me, config)
 
 

@@ -94,7 +94,9 @@ def add_wait_options(parser: ArgumentParser) -> None:
 def add_node(parser: ArgumentParser) -> None:
     """Add `--node` to a subcommand that runs without an agent and so cannot query the local node's name."""
     parser.add_argument(
-        "--node", metavar="NODE", help="the name of this node in the configuration (default: the host name)"
+        "--node",
+        metavar="NODE",
+        help="the name of this node in the configuration (default: found by host name, or else by address)",
     )
 
 

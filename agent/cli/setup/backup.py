@@ -22,10 +22,10 @@ from agent.cli.ui.terminal import print_error, print_response
 from agent.comm.keys import KeyFileError
 from agent.comm.passive_probe import collect_heartbeats, sending_peers
 from agent.config.errors import ConfigError
+from agent.config.local_node import local_voter
 from agent.core.ids import NodeId
 from agent.reconfig.startup import LISTEN_INTERVALS
 from agent.system.atomic_file import create_file
-from agent.system.hostname import this_node
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
 
 
@@ -84,7 +84,7 @@ def restore(options: Namespace) -> int:
     try:
         with lock_directories(directories):
             pass
-        node = this_node(backup.config.cluster.nodes, options.node)
+        node = local_voter(backup.config, options.node)
         if node is not None and (reasons := list(_peer_conflicts(backup, node))):
             return _print_result(options, AnswerReport(accepted=False, text="\n".join(reasons)))
         if code := backup.confirm_replacement(str(options.file), yes=options.yes):

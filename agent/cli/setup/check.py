@@ -18,11 +18,11 @@ from agent.cli.common.config_file import AGENT_TIMEOUT_S, load_file
 from agent.cli.common.host_checks import run_host_checks
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
+from agent.config.local_node import local_voter
 from agent.config.model import Config
 from agent.config.resolve.quorum import describe_voter_change
 from agent.core.enums import Quorum
 from agent.core.ids import NodeId
-from agent.system.hostname import this_node
 from agent.system.text import sanitize
 
 
@@ -36,7 +36,7 @@ def check(options: Namespace) -> int:
         config = load_file(source, options.socket)
     except ConfigError as exc:
         return _report_invalid(exc, json=options.json)
-    node = this_node(config.cluster.nodes, options.node)
+    node = local_voter(config, options.node)
     if options.node is not None and node is None:
         print_error(
             f'unknown node "{options.node}"', f"the configured nodes are {', '.join(config.cluster.nodes)}"

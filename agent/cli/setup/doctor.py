@@ -14,11 +14,11 @@ from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.common.host_checks import run_host_checks
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
+from agent.config.local_node import local_voter
 from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.doctor.checks import ACCOUNT, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
-from agent.system.hostname import this_node
 from agent.system.text import one_line
 
 KAGE_CHECK = "check"  # The check name of the rows that report the findings of `kage check`.
@@ -35,12 +35,12 @@ def show_doctor(options: Namespace) -> int:
     except ConfigError as exc:
         print_error(str(exc), load_error_hint(source, "kage doctor FILE"))
         return exits.USAGE
-    node = this_node(config.cluster.nodes, options.node)
+    node = local_voter(config, options.node)
     if node is None:
         error = (
             f'unknown node "{options.node}"'
             if options.node
-            else "the name of this host does not match any configured node"
+            else "neither the name nor the addresses of this host identify a configured node"
         )
         print_error(error, f"specify --node with one of: {', '.join(config.cluster.nodes)}")
         return exits.USAGE

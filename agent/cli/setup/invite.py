@@ -25,10 +25,10 @@ from agent.cli.setup.join_protocol import Invitation, JoinProtocolError, receive
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json_line, print_line
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
+from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.resolve.quorum import even_votes_notes
 from agent.reconfig.history import HISTORY_FILE
-from agent.system.hostname import this_node
 
 CONNECT_TIMEOUT_S, RETRY_INTERVAL_S = 3.0, 1.0
 CONFIRM_TIMEOUT_S = (
@@ -52,7 +52,7 @@ def invite(options: Namespace) -> int:
                 f"the nodes are {node_names}; to add one, use `kage node add`",
             )
             return exits.REFUSED
-        if this_node([options.node], None):
+        if local_node(config, None) == options.node:
             print_error(
                 f"cannot invite {options.node}: it is the host on which this command is running",
                 "run this command on another node of the cluster, and `kage join` on the new host",

@@ -34,10 +34,10 @@ from agent.cli.setup.join_protocol import (
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
+from agent.config.local_node import local_node
 from agent.config.toml.durations import format_duration
 from agent.core.ids import NodeId
 from agent.system.atomic_file import create_file
-from agent.system.hostname import this_node
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
 from agent.system.text import sanitize
 
@@ -197,13 +197,6 @@ def _install_and_respond(inviter: _Inviter, options: Namespace) -> int:
 
 def _install_bundle(inviter: _Inviter, options: Namespace) -> AnswerReport:
     node = inviter.invited_node
-    if this_node([node], options.node) is None:
-        name = options.node or socket.gethostname()
-        reason = (
-            f"the invitation is for {node}, but the joining host is named {name}. Rename it with: "
-            f"hostnamectl set-hostname {node}"
-        )
-        return AnswerReport(accepted=False, text=reason)
     with tempfile.TemporaryDirectory(prefix="kage-join-") as folder:
         file = Path(folder) / "bundle"
         create_file(file, inviter.archive)
@@ -216,6 +209,13 @@ def _install_bundle(inviter: _Inviter, options: Namespace) -> AnswerReport:
                 text="the version of kage on the joining host cannot use the configuration or key that "
                 f"it received: {error}",
             )
+    if local_node(bundle.config, options.node) != node:
+        name = options.node or socket.gethostname()
+        reason = (
+            f"the invitation is for {node}, but the joining host is named {name}. Rename it with: "
+            f"hostnamectl set-hostname {node}"
+        )
+        return AnswerReport(accepted=False, text=reason)
     if bundle.confirm_replacement(f"from {node}'s cluster", yes=options.yes):
         return AnswerReport(
             accepted=False,

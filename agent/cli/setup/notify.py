@@ -14,13 +14,13 @@ from agent.cli import exits
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.load import load
+from agent.config.local_node import local_voter
 from agent.config.model import Config
 from agent.config.schema.notify import NotifySetup
 from agent.notify.cloudwatch import CloudWatch
 from agent.notify.contract import NotSentError
 from agent.notify.factory import RegionalSessions, open_destination
 from agent.notify.message import sample_message
-from agent.system.hostname import this_node
 from agent.system.text import one_line
 from recovery_kits.registry import kits
 
@@ -49,7 +49,7 @@ def send_tests(options: Namespace) -> int:
             else "add a [notify.NAME] table to the configuration",
         )
         return exits.USAGE
-    node = this_node(config.cluster.nodes, options.node) or options.node or "(unknown node)"
+    node = local_voter(config, options.node) or options.node or "(unknown node)"
     results = asyncio.run(_send_all(config, chosen, node))
     if options.json:
         print_json(results)

@@ -20,6 +20,7 @@ from agent.cli import exits
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.load import load
+from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.toml.values import did_you_mean, show
 from agent.core.effects import StartAction
@@ -32,7 +33,6 @@ from agent.executor.factory import KitFactory
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.probe import build_probes
 from agent.system.clock import boottime_ms
-from agent.system.hostname import this_node
 from agent.system.text import one_line
 from recovery_kits.registry import kits
 
@@ -57,7 +57,9 @@ def try_action(options: Namespace) -> int:
         print_error(f"unknown resource {show(tag)}{did_you_mean(tag, config.resources)}")
         return exits.USAGE
     nodes = list(config.resources[tag].parameters)
-    node = this_node(nodes, requested) if requested else this_node(nodes, None) or nodes[0]
+    node = local_node(config, requested or None)
+    if node not in nodes:
+        node = None if requested else nodes[0]
     if node is None:
         print_error(f"{tag} is not configured on node {show(requested)}", f"its nodes are {', '.join(nodes)}")
         return exits.USAGE
