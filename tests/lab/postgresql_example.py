@@ -30,7 +30,7 @@ POLL_INTERVAL_S = (
 )
 # Longer timeouts for a loaded host, and the second watchdog device, because the first depends on the host.
 REPLACEMENTS = {
-    'preset = "balanced"': (
+    'preset = "conservative"': (
         'heartbeat_interval = "2s"\ndead_after = "30s"\narbiter_silence = "120s"\nstartup_grace = "300s"'
     ),
     '"/dev/watchdog"': '"/dev/watchdog1"',

@@ -217,7 +217,8 @@ class ReferenceCluster(ManagedEnvironment, Generic[M]):
         ids.
         """
         tables = {f"{RESOURCE}.route-vip.route_tables": self.world.route_tables}
-        return overlay((EXAMPLE / "cluster.toml").read_text(), tables)
+        # Tests, benchmarks and the demo use the default timing unless they select another.
+        return overlay((EXAMPLE / "cluster.toml").read_text(), tables, {"cluster.preset": "balanced"})
 
     def write_config(self, text: str, *nodes: str) -> None:
         """Write `text` verbatim as cluster.toml on the given nodes (default: all)."""

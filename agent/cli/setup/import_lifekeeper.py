@@ -33,6 +33,7 @@ HEADER_TEMPLATE = """\
 
 [cluster]
 name = {name}
+preset = "conservative"  # a node is declared lost after 10 s; recommended for production on AWS
 quorum = "majority"
 key_file = "/etc/kagemusha/cluster.key"  # created by `kage keygen`; must be identical on every node
 

@@ -39,7 +39,8 @@ class PatroniLab(ClusterLab):
         settings = {key: value for key, value in SETTINGS.items() if not key.startswith("hierarchy.")}
         tables = {f"hierarchy.{HIERARCHY}.resource.route-vip.route_tables": self.world.route_tables}
         text = (PROJECT / "examples/patroni/cluster.toml").read_text()
-        self.write_config(overlay(text, settings, tables, {"cluster.dead_after": "10s"}, changes), *nodes)
+        timing = {"cluster.preset": "balanced", "cluster.dead_after": "10s"}
+        self.write_config(overlay(text, settings, tables, timing, changes), *nodes)
 
     def start_patroni(self, machine: Machine, program: str = "patroni") -> None:
         machine.run("sh", "-euc", f"mount -t tmpfs tmpfs /dev/shm; install -d -o postgres {HOME}")
