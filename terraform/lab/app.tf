@@ -62,7 +62,7 @@ resource "aws_instance" "host" {
 
   user_data_base64 = base64gzip(join("\n", ["#cloud-config", yamlencode({
     hostname = each.key
-    write_files = [
+    write_files = concat([
       { path = "/usr/local/bin/app", permissions = "0755", content = file("${path.module}/files/app.py") },
       { path = "/etc/systemd/system/app.service", permissions = "0644", content = <<-EOT
         [Unit]
@@ -93,10 +93,14 @@ resource "aws_instance" "host" {
         encoding    = "b64"
         content     = filebase64("${local.node_files}/amazon-ssm-agent.gpg")
       },
-    ]
+      ], [
+      for unit, content in local.nfs_units : { path = "/etc/systemd/system/${unit}", permissions = "0644", content = content }
+      if local.nfs && contains(keys(local.app), each.key)
+    ])
     runcmd = concat(
       [["/usr/local/sbin/kagemusha-first-boot", "shells"]], # The next command runs even if this one fails.
-      contains(keys(local.app), each.key) ? [["systemctl", "enable", "--now", "app.service"]] : []
+      contains(keys(local.app), each.key) ? [["systemctl", "enable", "--now", "app.service"]] : [],
+      [for command in local.nfs_commands : command if local.nfs && contains(keys(local.app), each.key)]
     )
   })]))
 

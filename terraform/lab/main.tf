@@ -63,25 +63,31 @@ module "cluster" {
       addresses  = [for purpose in ["cluster", "replication"] : cidrhost(local.zones[zone][purpose], 4)]
     })
   }
-  route_table_ids        = module.network.app_route_table_ids
-  virtual_ip             = var.virtual_ip
-  client_ranges          = concat(local.app_ranges, var.on_premises_ranges)
-  client_ports           = [local.ports.cyde]
-  hierarchy              = local.hierarchy
-  resources              = file("${path.module}/resources.toml")
-  top                    = "cyss_cbgrn"
-  data                   = { name = "dir1", mount_point = "/mnt/DIR1" }
-  image_id               = var.image_id
-  instance_type          = var.node_type
-  device                 = var.device
-  preset                 = var.preset
-  data_volume_gib        = var.data_volume_gib
-  data_volume_iops       = var.data_volume_iops
-  data_volume_throughput = var.data_volume_throughput
-  emails                 = var.emails
-  package                = var.package
-  ssm_agent              = var.ssm_agent
-  files                  = local.example
-  final_snapshot         = var.final_snapshot
-  deletion_protection    = false # This is a lab, so destroy must be able to remove everything.
+  route_table_ids         = module.network.app_route_table_ids
+  virtual_ip              = var.virtual_ip
+  client_ranges           = concat(local.app_ranges, var.on_premises_ranges)
+  client_ports            = values(local.service_ports)
+  hierarchy               = local.hierarchy
+  resources               = join("\n", concat(local.nfs ? [local.nfs_resource] : [], [file("${path.module}/resources.toml")]))
+  top                     = local.nfs ? "nfs-dir1" : "cyss_cbgrn"
+  distribution_packages   = local.nfs ? ["nfs-kernel-server"] : []
+  disabled_units          = local.nfs ? ["nfs-server.service"] : []
+  data                    = { name = "dir1", mount_point = "/mnt/DIR1" }
+  image_id                = var.image_id
+  instance_type           = var.node_type
+  device                  = var.device
+  preset                  = var.preset
+  timing                  = var.timing
+  api_timeouts            = var.api_timeouts
+  announcements           = var.announcements
+  address_waits_for_route = var.address_waits_for_route
+  data_volume_gib         = var.data_volume_gib
+  data_volume_iops        = var.data_volume_iops
+  data_volume_throughput  = var.data_volume_throughput
+  emails                  = var.emails
+  package                 = var.package
+  ssm_agent               = var.ssm_agent
+  files                   = local.example
+  final_snapshot          = var.final_snapshot
+  deletion_protection     = false # This is a lab, so destroy must be able to remove everything.
 }

@@ -7,7 +7,9 @@ locals {
   clients    = concat(local.app_ranges, var.on_premises_ranges)
   # Port 80 is for Debian's signed packages, and port 443 for the AWS APIs and Session Manager.
   outward = { http = 80, https = 443 }
-  ports   = { cyde = 3770, app = 8080, web = 80 }
+  ports   = { cyde = 3770, nfs = 2049, app = 8080, web = 80 }
+  # The ports behind the virtual IP, keyed by the description of their rule.
+  service_ports = merge({ "The virtual IP" = local.ports.cyde }, local.nfs ? { "NFS at the virtual IP" = local.ports.nfs } : {})
 }
 
 resource "aws_security_group" "app" {
@@ -24,12 +26,16 @@ resource "aws_security_group" "app" {
     security_groups = [aws_security_group.load_balancer.id]
   }
 
-  egress {
-    description = "The virtual IP"
-    protocol    = "tcp"
-    from_port   = local.ports.cyde
-    to_port     = local.ports.cyde
-    cidr_blocks = [var.virtual_ip]
+  dynamic "egress" {
+    for_each = local.service_ports
+
+    content {
+      description = egress.key
+      protocol    = "tcp"
+      from_port   = egress.value
+      to_port     = egress.value
+      cidr_blocks = [var.virtual_ip]
+    }
   }
   dynamic "egress" {
     for_each = local.outward
@@ -49,7 +55,13 @@ resource "aws_security_group" "load_balancer" {
   name        = "${var.name}-load-balancer"
   description = "Clients of the app"
   vpc_id      = module.network.vpc_id
-  tags        = { Name = "${var.name}-load-balancer" }
+  tags        = { Name = "${var.name}-load-balancer", "kagemusha:nfs" = "true" }
+
+  lifecycle {
+    # Only a new lab gets this tag, which records the default of `nfs`. The other groups cannot carry it, because their
+    # rules depend on it.
+    ignore_changes = [tags["kagemusha:nfs"]]
+  }
 
   ingress {
     description = "Clients of the app"

@@ -122,14 +122,44 @@ variable "device" {
 }
 
 variable "preset" {
-  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s)."
+  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and one that an earlier version of the module created keeps balanced."
   type        = string
-  default     = "balanced"
+  default     = null
 
   validation {
-    condition     = contains(["fast", "balanced", "conservative"], var.preset)
-    error_message = "preset must be fast, balanced or conservative."
+    condition     = contains(["fast", "balanced", "conservative"], coalesce(var.preset, "conservative"))
+    error_message = "preset must be null, fast, balanced or conservative."
   }
+}
+
+variable "timing" {
+  description = "Durations for the [cluster] table, such as { dead_after = \"30s\" }. The keys are heartbeat_interval and dead_after, which override the preset, and takeover_margin, arbiter_silence and startup_grace."
+  type        = map(string)
+  default     = {}
+}
+
+variable "api_timeouts" {
+  description = "The agents' timeouts for AWS API calls, such as { connect = \"2s\", read = \"5s\" }. They set connect_timeout and read_timeout in the [aws] table."
+  type        = map(string)
+  default     = {}
+}
+
+variable "announcements" {
+  description = "The reaction when AWS announces a reboot, retirement or Spot interruption of a node: ask creates a task for an operator, move moves the node's services, and null ignores the announcement."
+  type        = string
+  default     = null
+}
+
+variable "address_waits_for_route" {
+  description = "Whether a node adds the virtual IP only after EC2 has confirmed the routes, which lengthens a takeover while the API is slow. If null, a new cluster does not wait, and one that an earlier version of the module created keeps waiting."
+  type        = bool
+  default     = null
+}
+
+variable "nfs" {
+  description = "Whether the cluster exports /mnt/DIR1/share to the app instances by NFS. If null, a new lab does, and one that an earlier version created does not."
+  type        = bool
+  default     = null
 }
 
 variable "data_volume_gib" {

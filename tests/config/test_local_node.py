@@ -123,7 +123,7 @@ def test_agent_starts_by_address_but_its_clone_does_not_become_another_node(
     addresses.add("192.0.2.1")
     assert start() == start() == "a"
     addresses ^= {"192.0.2.1", "192.0.2.2"}
-    with pytest.raises(daemon.StartupError, match="belongs to node a, but .* an address of node b"):
+    with pytest.raises(daemon.StartupError, match=r"belongs to node a, but .* an address of node b"):
         start()
     assert start("b") == start() == "b"
 

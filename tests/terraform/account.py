@@ -1,4 +1,4 @@
-"""A mock AWS account with a VPC and Debian images, to which the existing-vpc example is applied."""
+"""A mock AWS account with a VPC and Debian images, to which a Terraform example is applied."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.aws_server import REGION, AwsServer
 from tests.terraform import tool
 from tests.terraform.images import register_debian_images
 
-SERVICES = ("cloudwatch", "dynamodb", "ec2", "iam", "secretsmanager", "sns", "ssm", "sts")
+SERVICES = ("cloudwatch", "dynamodb", "ec2", "efs", "iam", "secretsmanager", "sns", "ssm", "sts")
 # A Terraform override file that points the provider at the mock server and sets the cluster's arguments.
 OVERRIDE = """
 provider "aws" {{
@@ -29,7 +29,7 @@ PACKAGE = {"source": "https://packages.example.com/kagemusha_amd64.deb", "sha256
 
 
 class Account:
-    """The mock account and a copy of the existing-vpc example in `folder`. The constructor applies
+    """The mock account and a copy of an example in `folder`. The constructor applies
     nothing.
     """
 

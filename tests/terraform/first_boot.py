@@ -64,7 +64,7 @@ class FirstBoot:
             raise self.program.SetupError("it isn't signed")
         if command[:2] == ("apt-get", "install"):
             self.installed |= {
-                argument for argument in command if argument in (*self.program.MIRROR, "nbdkit")
+                argument for argument in command if argument in (*self.program.MIRROR, "nbdkit", "nginx")
             }
 
     def output(self, *command: str) -> str:

@@ -8,6 +8,7 @@ Because the nodes are Linux namespaces, these parts of cluster.toml are replaced
 - The scripts, which log each call before they run the example's scripts.
 - The timing of heartbeats, checks and AWS calls.
 - The mirror and its XFS, which need a kernel per node. A directory on the node's disk replaces them.
+- The NFS export, which also needs a kernel per node, is left out.
 
 Addresses, route tables, the arbiter's table, the SNS topic and the network device stay as Terraform wrote
 them.
@@ -27,12 +28,13 @@ import yaml  # type: ignore[import-untyped]
 
 from tests.aws_server import REGION, World
 from tests.aws_server.world import DESTINATION, WorldInterface, WorldNode
-from tests.cluster.cluster import Cluster
+from tests.cluster.cluster import RESOURCE, Cluster
 from tests.machines import cloud
 from tests.machines.lab import NODES
 from tests.machines.machine import wait_until
-from tests.machines.settings import Settings
+from tests.machines.settings import Settings, overlay
 from tests.terraform import tool
+from tests.terraform.earlier_state import remove_new_tags
 
 APPLY_TIMEOUT_S = 900.0
 ACCOUNT = "123456789012"  # moto's account ID.
@@ -43,6 +45,7 @@ PARALLELISM = {  # Creating a resource mostly means waiting for AWS.
 PACKAGE = {"source": "https://packages.example.com/kagemusha.deb", "sha256": "0" * 64}
 NEW_RESOURCE_NAMES = {
     "allowed",
+    "doctor",
     "nowhere",
     "protection",
     "instance_type",
@@ -129,11 +132,12 @@ class TerraformLab(Cluster):
             self.vpc.run(sys.executable, str(program), str(folder), env=OPERATOR | self.role(name))
 
     def _base_config(self) -> str:
-        return str(self.outputs["cluster_toml"])
+        text = self.outputs["cluster_toml"].replace('["nfs-dir1"]', '["cyss_cbgrn"]')
+        return overlay(text, {f"{RESOURCE}.nfs-dir1": None})
 
-    def user_data(self, node: str) -> dict[str, Any]:
-        """Return the node's user data, parsed as cloud-init configuration."""
-        packed = self.python(USER_DATA, self.outputs["nodes"][node]["instance_id"])
+    def user_data(self, host: str) -> dict[str, Any]:
+        """Return the host's user data, parsed as cloud-init configuration."""
+        packed = self.python(USER_DATA, self.outputs["instances"][host])
         found: dict[str, Any] = yaml.safe_load(gzip.decompress(base64.b64decode(packed)))
         return found
 
@@ -160,11 +164,12 @@ class TerraformLab(Cluster):
         state = json.loads((self.folder / "terraform.tfstate").read_text())
         managed = [resource for resource in state["resources"] if resource["mode"] == "managed"]
         state["resources"] = [resource for resource in managed if resource["name"] not in NEW_RESOURCE_NAMES]
+        remove_new_tags(state)
         for resource in state["resources"]:
             own = resource.pop("module", "").removeprefix("module.cluster").removeprefix(".")
             if own or resource["name"] == "virtual_ip":
                 resource["module"] = own or "module.network"
-            if own and resource["type"].startswith("aws_iam"):
+            if own and resource["type"].startswith(("aws_iam", "aws_ebs_volume", "aws_volume_attachment")):
                 for instance in resource["instances"]:
                     del instance["index_key"]
             if own and resource["type"] == "aws_instance":

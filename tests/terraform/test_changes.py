@@ -6,6 +6,7 @@ import ast
 import base64
 import gzip
 import json
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,10 +15,14 @@ import pytest
 import yaml  # type: ignore[import-untyped]
 
 from agent.cli.main import main
+from agent.config.load import parse
+from agent.core.model import Heartbeat
+from recovery_kits.registry import kits
 from tests.aws_server import REGION, AwsServer
 from tests.machines.machine import PROJECT
 from tests.terraform import tool
 from tests.terraform.account import Account
+from tests.terraform.earlier_state import remove_new_tags
 
 pytestmark = pytest.mark.timeout(1_800)
 LARGER = {"instance_type": "t3.large"}
@@ -28,6 +33,7 @@ OTHER: dict[str, Any] = IMAGE | {
     "package": {"source": "s3://example-packages/kagemusha.deb", "sha256": "1" * 64},
 }
 BACKUPS = {"snapshots": True}
+TIMING = {"timing": {"dead_after": "30s"}, "api_timeouts": {"read": "5s"}, "announcements": "move"}
 PENDING = 'resource "terraform_data" "pending" {}\n'
 
 
@@ -41,7 +47,11 @@ def account(modules: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         image = made.images["amd64"]
         (folder / "image.tf").write_text(f'locals {{\n  image = sensitive("{image}")\n}}\n')
         made.configure(
-            {"db-01": LARGER, "db-02": LARGER | OTHER}, deletion_protection=False, **IMAGE, **BACKUPS
+            {"db-01": LARGER, "db-02": LARGER | OTHER},
+            deletion_protection=False,
+            **IMAGE,
+            **BACKUPS,
+            **TIMING,
         )
         made.run_apply()
         yield made
@@ -88,7 +98,7 @@ def _new_disk(user_data: str) -> str | None:
 
 
 @pytest.mark.parametrize("name", ["configure", "first_boot"])
-def test_programs_in_user_data_lack_only_docstrings(account: Account, name: str) -> None:
+def test_programs_in_user_data_lack_only_docstrings_and_comments(account: Account, name: str) -> None:
     def code(text: str) -> str:
         tree = ast.parse(text)
         for node in ast.walk(tree):
@@ -102,8 +112,9 @@ def test_programs_in_user_data_lack_only_docstrings(account: Account, name: str)
     assert code(shipped) == code(source)
 
 
-def test_snapshot_policy_equals_what_kage_prints(
-    account: Account, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("purpose", ["snapshots", "doctor"])
+def test_optional_policy_equals_what_kage_prints(
+    account: Account, tmp_path: Path, capsys: pytest.CaptureFixture[str], purpose: str
 ) -> None:
     def grants(*policies: str) -> set[str]:
         return {
@@ -117,8 +128,8 @@ def test_snapshot_policy_equals_what_kage_prints(
     cluster, file = _state(account)["outputs"]["cluster"]["value"], tmp_path / "cluster.toml"
     file.write_text(cluster["cluster_toml"])
     place = ("--account", "123456789012", "--region", REGION)
-    assert main(["--config", str(file), "iam-policy", "--with-snapshots", *place]) == 0
-    assert grants(cluster["policy"], cluster["policies"]["snapshots"]) == grants(capsys.readouterr().out)
+    assert main(["--config", str(file), "iam-policy", f"--with-{purpose}", *place]) == 0
+    assert grants(cluster["policy"], cluster["policies"][purpose]) == grants(capsys.readouterr().out)
 
 
 def test_first_boot_may_initialise_a_volume_only_with_its_first_instance(account: Account) -> None:
@@ -129,20 +140,52 @@ def test_first_boot_may_initialise_a_volume_only_with_its_first_instance(account
     assert _new_disk(_planned(account, f"-replace={address}")[address]["after"]["user_data_base64"]) is None
 
 
-def test_only_a_new_cluster_replicates_over_the_second_interface(account: Account) -> None:
-    """The state of an earlier version lacks the `comm_path` key and the tags that this version sets."""
-    state, key = _state(account), 'comm_path = "replication"\n'
-    assert key in state["outputs"]["cluster"]["value"]["cluster_toml"]
+def test_only_a_new_cluster_gets_the_new_defaults(account: Account) -> None:
+    """A released state has other user data, no tags, no doctor policy, and data volumes without an index."""
+    state = _state(account)
+    config = state["outputs"]["cluster"]["value"]["cluster_toml"]
+    for new, released in (
+        ('comm_path = "replication"\n', ""),
+        ('preset = "conservative"', 'preset = "balanced"'),
+        ('kit = "ip"\ndepends_on = ["fs-data"]', 'kit = "ip"\ndepends_on = ["route-vip"]'),
+        ('kit = "route"\ndepends_on = ["ip-vip"]', 'kit = "route"\ndepends_on = ["fs-data"]'),
+    ):
+        assert new in config
+        config = config.replace(new, released)
+    remove_new_tags(state)
+    state["resources"] = [resource for resource in state["resources"] if resource["name"] != "doctor"]
     for resource in state["resources"]:
-        for attributes in (instance["attributes"] for instance in resource["instances"]):
-            for tags in filter(None, map(attributes.get, ("tags", "tags_all"))):
-                tags.pop("kagemusha:replication-path", None)
-                tags.pop("kagemusha:planned", None)
+        for instance in resource["instances"]:
             if resource["name"] == "config":
-                attributes["value"] = attributes["value"].replace(key, "")
+                instance["attributes"]["value"] = config
+            elif resource["name"] == "data":
+                del instance["index_key"]
+            elif resource["type"] == "aws_instance":
+                instance["attributes"]["user_data_base64"] = base64.b64encode(b"#cloud-config\n").decode()
     (account.folder / "earlier.tfstate").write_text(json.dumps(state))
     planned = _planned(account, "-state=earlier.tfstate")
-    assert [address for address, change in planned.items() if change["actions"] != ["no-op"]] == []
+    assert {
+        address: change["actions"] for address, change in planned.items() if change["actions"] != ["no-op"]
+    } == {f'module.cluster.aws_iam_role_policy.doctor["{node}"]': ["create"] for node in ("db-01", "db-02")}
+
+
+def test_timing_timeouts_and_announcements_reach_the_agent(account: Account) -> None:
+    config = parse(_state(account)["outputs"]["cluster"]["value"]["cluster_toml"], Path("/c.toml"), kits())
+    assert config.cluster.heartbeat == Heartbeat(interval_ms=1_250, dead_after_ms=30_000)
+    assert tomllib.loads(config.text)["aws"] == {
+        "region": REGION,
+        "read_timeout": "5s",
+        "announcements": "move",
+    }
+
+
+def test_plan_refuses_to_drop_the_mirror_or_to_write_inconsistent_timing(account: Account) -> None:
+    account.configure({"db-01": LARGER, "db-02": LARGER}, data=None, timing={"dead_after": "3s"}, **IMAGE)
+    with pytest.raises(tool.TerraformError):
+        account.plan_actions()
+    output = (account.folder / "plan.log").read_text()
+    assert "data = null would destroy its data volumes" in output
+    assert "dead_after (3000 ms) must be at least three times heartbeat_interval (1250 ms)" in output
 
 
 def test_pending_dependency_and_shared_instance_type_change_no_instance(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 import stat
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -23,6 +24,9 @@ from tests.terraform.lab import ACCOUNT, NEW_RESOURCE_NAMES, OPERATOR, Terraform
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
+NFS_PORT = 2049
+# The lab's cluster.toml as release 7f8967e2 renders it, without the IDs of route tables and volumes.
+RELEASED_CONFIG = Path(__file__).with_name("released_lab.toml")
 # A program that tries permitted and forbidden calls, and prints "allowed" or the error code for each.
 ATTEMPT = """
 from botocore.exceptions import ClientError
@@ -106,6 +110,20 @@ def test_generated_config_is_valid_and_policy_matches_kage_iam_policy(
     assert all(each in made.outputs["cluster_toml"] for each in made.world.route_tables)
 
 
+def test_new_lab_is_conservative_and_exports_data_to_app_instances(made: TerraformLab) -> None:
+    config = tomllib.loads(made.outputs["cluster_toml"])
+    resources = config["hierarchy"]["groupware"]["resource"]
+    assert config["cluster"]["preset"] == "conservative"
+    assert [resources[tag]["depends_on"] for tag in ("route-vip", "ip-vip")] == [["ip-vip"], ["nfs-dir1"]]
+    assert resources["nfs-dir1"]["exports"] == ["/mnt/DIR1/share 10.0.1.0/24(rw) 10.0.4.0/24(rw)"]
+    node, app = (
+        {file["path"]: file["content"] for file in made.user_data(host)["write_files"]}
+        for host in ("db-01", "app-a")
+    )
+    assert json.loads(node["/etc/kagemusha/first-boot.json"])["required"] == ["nfs-kernel-server"]
+    assert "What=10.1.0.10:/mnt/DIR1/share\n" in app["/etc/systemd/system/mnt-share.mount"]
+
+
 def test_nodes_share_key_that_is_absent_from_state_and_user_data(made: TerraformLab) -> None:
     files = [made.disk(node) / "etc/cluster.key" for node in NODES]
     assert len({file.read_text() for file in files}) == 1
@@ -135,7 +153,8 @@ def test_nodes_may_send_tickle_acks_to_exactly_the_client_ranges(made: Terraform
         for resource in state["resources"]
         if (resource["type"], resource["name"]) == ("aws_security_group", "nodes")
     )
-    (clients,) = (rule for rule in group["ingress"] if rule["cidr_blocks"])
+    clients, nfs_clients = (rule for rule in group["ingress"] if rule["cidr_blocks"])
+    assert clients["cidr_blocks"] == nfs_clients["cidr_blocks"]
     (tickles,) = (rule for rule in group["egress"] if rule["to_port"] == 65_535)
     assert (tickles["protocol"], tickles["from_port"]) == ("tcp", 32_768)
     assert sorted(tickles["cidr_blocks"]) == sorted(clients["cidr_blocks"])
@@ -197,8 +216,23 @@ def test_new_settings_affect_only_explicitly_replaced_node(made: TerraformLab) -
 
 
 def test_state_from_before_cluster_module_migrates_without_replacement(made: TerraformLab) -> None:
-    planned = made.plan_actions(f"-state={made.write_legacy_state()}")
-    assert set(planned.values()) <= {"create", "move"}, planned
+    """Only what a new lab has in addition differs, because the earlier state is derived from a new one."""
+    planned = made.plan_actions(f"-state={made.write_legacy_state()}", "-out=earlier.plan")
+    assert set(planned.values()) <= {"create", "move", "update"}, planned
+    assert {address for address, how in planned.items() if how == "update"} == {
+        "aws_security_group.app",
+        "module.cluster.aws_security_group.nodes",
+        "module.cluster.aws_ssm_parameter.config",
+    }
+    shown = json.loads(made.terraform("show", "-json", "earlier.plan"))
+    after = {item["address"]: item["change"]["after"] for item in shown["resource_changes"]}
+    for group, rules in (
+        ("aws_security_group.app", "egress"),
+        ("module.cluster.aws_security_group.nodes", "ingress"),
+    ):
+        assert NFS_PORT not in {rule["to_port"] for rule in after[group][rules]}
+    config = after["module.cluster.aws_ssm_parameter.config"]["value"]
+    assert re.sub(r"(rtb-|_vol)[0-9a-f]+", r"\1ID", config) == RELEASED_CONFIG.read_text()
     assert {
         re.sub(r"\[[^]]*\]", "", each).rpartition(".")[2] for each, how in planned.items() if how == "create"
     } == NEW_RESOURCE_NAMES

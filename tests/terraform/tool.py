@@ -21,7 +21,7 @@ from tests.machines.machine import PROJECT
 PROVIDER = "registry.terraform.io/hashicorp/aws"
 MIRROR_VARIABLE = "TF_PROVIDER_MIRROR"
 MODULES = ("cluster", "network", "node", "arbiter", "cluster_key", "observability")
-ROOTS = ("lab", "examples/existing-vpc")
+ROOTS = ("lab", "examples/existing-vpc", "examples/efs")
 MAJORS = {"5": "~> 5.100", "6": "~> 6.0"}  # The supported major versions of the AWS provider.
 TIMEOUT_S = 300.0
 LOCK = ".terraform.lock.hcl"
@@ -175,6 +175,6 @@ def transitive_dependencies(graph: str) -> dict[str, set[str]]:
 
 
 def folders(root: Path) -> Iterator[Path]:
-    """Yield the directories of all modules, of the lab and of the example."""
+    """Yield the directories of all modules, of the lab and of the examples."""
     yield from (root / "modules" / name for name in MODULES)
     yield from (root / name for name in ROOTS)

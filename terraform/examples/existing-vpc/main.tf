@@ -15,6 +15,7 @@ module "cluster" {
   client_ranges   = var.client_ranges
   client_ports    = [5432]
   package         = var.package
+  preset          = var.preset
 
   data_volume_gib        = var.data_volume_gib
   data_volume_iops       = var.data_volume_iops

@@ -34,6 +34,12 @@ variable "package" {
   type        = object({ source = string, sha256 = string })
 }
 
+variable "preset" {
+  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and one that an earlier version of the module created keeps balanced."
+  type        = string
+  default     = null
+}
+
 variable "data_volume_gib" {
   description = "The size of each node's data volume in GiB."
   type        = number

@@ -2,25 +2,37 @@
 
 locals {
   replication_path = coalesce(var.replication_path, try(aws_security_group.nodes.tags["kagemusha:replication-path"], "cluster"))
+  # A cluster that an earlier version of this module created lacks these tags, and keeps its earlier defaults.
+  preset                  = coalesce(var.preset, try(aws_security_group.nodes.tags["kagemusha:preset"], "balanced"))
+  address_waits_for_route = coalesce(var.address_waits_for_route, try(aws_security_group.nodes.tags["kagemusha:address-waits-for-route"], "true") == "true")
+  created_with_mirror     = try(aws_security_group.nodes.tags["kagemusha:mirror"], "true") == "true"
+
+  top = compact([var.top != null && var.top != "" ? var.top : try("fs-${var.data.name}", "")])
   cluster_toml = templatefile("${path.module}/cluster.toml.tftpl", {
-    name             = var.name
-    region           = data.aws_region.current.id
-    preset           = var.preset
-    replaced         = var.replaced
-    hierarchy        = var.hierarchy
-    resources        = var.resources == "" ? "" : "${trimspace(var.resources)}\n\n"
-    top              = coalesce(var.top, "fs-${var.data.name}")
-    data             = var.data
-    addresses        = { for name, each in module.node : name => each.addresses }
-    virtual_ip       = var.virtual_ip
-    device           = var.device
-    own_devices      = { for name, each in var.nodes : name => each.device if each.device != null }
-    arbiter          = module.arbiter.table
-    route_tables     = values(var.route_table_ids)
-    disks            = { for name, each in module.node : name => each.data_disk }
-    replication_path = local.replication_path
-    topic            = module.observability.topic_arn
-    metric_namespace = module.observability.namespace
+    name   = var.name
+    region = data.aws_region.current.id
+    preset = local.preset
+    timing = var.timing
+    aws = merge(
+      { for phase, timeout in var.api_timeouts : "${phase}_timeout" => timeout },
+      { for reaction in compact([var.announcements]) : "announcements" => reaction },
+    )
+    address_depends_on = local.address_waits_for_route ? tolist(["route-vip"]) : local.top
+    replaced           = var.replaced
+    hierarchy          = var.hierarchy
+    resources          = var.resources == "" ? "" : "${trimspace(var.resources)}\n\n"
+    route_depends_on   = local.address_waits_for_route ? local.top : tolist(["ip-vip"])
+    data               = var.data
+    addresses          = { for name, each in module.node : name => each.addresses }
+    virtual_ip         = var.virtual_ip
+    device             = var.device
+    own_devices        = { for name, each in var.nodes : name => each.device if each.device != null }
+    arbiter            = module.arbiter.table
+    route_tables       = values(var.route_table_ids)
+    disks              = { for name, each in module.node : name => each.data_disk }
+    replication_path   = local.replication_path
+    topic              = module.observability.topic_arn
+    metric_namespace   = module.observability.namespace
   })
   # This policy equals the output of `kage iam-policy` for cluster.toml, except for white space; a test compares the
   # two. It names each resource that the agents may change, and uses `*` only for actions without resource-level
@@ -75,6 +87,14 @@ resource "aws_ssm_parameter" "config" {
     precondition {
       condition     = length(local.cluster_toml) <= 4096
       error_message = "cluster.toml exceeds the 4096-byte limit of a standard parameter. Shorten the comments in `resources`."
+    }
+    precondition {
+      condition     = local.has_mirror == local.created_with_mirror
+      error_message = "This cluster was created ${local.created_with_mirror ? "with a mirror, and data = null would destroy its data volumes" : "without a mirror, and its nodes are not set up for one"}. Restore the previous value of `data`, or create another cluster."
+    }
+    precondition {
+      condition     = local.timing_ms.dead_after >= 3 * local.timing_ms.heartbeat_interval
+      error_message = "dead_after (${local.timing_ms.dead_after} ms) must be at least three times heartbeat_interval (${local.timing_ms.heartbeat_interval} ms). Set both in `timing`, or choose another preset."
     }
   }
 }

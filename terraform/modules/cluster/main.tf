@@ -1,8 +1,9 @@
 # A cluster in an existing VPC: the nodes, the routes to the virtual IP, the arbiter, the cluster key and the alarms.
 
 locals {
-  names = sort(keys(var.nodes))
-  files = { config = "cluster.toml", key = "cluster.key" }
+  names      = sort(keys(var.nodes))
+  has_mirror = var.data != null
+  files      = { config = "cluster.toml", key = "cluster.key" }
   # The names and ARNs are constructed, because a reference to the resources would be a dependency cycle: cluster.toml
   # contains the nodes' volume IDs, and the nodes' roles contain the parameters' ARNs.
   parameters = {
@@ -103,6 +104,7 @@ module "node" {
   image_id                      = coalesce(each.value.image_id, local.images[local.types[each.key]])
   instance_type                 = local.types[each.key]
   root_volume_gib               = var.root_volume_gib
+  data_volume                   = local.has_mirror
   data_volume_gib               = coalesce(each.value.data_volume_gib, var.data_volume_gib)
   data_volume_iops              = var.data_volume_iops
   data_volume_throughput        = var.data_volume_throughput
@@ -115,7 +117,9 @@ module "node" {
   key_name                      = var.key_name
   proxy                         = var.proxy
   files                         = var.files
-  folders                       = [var.data.mount_point]
+  folders                       = concat(var.data[*].mount_point, var.folders)
+  distribution_packages         = var.distribution_packages
+  disabled_units                = var.disabled_units
   iam_role_path                 = var.iam_role_path
   iam_role_permissions_boundary = var.iam_role_permissions_boundary
   iam_instance_profile          = var.iam_instance_profile
@@ -182,7 +186,7 @@ resource "terraform_data" "protection" {
 
   depends_on = [
     module.node, module.arbiter, module.cluster_key, module.observability, aws_route.virtual_ip, aws_ssm_parameter.config,
-    aws_iam_role_policy.snapshots,
+    aws_iam_role_policy.snapshots, aws_iam_role_policy.doctor,
   ]
 
   provisioner "local-exec" {

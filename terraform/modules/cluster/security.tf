@@ -5,11 +5,10 @@ locals {
   ports = { comm = 7400, mirror = 10809 }
   # Port 80 is for the distribution's signed packages, and port 443 for the AWS APIs and Session Manager.
   outward = { http = 80, https = 443 }
-  between = {
-    Heartbeats   = { protocol = "udp", port = local.ports.comm }
-    Messages     = { protocol = "tcp", port = local.ports.comm }
-    "The mirror" = { protocol = "tcp", port = local.ports.mirror }
-  }
+  between = merge({
+    Heartbeats = { protocol = "udp", port = local.ports.comm }
+    Messages   = { protocol = "tcp", port = local.ports.comm }
+  }, local.has_mirror ? { "The mirror" = { protocol = "tcp", port = local.ports.mirror } } : {})
   proxy_port = try([tonumber(regex(":([0-9]+)/?$", var.proxy.url)[0])], [])
 }
 
@@ -17,12 +16,21 @@ resource "aws_security_group" "nodes" {
   name        = "${var.name}-nodes"
   description = "Between the nodes, and from the clients of the virtual IP"
   vpc_id      = var.vpc_id
-  tags        = { Name = "${var.name}-nodes", "kagemusha:replication-path" = "replication" }
+  tags = {
+    Name                                = "${var.name}-nodes"
+    "kagemusha:replication-path"        = "replication"
+    "kagemusha:preset"                  = "conservative"
+    "kagemusha:address-waits-for-route" = "false"
+    "kagemusha:mirror"                  = tostring(local.has_mirror)
+  }
 
   lifecycle {
-    # Only a new cluster gets this tag. It records the default of replication_path, so that a later default does not
-    # change the cluster.toml of an existing cluster.
-    ignore_changes = [tags["kagemusha:replication-path"]]
+    # Only a new cluster gets these tags. They record whether it has a mirror, and the defaults at its creation, so that a
+    # later default does not change the cluster.toml of an existing cluster.
+    ignore_changes = [
+      tags["kagemusha:replication-path"], tags["kagemusha:preset"], tags["kagemusha:address-waits-for-route"],
+      tags["kagemusha:mirror"],
+    ]
   }
 
   dynamic "ingress" {

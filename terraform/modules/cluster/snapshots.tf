@@ -11,7 +11,7 @@ locals {
         Sid      = "Backup"
         Effect   = "Allow"
         Action   = ["ec2:CreateSnapshot"]
-        Resource = sort(concat([local.any_snapshot], [for node in module.node : "${local.own_arn.ec2}:volume/${node.data_volume_id}"]))
+        Resource = sort(concat([local.any_snapshot], [for node in module.node : "${local.own_arn.ec2}:volume/${node.data_volume_id}" if local.has_mirror]))
       },
       {
         Sid       = "KeepBackup"

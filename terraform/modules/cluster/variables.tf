@@ -83,19 +83,19 @@ variable "hierarchy" {
 }
 
 variable "resources" {
-  description = "The hierarchy's resources between the filesystem and the virtual IP, as [hierarchy.HIERARCHY.resource.NAME] tables of cluster.toml. The lowest resource must depend on fs-DATA, where DATA is data.name."
+  description = "The hierarchy's resources between the filesystem and the virtual IP, as [hierarchy.HIERARCHY.resource.NAME] tables of cluster.toml. With a mirror, the lowest resource must depend on fs-DATA, where DATA is data.name."
   type        = string
   default     = ""
 }
 
 variable "top" {
-  description = "The name of the resource in `resources` that the virtual IP depends on. If null, the virtual IP depends directly on the filesystem."
+  description = "The name of the resource in `resources` that the virtual IP depends on. If null, the virtual IP depends directly on the mirror's filesystem, or on nothing without a mirror."
   type        = string
   default     = null
 }
 
 variable "data" {
-  description = "The name of the mirror, and the mount point of its filesystem."
+  description = "The name of the mirror, and the mount point of its filesystem. Set null for a cluster without a mirror or data volumes. An existing cluster cannot gain or lose its mirror."
   type        = object({ name = string, mount_point = string })
   default     = { name = "data", mount_point = "/srv/data" }
 }
@@ -128,6 +128,24 @@ variable "proxy" {
   description = "An HTTP proxy for the nodes' requests to AWS and to package repositories, or null for none. except lists the names and addresses that bypass the proxy."
   type        = object({ url = string, except = optional(list(string), []) })
   default     = null
+}
+
+variable "distribution_packages" {
+  description = "Additional packages to install from the distribution's repositories at the first boot, such as nfs-common. The first boot fails if one of them is unavailable. Applies only when a node is created."
+  type        = list(string)
+  default     = []
+}
+
+variable "disabled_units" {
+  description = "The systemd units to stop and disable after distribution_packages are installed, because the agent starts their services, such as nfs-server.service. Applies only when a node is created."
+  type        = list(string)
+  default     = []
+}
+
+variable "folders" {
+  description = "Additional directories to create at the first boot, such as the mount points in `resources`."
+  type        = list(string)
+  default     = []
 }
 
 variable "files" {
@@ -208,6 +226,17 @@ variable "snapshots" {
   description = "Whether the nodes may run `kage mirror snapshot` for the mirror that `data` defines."
   type        = bool
   default     = false
+
+  validation {
+    condition     = !var.snapshots || var.data != null
+    error_message = "snapshots needs a mirror, but data is null."
+  }
+}
+
+variable "doctor" {
+  description = "Whether the nodes may make the read-only EC2 calls that `kage doctor` needs."
+  type        = bool
+  default     = true
 }
 
 variable "kms_key_id" {
@@ -217,14 +246,61 @@ variable "kms_key_id" {
 }
 
 variable "preset" {
-  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s)."
+  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and one that an earlier version of the module created keeps balanced."
   type        = string
-  default     = "balanced"
+  default     = null
 
   validation {
-    condition     = contains(["fast", "balanced", "conservative"], var.preset)
-    error_message = "preset must be fast, balanced or conservative."
+    condition     = contains(["fast", "balanced", "conservative"], coalesce(var.preset, "conservative"))
+    error_message = "preset must be null, fast, balanced or conservative."
   }
+}
+
+variable "timing" {
+  description = "Durations for the [cluster] table, such as { dead_after = \"30s\" }. The keys are heartbeat_interval and dead_after, which override the preset, and takeover_margin, arbiter_silence and startup_grace."
+  type        = map(string)
+  default     = {}
+  nullable    = false
+
+  validation {
+    condition = try(alltrue([
+      for key, ms in { for key, value in var.timing : key => regex(local.duration, value)[0] * local.unit_ms[regex(local.duration, value)[1]] } :
+      ms >= local.timing_range_ms[key][0] && ms <= local.timing_range_ms[key][1]
+    ]), false)
+    error_message = "Each value of timing must be an integer with the unit ms, s, min or h, such as \"5s\". The keys and their ranges are: ${join(", ", [for key, range in local.timing_range_ms : "${key} (${range[0]} to ${range[1]} ms)"])}."
+  }
+}
+
+variable "api_timeouts" {
+  description = "The agents' timeouts for AWS API calls, such as { connect = \"2s\", read = \"5s\" }. They set connect_timeout and read_timeout in the [aws] table."
+  type        = map(string)
+  default     = {}
+  nullable    = false
+
+  validation {
+    condition = try(alltrue([
+      for key, ms in { for key, value in var.api_timeouts : key => regex(local.duration, value)[0] * local.unit_ms[regex(local.duration, value)[1]] } :
+      ms >= local.api_timeout_range_ms[key][0] && ms <= local.api_timeout_range_ms[key][1]
+    ]), false)
+    error_message = "Each value of api_timeouts must be an integer with the unit ms, s, min or h, such as \"5s\". The keys and their ranges are: ${join(", ", [for key, range in local.api_timeout_range_ms : "${key} (${range[0]} to ${range[1]} ms)"])}."
+  }
+}
+
+variable "announcements" {
+  description = "The reaction when AWS announces a reboot, retirement or Spot interruption of a node: ask creates a task for an operator, move moves the node's services, and null ignores the announcement."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = contains(["ask", "move"], coalesce(var.announcements, "ask"))
+    error_message = "announcements must be null, ask or move."
+  }
+}
+
+variable "address_waits_for_route" {
+  description = "Whether a node adds the virtual IP only after EC2 has confirmed the routes, which lengthens a takeover while the API is slow. If null, a new cluster does not wait, and one that an earlier version of the module created keeps waiting."
+  type        = bool
+  default     = null
 }
 
 variable "emails" {

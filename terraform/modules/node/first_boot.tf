@@ -3,18 +3,22 @@
 
 locals {
   programs = "${path.module}/files"
-  # Function docstrings are stripped from the programs, which leaves more of the 16 KiB user data limit for `files`.
+  # Function docstrings and comments are stripped from the programs, which leaves more of the 16 KiB user data limit for
+  # `files`.
+  comment   = "/ +# .*/"
   docstring = "/(?s)(\\n *def [^\\n]*:\\n) +\"\"\".*?\"\"\"\\n/"
   user_data = join("\n", ["#cloud-config", yamlencode({
     hostname          = var.name
     preserve_hostname = false
+    # On RHEL and Amazon Linux, cloud-init would otherwise name the host after EC2's FQDN, ip-….compute.internal.
+    prefer_fqdn_over_hostname = false
     write_files = concat(
       [for path, content in var.files : { path = path, permissions = "0755", content = content }],
       [for path, content in merge(local.settings, local.proxy) : { path = path, permissions = "0644", content = content }],
       [for name in ["configure", "first_boot"] : {
         path        = "/usr/local/sbin/kagemusha-${replace(name, "_", "-")}"
         permissions = "0755"
-        content     = replace(file("${local.programs}/kagemusha_${name}.py"), local.docstring, "$1")
+        content     = replace(replace(file("${local.programs}/kagemusha_${name}.py"), local.docstring, "$1"), local.comment, "")
       }],
       [{
         path        = "/usr/local/share/keyrings/amazon-ssm-agent.gpg"
@@ -37,7 +41,7 @@ locals {
   })])
   settings = {
     "/etc/systemd/network/05-kagemusha-second.network" = local.second_interface.network
-    "/etc/modules-load.d/kagemusha.conf"               = "softdog\nnbd\nraid1\n"
+    "/etc/modules-load.d/kagemusha.conf"               = var.data_volume ? "softdog\nnbd\nraid1\n" : "softdog\n"
     "/etc/systemd/system/kagemusha-first-boot.service" = file("${local.programs}/kagemusha-first-boot.service")
     "/etc/kagemusha/first-boot.json" = jsonencode({
       region    = data.aws_region.current.id
@@ -46,6 +50,9 @@ locals {
       ssm_agent = var.ssm_agent
       folders   = var.folders
       new_disk  = local.new_disk
+      mirror    = var.data_volume
+      required  = var.distribution_packages
+      disabled  = var.disabled_units
     })
     "/etc/kagemusha/parameters.json" = jsonencode({
       region        = data.aws_region.current.id

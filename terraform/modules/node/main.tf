@@ -1,14 +1,15 @@
-# One cluster node: an EC2 instance with two network interfaces and an encrypted volume for its replica of the data.
+# One cluster node: an EC2 instance with two network interfaces and, by default, an encrypted volume for its replica of
+# the data.
 
 locals {
   interface_ids = [aws_network_interface.first.id, aws_network_interface.second.id]
-  data_disk     = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_${replace(aws_ebs_volume.data.id, "-", "")}"
+  data_disk     = var.data_volume ? "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_${replace(aws_ebs_volume.data[0].id, "-", "")}" : null
 
   # The first boot may initialise the data volume only if the same plan created it, empty, and the instance. A volume
   # that an earlier plan created, or that was imported, may hold data.
   new_disk = alltrue([
-    try(aws_ebs_volume.data.tags["kagemusha:planned"], "") == plantimestamp(),
-    length(compact([aws_ebs_volume.data.snapshot_id])) == 0,
+    try(aws_ebs_volume.data[0].tags["kagemusha:planned"], "") == plantimestamp(),
+    length(compact(aws_ebs_volume.data[*].snapshot_id)) == 0,
   ]) ? local.data_disk : null
 }
 
@@ -97,6 +98,8 @@ resource "aws_instance" "this" {
 }
 
 resource "aws_ebs_volume" "data" {
+  count = var.data_volume ? 1 : 0
+
   availability_zone = var.zone
   size              = var.data_volume_gib
   type              = "gp3"
@@ -119,8 +122,10 @@ resource "aws_ebs_volume" "data" {
 }
 
 resource "aws_volume_attachment" "data" {
+  count = var.data_volume ? 1 : 0
+
   device_name = "/dev/sdf"
-  volume_id   = aws_ebs_volume.data.id
+  volume_id   = aws_ebs_volume.data[0].id
   instance_id = aws_instance.this.id
 
   # A volume that the mirror is using cannot be detached, so destroy would time out on a running instance.
@@ -128,8 +133,8 @@ resource "aws_volume_attachment" "data" {
 
   lifecycle {
     precondition {
-      condition     = aws_ebs_volume.data.availability_zone == var.zone
-      error_message = "The data volume of ${var.name} is in ${aws_ebs_volume.data.availability_zone}, but its new subnets are in ${var.zone}. A volume cannot move between zones. Use subnets in the volume's zone, or add another node in the new zone."
+      condition     = aws_ebs_volume.data[0].availability_zone == var.zone
+      error_message = "The data volume of ${var.name} is in ${aws_ebs_volume.data[0].availability_zone}, but its new subnets are in ${var.zone}. A volume cannot move between zones. Use subnets in the volume's zone, or add another node in the new zone."
     }
   }
 }

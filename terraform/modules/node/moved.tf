@@ -1,4 +1,4 @@
-# Resource addresses in states that were written before the variable `iam_instance_profile` was added.
+# Resource addresses in states that were written before the variables `iam_instance_profile` and `data_volume` were added.
 
 moved {
   from = aws_iam_role.this
@@ -28,4 +28,14 @@ moved {
 moved {
   from = aws_iam_instance_profile.this
   to   = aws_iam_instance_profile.this[0]
+}
+
+moved {
+  from = aws_ebs_volume.data
+  to   = aws_ebs_volume.data[0]
+}
+
+moved {
+  from = aws_volume_attachment.data
+  to   = aws_volume_attachment.data[0]
 }

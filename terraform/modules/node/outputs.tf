@@ -14,13 +14,13 @@ output "addresses" {
 }
 
 output "data_disk" {
-  description = "The stable device path of the data volume on the node, for use as the mirror's disk."
+  description = "The stable device path of the data volume on the node, for use as the mirror's disk, or null without a data volume."
   value       = local.data_disk
 }
 
 output "data_volume_id" {
-  description = "The ID of the data volume."
-  value       = aws_ebs_volume.data.id
+  description = "The ID of the data volume, or null without one."
+  value       = one(aws_ebs_volume.data[*].id)
 }
 
 output "role_name" {

@@ -104,6 +104,13 @@ variable "root_volume_gib" {
   }
 }
 
+variable "data_volume" {
+  description = "Whether the node gets a data volume and the packages that a mirror needs. Changing it to false destroys the volume."
+  type        = bool
+  default     = true
+  nullable    = false
+}
+
 variable "data_volume_gib" {
   description = "The size in GiB of the volume that holds this node's replica of the data."
   type        = number
@@ -227,6 +234,28 @@ variable "proxy" {
   validation {
     condition     = var.proxy == null || can(regex("^https?://[^\\s'\"]+$", join("", concat([var.proxy.url], var.proxy.except))))
     error_message = "proxy must be null, or have a url of the form http://HOST:PORT. Neither url nor except may contain spaces or quotes."
+  }
+}
+
+variable "distribution_packages" {
+  description = "Additional packages to install from the distribution's repositories at the first boot, such as nfs-common. The first boot fails if one of them is unavailable. Applies only when a node is created."
+  type        = list(string)
+  default     = []
+
+  validation {
+    condition     = alltrue([for name in var.distribution_packages : can(regex("^[A-Za-z0-9][A-Za-z0-9@+._-]*$", name))])
+    error_message = "Each entry of distribution_packages must be a single name, such as nfs-common."
+  }
+}
+
+variable "disabled_units" {
+  description = "The systemd units to stop and disable after distribution_packages are installed, because the agent starts their services, such as nfs-server.service. Applies only when a node is created."
+  type        = list(string)
+  default     = []
+
+  validation {
+    condition     = alltrue([for name in var.disabled_units : can(regex("^[A-Za-z0-9][A-Za-z0-9@+._-]*$", name))])
+    error_message = "Each entry of disabled_units must be a single name, such as nfs-server.service."
   }
 }
 

@@ -59,8 +59,8 @@ def main(arguments: list[str]) -> None:
     therefore waits for nothing except dpkg's lock, and leaves installed packages unchanged. It needs only
     Python 3.9 and its standard library, because an image may have nothing else.
 
-    This file is part of the instance's user data, which is limited to 16 KiB. Function docstrings are
-    stripped from a node's copy (see first_boot.tf), so put longer explanations there rather than in comments.
+    This file is part of the instance's user data, which is limited to 16 KiB. Function docstrings and
+    comments are stripped from a node's copy (see first_boot.tf).
     """
     try:
         packages = package_manager(Path("/etc/os-release").read_text())
@@ -73,7 +73,7 @@ def main(arguments: list[str]) -> None:
             install_ssm_agent(packages, settings)
         elif arguments:
             install(packages, arguments[0], arguments[1], settings)
-            install_nbdkit_if_needed(packages)
+            install_nbdkit_if_needed(packages, settings)
         else:
             first_boot(packages, settings)
     except SetupError as error:
@@ -103,14 +103,18 @@ def first_boot(packages: Apt | Dnf, settings: dict[str, Any]) -> None:
 
 
 def set_up_agent(packages: Apt | Dnf, settings: dict[str, Any]) -> None:
-    """Install the mirror's prerequisites and the agent, fetch its configuration and key, and start it."""
-    install_for_mirrors(packages, *MIRROR)
-    prepare_mirrors(packages.mdadm)
+    """Install the required packages and the agent, fetch its configuration and key, and start it."""
+    if settings.get("mirror", True):
+        install_required(packages, *MIRROR)
+        prepare_mirrors(packages.mdadm)
+    install_required(packages, *settings.get("required", ()))
+    for unit in settings.get("disabled", ()):
+        run("systemctl", "disable", "--now", unit)
     if not packages.has("kagemusha"):
         if not settings["package"]:
             raise SetupError("the image has no kagemusha package, and `package` is not set")
         install(packages, settings["package"]["source"], settings["package"]["sha256"], settings)
-    install_nbdkit_if_needed(packages)
+    install_nbdkit_if_needed(packages, settings)
     if not has_configuration():
         log("fetching cluster.toml and the cluster key")
         run("kagemusha-configure")
@@ -119,19 +123,20 @@ def set_up_agent(packages: Apt | Dnf, settings: dict[str, Any]) -> None:
     run("systemctl", "enable", "--now", "kagemusha.service")
 
 
-def install_for_mirrors(packages: Apt | Dnf, *names: str) -> None:
-    """Install the named distribution packages that are missing, and warn about any that are unavailable."""
+def install_required(packages: Apt | Dnf, *names: str) -> None:
+    """Install the named distribution packages that are missing. Raise SetupError if one is unavailable."""
     if missing := [name for name in names if not packages.has(name)]:
         log(f"installing {', '.join(missing)}")
         packages.install(*missing)
         if missing := [name for name in missing if not packages.has(name)]:
-            log(f"the distribution has no {', '.join(missing)}, which a mirror needs")
+            remedy = "Check the name, enable a repository that has it, or add it to the image"
+            raise SetupError(f"required package not installed: {', '.join(missing)}. {remedy}")
 
 
-def install_nbdkit_if_needed(packages: Apt | Dnf) -> None:
-    """Install nbdkit if the agent's package suggests it, as the packages of earlier releases do."""
-    if "nbdkit" in output(*packages.suggestions, "kagemusha"):
-        install_for_mirrors(packages, "nbdkit")
+def install_nbdkit_if_needed(packages: Apt | Dnf, settings: dict[str, Any]) -> None:
+    """Install nbdkit for a mirror if the agent's package suggests it, as those of earlier releases do."""
+    if settings.get("mirror", True) and "nbdkit" in output(*packages.suggestions, "kagemusha"):
+        install_required(packages, "nbdkit")
 
 
 def initialise(disk: str | None) -> None:
@@ -287,11 +292,8 @@ class Dnf:
         return output("rpm", "--query", package) != ""
 
     def install(self, *packages: str) -> None:
-        """Install packages from the distribution's repositories, and skip any that are unavailable.
-
-        `kage check` reports a skipped package if the configuration needs it.
-        """
-        run(*self._install, "--setopt=strict=0", *packages)
+        """Install packages from the distribution's repositories."""
+        run(*self._install, *packages)
 
     def install_file(self, file: str) -> None:
         """Install a package file. Use the repositories only if the installation fails without them."""

@@ -39,6 +39,10 @@ variables {
 
 run "default_node_has_expected_interfaces_volumes_and_policies" {
   assert {
+    condition     = yamldecode(local.user_data).hostname == "db-01" && !yamldecode(local.user_data).prefer_fqdn_over_hostname
+    error_message = "cloud-init must name the host after the node, also on systems that prefer EC2's FQDN."
+  }
+  assert {
     condition     = aws_instance.this.metadata_options[0].http_tokens == "required" && aws_instance.this.metadata_options[0].http_put_response_hop_limit == 1
     error_message = "The instance must require IMDSv2, with a hop limit of 1."
   }
@@ -47,7 +51,7 @@ run "default_node_has_expected_interfaces_volumes_and_policies" {
     error_message = "The first interface must have the source/destination check disabled, to receive packets for the virtual IP."
   }
   assert {
-    condition     = aws_instance.this.root_block_device[0].encrypted && aws_ebs_volume.data.encrypted
+    condition     = aws_instance.this.root_block_device[0].encrypted && aws_ebs_volume.data[0].encrypted
     error_message = "Both volumes must be encrypted."
   }
   assert {
@@ -235,7 +239,7 @@ run "data_volume_uses_requested_iops_and_throughput" {
     data_volume_throughput = 1000
   }
   assert {
-    condition     = aws_ebs_volume.data.iops == 16000 && aws_ebs_volume.data.throughput == 1000
+    condition     = aws_ebs_volume.data[0].iops == 16000 && aws_ebs_volume.data[0].throughput == 1000
     error_message = "The data volume must have the requested IOPS and throughput."
   }
 }
