@@ -112,6 +112,7 @@ nav:
       - Failure handling: docs/explanation/failures.md
       - How clients notice a move: docs/explanation/client-connections.md
       - Quorum and the arbiter: docs/explanation/quorum.md
+      - Availability-zone outages: docs/explanation/zone-outages.md
       - Planned stops: docs/explanation/planned-stops.md
       - Fencing: docs/explanation/fencing.md
       - Data replication: docs/explanation/replication.md

@@ -18,11 +18,13 @@ from agent.aws.session import METADATA_TIMEOUT_S
 from agent.config.model import Config
 from agent.config.schema.fencing import Ec2Level
 from agent.core.ids import NodeId
-from agent.doctor import account, host, limits, networks, role
+from agent.doctor import account, host, limits, networks, role, zone_outages
 from agent.doctor.cloud import Cloud
 from agent.doctor.collect import describe_cloud
 from agent.doctor.contract import DoctorVerdict, FactUnavailableError, require_fact, unknown
 from agent.doctor.host import Host, read_host
+from agent.doctor.host_network import HostNetwork, read_host_network
+from agent.doctor.zone_outages import ZoneOutages
 from recovery_kits.registry import kits
 
 COLLECT_TIMEOUT_S = 20.0  # Applies separately to inspecting the host and to querying AWS.
@@ -38,6 +40,7 @@ class DoctorFacts:
     host: Host | FactUnavailableError
     cloud: Cloud | FactUnavailableError
     role_open_to_all: bool | FactUnavailableError  # Whether unprivileged users can reach IMDS.
+    network: HostNetwork | FactUnavailableError = _NO_AWS
 
 
 CheckFunction = Callable[[DoctorFacts], Iterable[DoctorVerdict]]
@@ -48,7 +51,7 @@ class DoctorCheck:
     """One requirement that `kage doctor` verifies, with the function that evaluates it."""
 
     name: str
-    group: str  # "host" | "time limits" | "account"
+    group: str  # "host" | "time limits" | "account" | "zone outages"
     summary: str  # A statement of the requirement, for the reference manual.
     evaluate: CheckFunction
 
@@ -86,7 +89,23 @@ def _check_metadata_access(facts: DoctorFacts) -> Iterable[DoctorVerdict]:
     return role.check_metadata_access(facts.role_open_to_all) if uses_aws(facts.config) else ()
 
 
-ACCOUNT = "account"
+def _check_outage_tolerance(facts: DoctorFacts) -> Iterable[DoctorVerdict]:
+    on_ec2 = uses_aws(facts.config) or (isinstance(facts.host, Host) and facts.host.is_ec2)
+    return limits.check_outage_tolerance(facts.config, on_ec2=on_ec2)
+
+
+def _zone_check(evaluate: Callable[[ZoneOutages], Iterable[DoctorVerdict]]) -> CheckFunction:
+    return lambda facts: evaluate(
+        ZoneOutages(facts.config, facts.node, require_fact(facts.cloud), require_fact(facts.network))
+    )
+
+
+def _check_source_routing(facts: DoctorFacts) -> Iterable[DoctorVerdict]:
+    return zone_outages.check_source_routing(require_fact(facts.network))
+
+
+ACCOUNT, ZONE_OUTAGES = "account", "zone outages"
+AWS_GROUPS = (ACCOUNT, ZONE_OUTAGES)  # These groups apply only to a configuration that uses AWS.
 CHECKS = (
     DoctorCheck(
         "clock", "host", "the system clock is synchronised (chrony, NTP)", _host_check(host.check_clock)
@@ -141,6 +160,12 @@ CHECKS = (
         _config_check(limits.check_startup_grace),
     ),
     DoctorCheck(
+        "outage-tolerance",
+        "time limits",
+        "states how long an owner tolerates losing its peers and the arbiter together",
+        _check_outage_tolerance,
+    ),
+    DoctorCheck(
         "addresses",
         ACCOUNT,
         "all comm path addresses of a node belong to ENIs of one running EC2 instance",
@@ -189,6 +214,42 @@ CHECKS = (
         "every configured route table is associated with a subnet",
         _account_check(account.check_client_routes),
     ),
+    DoctorCheck(
+        "zone-votes",
+        ZONE_OUTAGES,
+        "quorum survives the outage of any one availability zone",
+        _zone_check(ZoneOutages.check_votes),
+    ),
+    DoctorCheck(
+        "zone-aws-access",
+        ZONE_OUTAGES,
+        "no node needs a NAT gateway, NAT instance, endpoint or proxy in another zone to reach AWS",
+        _zone_check(ZoneOutages.check_aws_access),
+    ),
+    DoctorCheck(
+        "zone-dhcp-resolvers",
+        ZONE_OUTAGES,
+        "the DNS resolvers in the VPC's DHCP options do not depend on another zone",
+        _zone_check(ZoneOutages.check_resolvers),
+    ),
+    DoctorCheck(
+        "zone-host-resolvers",
+        ZONE_OUTAGES,
+        "the DNS resolvers in this host's resolv.conf do not depend on another zone",
+        _zone_check(ZoneOutages.check_local_resolvers),
+    ),
+    DoctorCheck(
+        "path-route-tables",
+        ZONE_OUTAGES,
+        "the route table of each comm path's subnet reaches the peers without a third zone",
+        _zone_check(ZoneOutages.check_path_tables),
+    ),
+    DoctorCheck(
+        "source-routing",
+        ZONE_OUTAGES,
+        "each comm path's packets leave this host through the interface that has their source address",
+        _check_source_routing,
+    ),
 )
 
 
@@ -197,12 +258,20 @@ async def run_checks(config: Config, node: NodeId) -> list[tuple[DoctorCheck, Do
 
     `node` is the local node. The AWS account checks are skipped if the configuration does not use AWS.
     """
-    applicable = [check for check in CHECKS if check.group != ACCOUNT or uses_aws(config)]
-    host_facts, cloud_facts, open_to_all = await asyncio.gather(
-        _collect_host(config), _collect_cloud(config), _probe_metadata_access(config)
+    applicable = [check for check in CHECKS if check.group not in AWS_GROUPS or uses_aws(config)]
+    host_facts, cloud_facts, open_to_all, network = await asyncio.gather(
+        _collect_host(config),
+        _collect_cloud(config),
+        _probe_metadata_access(config),
+        _collect_network(config, node),
     )
     facts = DoctorFacts(
-        config=config, node=node, host=host_facts, cloud=cloud_facts, role_open_to_all=open_to_all
+        config=config,
+        node=node,
+        host=host_facts,
+        cloud=cloud_facts,
+        role_open_to_all=open_to_all,
+        network=network,
     )
     return [(check, verdict) for check in applicable for verdict in run_check(check, facts)]
 
@@ -234,6 +303,19 @@ async def _collect_host(config: Config) -> Host | FactUnavailableError:
         return FactUnavailableError(
             f"timed out after {COLLECT_TIMEOUT_S:g} s while reading this host's system files",
             "check for a hung disk or filesystem",
+        )
+
+
+async def _collect_network(config: Config, node: NodeId) -> HostNetwork | FactUnavailableError:
+    if not uses_aws(config):
+        return _NO_AWS
+    try:
+        async with asyncio.timeout(COLLECT_TIMEOUT_S):
+            return await asyncio.to_thread(read_host_network, config, node)
+    except TimeoutError:
+        return FactUnavailableError(
+            f"timed out after {COLLECT_TIMEOUT_S:g} s while reading this host's network settings",
+            "check that the DNS resolvers in /etc/resolv.conf respond",
         )
 
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Network
 
 from agent.config.model import Address
 from agent.doctor.contract import FactUnavailableError, require_fact
+from agent.doctor.topology import Network, Topology, VpcRoute
 
-Network = IPv4Network | IPv6Network
+_NO_TOPOLOGY = FactUnavailableError("the network topology was not collected")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,6 +27,7 @@ class PathInterface:
     checks_source: bool  # Whether the source/destination check is enabled.
     instance: str | None
     index: int | None  # The attachment's device index; 0 for eth0.
+    subnet: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +40,8 @@ class Instance:
     has_profile: bool
     metadata_endpoint: str | None  # "enabled" or "disabled"; None if AWS did not report it.
     hop_limit: int | None
+    subnet: str = ""  # The subnet of the primary ENI.
+    public_subnets: frozenset[str] = frozenset()  # The subnets in which it has a public IPv4 address.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +78,7 @@ class VpcRouteTable:
     main: bool  # Whether this is the VPC's main table, which serves subnets with no explicit association.
     tags: Mapping[str, str]
     destinations: frozenset[str]  # The destinations of its non-propagated routes, in AWS notation.
+    routes: tuple[VpcRoute, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,6 +93,7 @@ class Cloud:
     vpcs: Mapping[str, tuple[Network, ...]] | FactUnavailableError
     tables: Mapping[str, VpcRouteTable] | FactUnavailableError
     subnets: Mapping[str, str] | FactUnavailableError  # Maps each subnet ID in the nodes' VPCs to its VPC ID.
+    topology: Topology | FactUnavailableError = _NO_TOPOLOGY
 
     def interface(self, address: Address) -> PathInterface:
         """Return the ENI that has `address`. Raise FactUnavailableError if no such ENI is known."""

@@ -10,16 +10,17 @@ from typing import Any, TypeVar
 
 from agent.aws import AwsError
 from agent.config.model import Address
+from agent.doctor import topology
 from agent.doctor.cloud import (
     Cloud,
     Instance,
-    Network,
     PathInterface,
     SecurityGroup,
     SecurityGroupRule,
     VpcRouteTable,
 )
 from agent.doctor.contract import FactUnavailableError
+from agent.doctor.topology import Network, Topology
 from recovery_kits.contract import Aws, Permission
 from recovery_kits.route.tables import PROPAGATED
 
@@ -63,14 +64,15 @@ async def describe_cloud(aws: Aws, addresses: Collection[Address], devices: Coll
             vpcs=found,
             tables=found,
             subnets=found,
+            topology=found,
         )
     interfaces = _by_address(
         found, addresses, None if isinstance(instance_id, FactUnavailableError) else instance_id
     )
     used = interfaces.values()
     vpcs = sorted({interface.vpc for interface in used})
-    vpc_filter = [{"Name": "vpc-id", "Values": vpcs}]
-    instances, groups, vpc_blocks, tables, subnets = await asyncio.gather(
+    vpc_filter = _filter("vpc-id", vpcs)
+    instances, groups, vpc_items, tables, subnets = await asyncio.gather(
         _describe(
             aws,
             "describe_instances",
@@ -83,9 +85,9 @@ async def describe_cloud(aws: Aws, addresses: Collection[Address], devices: Coll
             _parse_groups,
             GroupIds=_unique_ids(group_id for interface in used for group_id in interface.groups),
         ),
-        _describe(aws, "describe_vpcs", _parse_vpcs, VpcIds=vpcs),
-        _describe(aws, "describe_route_tables", _parse_tables, Filters=vpc_filter if vpcs else []),
-        _describe(aws, "describe_subnets", _parse_subnets, Filters=vpc_filter if vpcs else []),
+        _describe(aws, "describe_vpcs", _index_vpcs, VpcIds=vpcs),
+        _describe(aws, "describe_route_tables", _parse_tables, Filters=vpc_filter),
+        _describe(aws, "describe_subnets", topology.parse_subnets, Filters=vpc_filter),
     )
     return Cloud(
         local_instance_id=instance_id,
@@ -93,9 +95,81 @@ async def describe_cloud(aws: Aws, addresses: Collection[Address], devices: Coll
         interfaces=interfaces,
         instances=instances,
         groups=groups,
-        vpcs=vpc_blocks,
+        vpcs=_map_values(vpc_items, _parse_blocks),
         tables=tables,
+        subnets=_map_values(subnets, lambda subnet: subnet.vpc),
+        topology=await _describe_topology(aws, vpcs, vpc_items=vpc_items, tables=tables, subnets=subnets),
+    )
+
+
+async def _describe_topology(
+    aws: Aws,
+    vpcs: list[str],
+    *,
+    vpc_items: Mapping[str, Mapping[str, Any]] | FactUnavailableError,
+    tables: Mapping[str, VpcRouteTable] | FactUnavailableError,
+    subnets: Mapping[str, topology.Subnet] | FactUnavailableError,
+) -> Topology:
+    """Fetch the NAT gateways, NAT instances, endpoints and DHCP options of `vpcs`."""
+    vpc_filter = _filter("vpc-id", vpcs)
+    nat_gateways, nat_instances, endpoints, dhcp_options = await asyncio.gather(
+        _describe(aws, "describe_nat_gateways", topology.parse_nat_gateways, Filters=vpc_filter),
+        _describe_nat_instances(aws, tables),
+        _describe(aws, "describe_vpc_endpoints", topology.parse_endpoints, Filters=vpc_filter),
+        _describe_dhcp_options(aws, vpc_items),
+    )
+    return Topology(
         subnets=subnets,
+        nat_gateways=nat_gateways,
+        nat_instances=nat_instances,
+        endpoints=endpoints,
+        dhcp_options=dhcp_options,
+    )
+
+
+async def _describe_nat_instances(
+    aws: Aws, tables: Mapping[str, VpcRouteTable] | FactUnavailableError
+) -> dict[str, topology.Forwarder] | FactUnavailableError:
+    """Fetch the ENIs that routes point to, except for host routes, which carry virtual addresses."""
+    if isinstance(tables, FactUnavailableError):
+        return tables
+    routes = [route for table in tables.values() for route in table.routes]
+    targets = _unique_ids(route.target for route in routes if route.destination.num_addresses > 1)
+    found = dict[str, topology.Forwarder]()
+    for name, prefix in (("network-interface-id", "eni-"), ("attachment.instance-id", "i-")):
+        filters = _filter(name, [target for target in targets if target.startswith(prefix)])
+        response = await _describe(
+            aws, "describe_network_interfaces", topology.parse_nat_instances, Filters=filters
+        )
+        if isinstance(response, FactUnavailableError):
+            return response
+        found |= response
+    return found
+
+
+async def _describe_dhcp_options(
+    aws: Aws, vpc_items: Mapping[str, Mapping[str, Any]] | FactUnavailableError
+) -> dict[str, topology.DhcpOptions] | FactUnavailableError:
+    """Fetch the DHCP option set of each VPC that has one."""
+    if isinstance(vpc_items, FactUnavailableError):
+        return vpc_items
+    ids = {vpc: item.get("DhcpOptionsId", "") for vpc, item in vpc_items.items()}
+    wanted = _unique_ids(id_ for id_ in ids.values() if id_.startswith("dopt-"))  # "default" means none.
+    found = await _describe(aws, "describe_dhcp_options", topology.parse_dhcp_options, DhcpOptionsIds=wanted)
+    if isinstance(found, FactUnavailableError):
+        return found
+    return {vpc: found[id_] for vpc, id_ in ids.items() if id_ in found}
+
+
+def _filter(name: str, values: list[str]) -> list[dict[str, Any]]:
+    return [{"Name": name, "Values": values}] if values else []
+
+
+def _map_values(
+    fact: Mapping[str, Any] | FactUnavailableError, convert: Callable[[Any], T]
+) -> dict[str, T] | FactUnavailableError:
+    return (
+        fact if isinstance(fact, FactUnavailableError) else {key: convert(item) for key, item in fact.items()}
     )
 
 
@@ -209,6 +283,7 @@ def _parse_interface(item: Mapping[str, Any]) -> PathInterface:
         checks_source=item.get("SourceDestCheck", True),
         instance=attachment.get("InstanceId"),
         index=attachment.get("DeviceIndex"),
+        subnet=item["SubnetId"],
     )
 
 
@@ -226,6 +301,12 @@ def _parse_instance(item: Mapping[str, Any]) -> Instance:
         has_profile=bool(item.get("IamInstanceProfile")),
         metadata_endpoint=metadata.get("HttpEndpoint"),
         hop_limit=metadata.get("HttpPutResponseHopLimit"),
+        subnet=item.get("SubnetId", ""),
+        public_subnets=frozenset(
+            interface["SubnetId"]
+            for interface in item.get("NetworkInterfaces", ())
+            if interface.get("Association", {}).get("PublicIp")
+        ),
     )
 
 
@@ -253,18 +334,15 @@ def _parse_rule(item: Mapping[str, Any]) -> SecurityGroupRule:
     )
 
 
-def _parse_vpcs(response: Mapping[str, Any]) -> dict[str, tuple[Network, ...]]:
-    return {
-        vpc["VpcId"]: tuple(
-            ip_network(block[key])
-            for set_key, key in (
-                ("CidrBlockAssociationSet", "CidrBlock"),
-                ("Ipv6CidrBlockAssociationSet", "Ipv6CidrBlock"),
-            )
-            for block in vpc.get(set_key, ())
-        )
-        for vpc in response["Vpcs"]
-    }
+def _index_vpcs(response: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+    return {vpc["VpcId"]: vpc for vpc in response["Vpcs"]}
+
+
+def _parse_blocks(vpc: Mapping[str, Any]) -> tuple[Network, ...]:
+    """Return the CIDR blocks of a VPC, starting with the primary one."""
+    blocks = [vpc["CidrBlock"], *(entry["CidrBlock"] for entry in vpc.get("CidrBlockAssociationSet", ()))]
+    blocks += [entry["Ipv6CidrBlock"] for entry in vpc.get("Ipv6CidrBlockAssociationSet", ())]
+    return tuple(map(ip_network, dict.fromkeys(blocks)))
 
 
 def _parse_tables(response: Mapping[str, Any]) -> dict[str, VpcRouteTable]:
@@ -286,8 +364,5 @@ def _parse_table(item: Mapping[str, Any]) -> VpcRouteTable:
             for key in ("DestinationCidrBlock", "DestinationIpv6CidrBlock", "DestinationPrefixListId")
             if entry.get(key)
         ),
+        routes=topology.parse_routes(item),
     )
-
-
-def _parse_subnets(response: Mapping[str, Any]) -> dict[str, str]:
-    return {subnet["SubnetId"]: subnet["VpcId"] for subnet in response["Subnets"]}

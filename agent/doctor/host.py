@@ -84,6 +84,7 @@ class Host:
     exposed_console_secrets: tuple[
         str, ...
     ] = ()  # The world-readable files that contain secrets of the web console.
+    is_ec2: bool = False  # Whether the firmware identifies this host as an EC2 instance.
 
 
 def read_host(config: Config) -> Host:
@@ -108,6 +109,7 @@ def read_host(config: Config) -> Host:
         systemd_watchdog=_read_setting("Manager", "RuntimeWatchdogSec", map(Path, _SYSTEMD_CONF_PATHS)),
         networkd=_networkd_keep_settings(_NETWORKD_LINKS_DIR, [Path(path) for path in _NETWORKD_CONF_DIRS]),
         network_manager=_read_setting("device*", "keep-configuration", map(Path, _NETWORK_MANAGER_DIRS)),
+        is_ec2=_read_or_empty(Path("/sys/class/dmi/id/sys_vendor")).strip() == "Amazon EC2",
         in_container=any(Path(path).exists() for path in _CONTAINER_MARKERS),
         exposed_console_secrets=tuple(
             str(path) for path in _console_secrets(config) if _is_world_readable(path)

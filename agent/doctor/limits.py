@@ -9,9 +9,11 @@ from collections.abc import Iterator
 
 from agent.aws.timeouts import GRACE_S
 from agent.config.model import Config
+from agent.config.tables import PRESETS
 from agent.config.toml.durations import format_duration
+from agent.core.authority.arbiter_vote import RETRY_MS
 from agent.core.enums import Quorum
-from agent.core.model import Resource
+from agent.core.model import Cluster, Resource
 from agent.doctor.contract import DoctorVerdict, ok, problem
 from recovery_kits.aws.retry import MAX_ATTEMPTS
 from recovery_kits.registry import kits
@@ -68,6 +70,43 @@ def check_recovery_windows(config: Config) -> Iterator[DoctorVerdict]:
             )
     if all_ok:
         yield ok("every recovery_window is long enough for repeated failures to cause a failover")
+
+
+def tolerated_outage_ms(cluster: Cluster) -> tuple[int, int]:
+    """Return the range of durations after which an owner that reaches no other voter loses its lease.
+
+    The last grant counts for `dead_after`, but may be two heartbeat intervals old when the outage starts, and
+    the next request to the arbiter may be `RETRY_MS` away when it ends. At best the grant is new, and the
+    owner waits for half of the takeover margin after it expires (see `agent.core.authority.owner`).
+    """
+    heartbeat = cluster.heartbeat
+    shortest_ms = max(0, heartbeat.dead_after_ms - 2 * heartbeat.interval_ms - RETRY_MS)
+    return shortest_ms, heartbeat.dead_after_ms + cluster.takeover_margin_ms // 2
+
+
+def check_outage_tolerance(config: Config, *, on_ec2: bool) -> Iterator[DoctorVerdict]:
+    """State how long an owner survives without the other voters, and recommend a longer timeout on EC2.
+
+    A short timeout is a supported trade-off for a faster failover, so it is not reported as a problem.
+    """
+    cluster, conservative = config.cluster, PRESETS["conservative"]
+    if cluster.votes_needed <= 1:
+        text = "an owner needs no other node's vote, so it keeps running while its peers are unreachable"
+    else:
+        shortest_ms, longest_ms = tolerated_outage_ms(cluster)
+        voters = "its peers and the arbiter together" if cluster.arbiter else "the other voters"
+        text = (
+            f"an owner tolerates an outage of {voters} for {shortest_ms / 1000:g} s, and loses its lease "
+            f"and self-fences if the outage lasts longer than {longest_ms / 1000:g} s"
+        )
+    if on_ec2 and cluster.heartbeat.dead_after_ms < conservative.dead_after_ms:
+        text += (
+            '. On EC2, `preset = "conservative"` is recommended for production, because a zone outage can '
+            "disturb the network and the AWS APIs at once. It raises dead_after from "
+            f"{format_duration(cluster.heartbeat.dead_after_ms)} to "
+            f"{format_duration(conservative.dead_after_ms)}, and a failover takes that much longer"
+        )
+    yield ok(text)
 
 
 def check_startup_grace(config: Config) -> Iterator[DoctorVerdict]:

@@ -19,6 +19,7 @@ from agent.core.ids import NodeId
 from agent.doctor import checks
 from agent.doctor.checks import ACCOUNT, CHECKS, run_checks
 from agent.doctor.contract import DoctorOutcome
+from agent.doctor.host_network import HostNetwork, Resolvers
 from recovery_kits.registry import kits
 from tests.aws_server import REGION, AwsServer, Rule, World, throttle
 from tests.support.small_cluster import cluster_tables
@@ -112,11 +113,13 @@ def test_doctor_describes_account_once_and_modifies_nothing(
     operations = sorted(call.operation for call in aws_server.control.journal())
     assert operations == [
         "ec2:DescribeInstances",
+        "ec2:DescribeNatGateways",
         # One call finds this host's ENIs, and one finds the ENIs in its VPC that have the nodes' addresses.
         *["ec2:DescribeNetworkInterfaces"] * 2,
         "ec2:DescribeRouteTables",
         "ec2:DescribeSecurityGroups",
         "ec2:DescribeSubnets",
+        "ec2:DescribeVpcEndpoints",
         "ec2:DescribeVpcs",
     ]
 
@@ -175,6 +178,64 @@ def test_unreachable_imds_makes_only_local_identity_unknown(aws_server: AwsServe
     said = run_account_checks(route_config(world))
     assert [outcome for outcome, _ in said["addresses"]] == [DoctorOutcome.UNKNOWN]
     assert {outcome for outcome, _ in said["zones"]} == {DoctorOutcome.OK}
+
+
+def test_doctor_finds_nat_endpoint_and_resolver_in_one_zone(
+    aws_server: AwsServer, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    network = HostNetwork(resolvers=Resolvers(source="resolv.conf", addresses=("10.0.0.2",)))
+    monkeypatch.setattr(checks, "read_host_network", lambda *_: network)
+    first, second = world.subnets["db-01-0"], world.subnets["db-02-0"]
+    config = route_config(world, read_timeout="10s")
+
+    def findings(name: str) -> list[tuple[DoctorOutcome, str]]:
+        """Return the verdicts of one check on the outage of db-01's zone."""
+        return [
+            (verdict.outcome, verdict.text)
+            for check, verdict in asyncio.run(run_checks(config, DB_01))
+            if check.name == name and verdict.text.startswith(f"if {world.nodes[0].availability_zone} ")
+        ]
+
+    with closing(aws_server.ec2()) as client:
+        gateway = client.create_internet_gateway()["InternetGateway"]["InternetGatewayId"]
+        allocation = client.allocate_address(Domain="vpc")["AllocationId"]
+        nat = client.create_nat_gateway(SubnetId=first, AllocationId=allocation)["NatGateway"]["NatGatewayId"]
+        targets: dict[str, Any] = {first: {"GatewayId": gateway}, second: {"NatGatewayId": nat}}
+        for subnet, target in targets.items():
+            table = client.create_route_table(VpcId=world.vpc_id)["RouteTable"]["RouteTableId"]
+            client.associate_route_table(RouteTableId=table, SubnetId=subnet)
+            client.create_route(RouteTableId=table, DestinationCidrBlock="0.0.0.0/0", **target)
+        ((outcome, text),) = findings("zone-aws-access")
+        assert (outcome, f"NAT gateway {nat}" in text) == (DoctorOutcome.PROBLEM, True)
+
+        nat_instance = world.nodes[0].interfaces[0].id
+        client.replace_route(
+            RouteTableId=table, DestinationCidrBlock="0.0.0.0/0", NetworkInterfaceId=nat_instance
+        )
+        assert f"depends on NAT instance or appliance {nat_instance}" in findings("zone-aws-access")[0][1]
+
+        endpoint = client.create_vpc_endpoint(
+            VpcId=world.vpc_id,
+            ServiceName=f"com.amazonaws.{REGION}.ec2",
+            VpcEndpointType="Interface",
+            SubnetIds=[first, second],
+            PrivateDnsEnabled=True,
+        )["VpcEndpoint"]["VpcEndpointId"]
+        ((outcome, text),) = findings("zone-aws-access")
+        assert (outcome, endpoint in text) == (DoctorOutcome.OK, True)
+
+        options = client.create_dhcp_options(
+            DhcpConfigurations=[{"Key": "domain-name-servers", "Values": ["10.0.3.53"]}]
+        )["DhcpOptions"]["DhcpOptionsId"]
+        client.associate_dhcp_options(DhcpOptionsId=options, VpcId=world.vpc_id)
+        ((outcome, text),) = findings("zone-dhcp-resolvers")
+        assert (outcome, options in text) == (DoctorOutcome.PROBLEM, True)
+
+    denied = Rule(
+        operation="ec2:DescribeVpcEndpoints", fault="error", status=403, code="UnauthorizedOperation"
+    )
+    aws_server.control.set_faults(denied)
+    assert [outcome for outcome, _ in findings("zone-aws-access")] == [DoctorOutcome.UNKNOWN]
 
 
 def test_config_without_aws_makes_no_aws_calls(aws_server: AwsServer) -> None:

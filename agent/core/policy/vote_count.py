@@ -131,6 +131,13 @@ def count_after_change(context: NodeContext, at: Instant, after: Cluster) -> Vot
     return VoteCount(tuple(voter for voter in voters if voter not in absent), absent, after.votes_needed)
 
 
+def count_configured_votes(cluster: Cluster, *, without: Collection[NodeId]) -> VoteCount:
+    """Count the votes that remain without the given voters, assuming that all other voters are healthy."""
+    voters = [*cluster.nodes, ARBITER] if cluster.arbiter else [*cluster.nodes]
+    absent = {voter: Absence.EXCLUDED for voter in voters if voter in without}
+    return VoteCount(tuple(voter for voter in voters if voter not in absent), absent, cluster.votes_needed)
+
+
 def costs_quorum(context: NodeContext, at: Instant, remaining: VoteCount) -> bool:
     """Return whether an operation that leaves the votes `remaining` would cost the cluster its quorum.
 

@@ -13,7 +13,7 @@ from agent.cli import exits
 from agent.cli.main import main
 from agent.cli.setup import doctor
 from agent.comm import keys
-from agent.doctor.checks import CHECKS
+from agent.doctor.checks import AWS_GROUPS, CHECKS
 from agent.doctor.contract import DoctorOutcome
 from tests.aws_server import AwsServer, MetadataServer, World
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
@@ -66,7 +66,9 @@ def test_doctor_reports_every_check_in_both_text_and_json(
     told = {row["check"] for row in report["rows"]}
     # These checks do not apply to this configuration.
     silent = {"watchdog", "aws-limits", "kept-addresses", "metadata-users"}
-    assert told == {doctor.KAGE_CHECK} | {each.name for each in CHECKS if each.group != "account"} - silent
+    assert (
+        told == {doctor.KAGE_CHECK} | {each.name for each in CHECKS if each.group not in AWS_GROUPS} - silent
+    )
     assert "the AWS account was not checked, because this configuration does not use AWS." in report["notes"]
     good = all(row["outcome"] == "ok" for row in report["rows"])
     assert code == (exits.OK if good else exits.REFUSED)
