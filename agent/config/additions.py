@@ -22,6 +22,7 @@ NEW_KITS: Mapping[str, int] = {
 NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "cluster": {"forced": 3},
     "hierarchy.*": {"unverified_paths": 3, "waits_for": 3, "avoid": 3},
+    "pool.*": {"vpcs": 3},
     "resource": {"health-check": 3},
 }
 

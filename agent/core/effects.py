@@ -249,6 +249,7 @@ class Kind(Enum):
     POOL_UP = "pool-up"
     CLASS_LATE = "class-late"
     CLASS_IN_TIME = "class-in-time"
+    MEMBERS_EXCLUDED = "members-excluded"
     POOL_CHANGED = "pool-changed"
     POOL_SHORT = "pool-short"
     WORKER_LOST = "worker-lost"

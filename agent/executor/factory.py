@@ -196,7 +196,11 @@ class KitFactory:
         if event == "pool-down":
             self._emit(Kind.POOL_DOWN, Severity.ALARM, text, tag)
         else:
-            severity = Severity.WARNING if event in {"member-down", "class-late"} else Severity.INFO
+            severity = (
+                Severity.WARNING
+                if event in {"member-down", "class-late", "members-excluded"}
+                else Severity.INFO
+            )
             self._emit(Kind(event), severity, text, tag)
 
     def _site(self, config: Config, hierarchy: Hierarchy) -> Site:

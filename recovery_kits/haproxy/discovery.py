@@ -3,6 +3,8 @@
 Invariants:
 - The last discovered list is stored on disk. It stays in use, also after a restart, while AWS is unreachable
   or returns no instances.
+- Only instances in the pool's `vpcs`, by default this node's VPC, are discovered. While that VPC is unknown,
+  the stored list stays unchanged.
 - A takeover does not wait for AWS if this node has discovered backends before.
 """
 
@@ -10,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -20,13 +23,14 @@ from agent.aws import AwsError
 from agent.config.schema.balancer_pools import Pool, PoolMember
 from agent.config.toml.host_port import HostPort
 from agent.system.atomic_file import replace_file
-from recovery_kits.contract import Tools
+from recovery_kits.contract import Finding, Tools
 
 REFRESH_INTERVAL_S = 30.0
 IN_SERVICE, TERMINATING_WAIT = "InService", "Terminating:Wait"  # Lifecycle states of Auto Scaling.
 # The stored state of an instance that has the group's tag but is not listed in the group, because it was just
 # detached or is in the warm pool.
 _NOT_IN_GROUP = "not in the group"
+_MAX_NAMED_INSTANCES = 10  # A warning only counts any further excluded instances.
 
 
 class DiscoveredBackend(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,22 +53,30 @@ class BackendDiscovery:
         self._pool, self._tools = pool, tools
         self._file = tools.site.state_dir / "haproxy" / "members" / tools.tag / f"{pool.name}.json"
         self._next_refresh_s = 0.0
+        self._node_vpc: str | None = None  # An instance never changes its VPC.
+        # The warning about excluded instances or an unknown VPC, as of the last query.
+        self.warning: Finding | None = None
 
     async def refresh(self) -> None:
         """Query AWS for the backends if the refresh interval has elapsed, and store any changes.
 
-        This makes up to two AWS calls. Raise OSError if the stored list cannot be read or written.
+        This makes up to two AWS calls, and a third until this node's VPC is known. Raise OSError if the
+        stored list cannot be read or written.
         """
         if self._pool.settings.members_by is None or time.monotonic() < self._next_refresh_s:
             return
         self._next_refresh_s = time.monotonic() + REFRESH_INTERVAL_S
         previous = await asyncio.to_thread(self.stored_backends)
-        running = await self._running_instances()
+        running, excluded = await self._running_instances()
         discovered = (
             await self._with_lifecycle_states(running, previous)
             if running and self._pool.settings.group
             else running
         )
+        if not discovered:  # The stored list stays in use, but may predate the restriction to a VPC.
+            discovered = {
+                name: backend for name, backend in previous.items() if backend.instance not in excluded
+            }
         if discovered and discovered != previous:
             await asyncio.to_thread(replace_file, self._file, msgspec.json.encode(discovered))
             names = (
@@ -72,6 +84,12 @@ class BackendDiscovery:
                 for name, backend in discovered.items()
             )
             self._tools.log(f"discovered the backends of {self._pool.name}: {', '.join(names)}")
+
+    async def findings(self) -> list[Finding]:
+        """Query AWS, and report excluded instances or an unknown VPC as a note. Nothing is stored."""
+        if self._pool.settings.members_by is not None:
+            await self._running_instances()
+        return [] if self.warning is None else [self.warning]
 
     def stored_backends(self) -> Mapping[str, DiscoveredBackend]:
         """Return the last discovered backends by name, or {} if the pool has a static `members` list.
@@ -95,12 +113,15 @@ class BackendDiscovery:
         if not discovered:
             return self._pool
         members = tuple(backend.at for backend in discovered.values())
-        return replace(self._pool, settings=replace(settings, members=members, members_by=None, port=None))
+        return replace(
+            self._pool, settings=replace(settings, members=members, members_by=None, port=None, vpcs=())
+        )
 
-    async def _running_instances(self) -> dict[str, DiscoveredBackend]:
-        """Return the running EC2 instances that have the pool's tag, or {} if the EC2 call fails.
+    async def _running_instances(self) -> tuple[dict[str, DiscoveredBackend], Collection[str]]:
+        """Return the running instances with the pool's tag in its VPCs, and the IDs of those in other VPCs.
 
-        The result is sorted by backend name, so that all nodes generate the same HAProxy configuration.
+        Both are empty if an AWS call fails. The backends are sorted by name, so that all nodes generate the
+        same HAProxy configuration. Also update `warning`.
         """
         settings = self._pool.settings
         name, value = settings.tag
@@ -114,18 +135,64 @@ class BackendDiscovery:
             self._tools.log(
                 f"cannot discover the backends of {self._pool.name}; keeping the previous list: {error}"
             )
-            return {}
-        instances = [
-            instance for reservation in response["Reservations"] for instance in reservation["Instances"]
-        ]
+            return {}, ()
+        if not (vpcs := settings.vpcs or await self._default_vpcs()):
+            return {}, ()
+        instances = _instances(response)
+        excluded = {
+            instance["InstanceId"]: instance.get("VpcId", "no VPC")
+            for instance in instances
+            if instance.get("VpcId") not in vpcs
+        }
+        self._set_warning(self._exclusion_warning(excluded, vpcs, len(instances)) if excluded else None)
         backends = dict[str, DiscoveredBackend]()
         for instance in instances:
-            if address := instance.get("PrivateIpAddress"):
+            if instance["InstanceId"] not in excluded and (address := instance.get("PrivateIpAddress")):
                 endpoint = HostPort(address, settings.port or 0)
                 backends[PoolMember(endpoint).name] = DiscoveredBackend(
                     at=str(endpoint), instance=instance["InstanceId"]
                 )
-        return dict(sorted(backends.items()))
+        return dict(sorted(backends.items())), excluded.keys()
+
+    async def _default_vpcs(self) -> tuple[str, ...]:
+        """Return this node's VPC. If it cannot be determined, set `warning` and return nothing."""
+        if self._node_vpc is None:
+            try:
+                instance_id = (await self._tools.aws.identity()).instance_id
+                response = await self._tools.aws.ec2("describe_instances", InstanceIds=[instance_id])
+                self._node_vpc = next((instance.get("VpcId") for instance in _instances(response)), None)
+                reason = f"EC2 reports no VPC for {instance_id}"
+            except AwsError as error:
+                reason = f"{error.operation}: {error.code}"
+            if self._node_vpc is None:
+                text = (
+                    f"cannot discover the backends of {self._pool.name}, because the VPC of this node is "
+                    f"unknown ({reason}); the previous list, if any, stays in use"
+                )
+                remedy = f"name the VPCs of the backends with `vpcs` in [pool.{self._pool.name}]"
+                self._set_warning(Finding(text, remedy, note=True))
+                return ()
+        return (self._node_vpc,)
+
+    def _exclusion_warning(
+        self, excluded: Mapping[str, str], vpcs: Collection[str], matching: int
+    ) -> Finding:
+        names = [f"{instance} in {vpc}" for instance, vpc in sorted(excluded.items())]
+        if len(names) > _MAX_NAMED_INSTANCES:
+            names[_MAX_NAMED_INSTANCES:] = [f"and {len(names) - _MAX_NAMED_INSTANCES} more"]
+        text = (
+            f"the pool {self._pool.name} excludes instances that match {self._pool.settings.members_by} but "
+            f"are outside {', '.join(vpcs)}: {', '.join(names)}"
+        )
+        if len(excluded) == matching:
+            text += "; no other instance matches, so the previous list, if any, stays in use"
+        remedy = f"if they belong to the pool, list all of its VPCs with `vpcs` in [pool.{self._pool.name}]"
+        return Finding(text, remedy, note=True)
+
+    def _set_warning(self, warning: Finding | None) -> None:
+        if warning is not None and warning != self.warning:
+            self._tools.log(f"{warning.problem}; {warning.remedy}")
+        self.warning = warning
 
     async def _with_lifecycle_states(
         self, running: Mapping[str, DiscoveredBackend], previous: Mapping[str, DiscoveredBackend]
@@ -160,6 +227,10 @@ class BackendDiscovery:
             if (state := states.get(backend.instance, _NOT_IN_GROUP)) in (IN_SERVICE, TERMINATING_WAIT)
             or backend.instance in known
         }
+
+
+def _instances(response: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [instance for reservation in response["Reservations"] for instance in reservation["Instances"]]
 
 
 def _read(file: Path) -> dict[str, DiscoveredBackend]:

@@ -209,7 +209,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
         await self._kill("withdraw")
 
     async def validate(self) -> list[Finding]:
-        """Check the HAProxy installation, the generated configuration and the lifecycle hook."""
+        """Check the HAProxy installation, the generated configuration, the lifecycle hook and discovery."""
         if find_program(PROGRAM) is None:
             return [Finding("HAProxy is not installed", "apt-get install haproxy")]
         try:
@@ -226,7 +226,8 @@ class HaproxyKit(Kit[HaproxyParameters]):
                 )
             ]
         hooks = self._pools.hooks(self.parameters.lifecycle_hook).values()
-        return [finding for hook in hooks for finding in await hook.findings()]
+        findings = [finding for hook in hooks for finding in await hook.findings()]
+        return [*findings, *await self._pools.discovery_findings()]
 
     async def reach(self) -> Mapping[str, bool]:
         """Return whether each backend passed its last health check from this node."""

@@ -16,6 +16,7 @@ from typing import Any
 
 from agent.config.schema.balancer_pools import Pool
 from agent.core.admin.routing import PLACED
+from recovery_kits.contract import Finding
 from recovery_kits.haproxy.configuration import ProxyInstance
 from recovery_kits.haproxy.discovery import DiscoveredBackend
 from recovery_kits.haproxy.members import BackendStats
@@ -64,6 +65,12 @@ class ServedPools:
         """Refresh the backends of each pool that uses AWS discovery, if its refresh interval has elapsed."""
         for monitor in self._monitors.values():
             await monitor.discovery.refresh()
+
+    async def discovery_findings(self) -> list[Finding]:
+        """Report the instances that discovery excludes from each pool because of their VPC."""
+        return [
+            finding for monitor in self._monitors.values() for finding in await monitor.discovery.findings()
+        ]
 
     async def resolved_pool(self) -> Pool:
         """Return the load balancer's main pool and its other pools, with the last discovered backends."""

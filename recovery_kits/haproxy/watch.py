@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from agent.config.schema.balancer_pools import Pool
+from recovery_kits.contract import Finding
 from recovery_kits.haproxy.classes import ClassStats, ClassTracker
 from recovery_kits.haproxy.classes import parse_counts as read_counts
 from recovery_kits.haproxy.discovery import BackendDiscovery
@@ -64,6 +65,7 @@ class PoolMonitor:
         self._pool, self._proxy, self._tools = pool, proxy, tools
         self._drains, self._placements = drains, placements
         self.discovery = BackendDiscovery(pool, tools)
+        self._emitted_warning: Finding | None = None  # The last warning of `discovery` that was emitted.
         self._stats = PoolStats()
         self._old_worker_outputs: Sequence[
             str
@@ -80,6 +82,10 @@ class PoolMonitor:
 
         If `emit_events` is true, also emit events for changes in the health of backends and request classes.
         """
+        if emit_events and (warning := self.discovery.warning) != self._emitted_warning:
+            self._emitted_warning = warning
+            if warning is not None:
+                self._tools.tell_pool("members-excluded", f"Discovery: {warning.problem}; {warning.remedy}.")
         if not await self._apply_drains():
             return  # The pool was renamed, and HAProxy has not loaded the new configuration yet.
         await self._adapt(time.monotonic())

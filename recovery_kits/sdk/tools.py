@@ -15,7 +15,9 @@ from recovery_kits.sdk.replicas import NOT_REPLICATED, Replicas
 
 # The load balancer events that `Tools.tell_pool` emits: a backend ("member") or a whole pool has gone down or
 # come back, or a request class has started or stopped missing its response time target.
-PoolEvent = Literal["member-down", "member-up", "pool-down", "pool-up", "class-late", "class-in-time"]
+PoolEvent = Literal[
+    "member-down", "member-up", "pool-down", "pool-up", "class-late", "class-in-time", "members-excluded"
+]
 
 
 class Run(Protocol):

@@ -110,7 +110,8 @@ class InstancesTable:
 
 
 KEYS = (*parameters_of(InstancesTable), "resource")
-_BALANCER_KEYS = tuple(key for key in parameters_of(PoolTable) if key not in {*KEYS, "members", "members_by"})
+_MEMBER_KEYS = frozenset({"members", "members_by", "vpcs"})
+_BALANCER_KEYS = tuple(key for key in parameters_of(PoolTable) if key not in {*KEYS, *_MEMBER_KEYS})
 
 
 @dataclass(frozen=True)
@@ -230,7 +231,7 @@ def _read_pool(
     where: KeyPath = ("pool", name)
     reject_unknown(table, {*KEYS, *parameters_of(PoolTable)}, where, problems)
     settings = read_known(InstancesTable, table, lambda key: (*where, key), problems)
-    for key in table.keys() & {"members", "members_by"}:
+    for key in table.keys() & _MEMBER_KEYS:
         problems.add(
             (*where, key),
             "a pool with `nodes` cannot have this key, because its backends are those nodes at `port`. "

@@ -47,6 +47,9 @@ _ErrorPage = Annotated[
         examples=["404 /etc/kagemusha/404.html", "5xx /etc/kagemusha/5xx.html"],
     ),
 ]
+_VpcId = Annotated[
+    str, Meta(title="a VPC ID", pattern=r"^vpc-[0-9a-f]{8,17}\Z", examples=["vpc-0123456789abcdef0"])
+]
 Line = Annotated[str, Meta(title="a single-line string", pattern=r"^[^\x00-\x1f\x7f]+\Z")]
 
 
@@ -87,6 +90,13 @@ class PoolTable:
     port: Annotated[
         int | None, Meta(description="The port of the backends that `members_by` discovers.", ge=1, le=65_535)
     ] = None
+    vpcs: Annotated[
+        tuple[_VpcId, ...],
+        Meta(
+            description="The VPCs in which `members_by` discovers backends. Defaults to the VPC of the node. "
+            "Matching instances in other VPCs are excluded, with a warning."
+        ),
+    ] = ()
     drained: Annotated[
         tuple[
             Annotated[str, Meta(title="a backend and a time window", examples=["10.0.3.21:80 23:00-06:00"])],
@@ -324,6 +334,7 @@ class PoolTable:
             self.tls_authority is not None,
             "tls_authority, the CA that signs the certificates of the backends",
         )
+        yield "vpcs", self.members_by is not None, "members_by"
         yield "replace_errors", bool(self.error_pages), "error_pages"
 
     @property

@@ -47,7 +47,7 @@ class Group:
         self.tools = replace(tools, tell_pool=lambda event, _text: self.events.append(event))
         self._ec2, self.scaling = server.ec2(), stack.enter_context(closing(server._client("autoscaling")))
         stack.callback(self._ec2.close)
-        vpc = self._ec2.create_vpc(CidrBlock="127.0.9.0/24")["Vpc"]["VpcId"]
+        vpc = self._vpc = self._ec2.create_vpc(CidrBlock="127.0.9.0/24")["Vpc"]["VpcId"]
         self._subnet = self._ec2.create_subnet(VpcId=vpc, CidrBlock="127.0.9.0/24")["Subnet"]["SubnetId"]
         self.scaling.create_launch_configuration(
             LaunchConfigurationName="shop", ImageId=IMAGE, InstanceType="t3.medium"
@@ -102,7 +102,12 @@ class Group:
     def kit(self, hook: str | None = HOOK, **settings: Any) -> HaproxyKit:
         """Create a new kit, as after an agent restart. Its HAProxy is stopped after the test."""
         table = PoolTable(
-            members_by="group:shop", port=self.port, balance="round-robin", check_path="/health", **settings
+            members_by="group:shop",
+            vpcs=(self._vpc,),
+            port=self.port,
+            balance="round-robin",
+            check_path="/health",
+            **settings,
         )
         parameters = HaproxyParameters(listen=(self.at,), pool=Pool("shop", table), lifecycle_hook=hook)
         made = HaproxyKit(parameters, self.tools)
