@@ -58,6 +58,7 @@ nav:
   - How-to guides:
       - Install a cluster: docs/how-to/install.md
       - Deploy with Terraform: docs/how-to/terraform.md
+      - Check the lab in your account: docs/how-to/check-the-lab.md
       - Choose the failure detection timing: docs/how-to/choose-timing.md
       - Set up an arbiter: docs/how-to/set-up-an-arbiter.md
       - Set up fencing: docs/how-to/set-up-fencing.md

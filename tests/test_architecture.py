@@ -49,7 +49,17 @@ LAYERS = {
     ),
     "agent.config": (".errors .tables .toml", ".schema", ".model", ".resolve", "."),
     "agent.api": (".errors .reports", ".analysis | .transport", ".views", ".routes", "."),
-    "agent.cli": (".exits .names", ".ui", ".parser", ".common", ".show", ".setup", ".operate", ".tools", "."),
+    "agent.cli": (
+        ".exits .names",
+        ".ui",
+        ".parser",
+        ".common",
+        ".show",
+        ".setup",
+        ".operate",
+        ".tools | .lab",
+        ".",
+    ),
 }
 # Stricter limits than the layers: what these packages may import from outside themselves.
 ALLOWED = {

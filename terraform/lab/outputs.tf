@@ -60,3 +60,15 @@ output "names" {
   description = "The DNS names for clients in the VPC: database resolves to the virtual IP, and app to the load balancer."
   value       = { database = aws_route53_record.database.fqdn, app = aws_route53_record.app.fqdn }
 }
+
+output "service" {
+  description = "The cluster's name, region and hierarchy, and the address of its database, for `kage lab check`."
+  value = {
+    cluster   = var.name
+    region    = var.region
+    hierarchy = local.hierarchy
+    address   = cidrhost(var.virtual_ip, 0)
+    port      = local.ports.cyde
+    endpoint  = var.endpoint
+  }
+}

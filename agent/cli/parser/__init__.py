@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import NoReturn
 
 from agent import version
-from agent.cli.parser import admin, mirrors, operate, plan, setup, show
+from agent.cli.parser import admin, lab, mirrors, operate, plan, setup, show
 from agent.cli.parser.builder import CONFIG, EXIT_CODES_HELP, KEY_FILE, SOCKET, STATE_DIR, CommandGroup
 from agent.cli.parser.values import Default
 
 __all__ = ["CONFIG", "KEY_FILE", "SOCKET", "STATE_DIR", "Default", "build_parser"]
 
-COMMAND_MODULES = (show, plan, operate, mirrors, setup, admin)  # The help lists them in this order.
+COMMAND_MODULES = (show, plan, operate, mirrors, setup, admin, lab)  # The help lists them in this order.
 
 # argparse searches the disk for translations of the same three texts for every subcommand. Caching the
 # lookups halves the time needed to build the parser.
@@ -80,7 +80,7 @@ def build_parser() -> ArgumentParser:
         parser.add_subparsers(title="subcommands", metavar="SUBCOMMAND", required=True), shared
     )
     for module in COMMAND_MODULES:
-        for add_subcommand in module.VERBS:
+        for add_subcommand in module.SUBCOMMANDS:
             add_subcommand(commands)
     return parser
 
