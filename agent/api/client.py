@@ -221,14 +221,15 @@ class AgentClient:
         """Return the text of the active configuration on `node`."""
         return self._get(f"/v1/config/nodes/{_path_segment(node)}", ConfigText)
 
-    def depart(self, *, keep_quorum: bool = False) -> AnswerReport:
+    def depart(self, *, keep_quorum: bool = False, check_targets: bool = False) -> AnswerReport:
         """Make the agent hand over or stop all its services, because its host is about to stop.
 
         With `keep_quorum`, the agent refuses if the cluster would lose quorum without this node.
+        With `check_targets`, it refuses if a node that would take over has no access to AWS.
         """
-        return self._command(
-            "/v1/depart", msgspec.json.encode({"keep_quorum": True}) if keep_quorum else None
-        )
+        flags = {"keep_quorum": keep_quorum, "check_targets": check_targets}
+        body = {key: True for key, is_set in flags.items() if is_set}
+        return self._command("/v1/depart", msgspec.json.encode(body) if body else None)
 
     def bring_in_service(
         self,
@@ -238,15 +239,16 @@ class AgentClient:
         *,
         ignore_order: bool = False,
         use_local_config: bool = False,
+        force: bool = False,
     ) -> AnswerReport:
         """Start a hierarchy on `node`, or move it there. If `node` is None, the cluster chooses the node.
 
         `name` is the name of the hierarchy or the tag of one of its resources. `owner_is_off` names a node
         that the operator confirms to be powered off. With `ignore_order`, the hierarchy starts even if those
         in its `waits_for` are not in service. `use_local_config` starts the hierarchy on the agent's node
-        although that node missed a configuration change.
+        although that node missed a configuration change. `force` skips the check of `node`'s access to AWS.
         """
-        flags = {"ignore_order": ignore_order, "use_local_config": use_local_config}
+        flags = {"ignore_order": ignore_order, "use_local_config": use_local_config, "force": force}
         override = {key: True for key, is_set in flags.items() if is_set}  # An older agent rejects the keys.
         body = msgspec.json.encode({"node": node, "owner_is_off": owner_is_off, **override})
         return self._command(f"/v1/hierarchies/{_path_segment(name)}/in-service", body)

@@ -40,6 +40,7 @@ from agent.core.events import (
     SelfFenceTimersReady,
     Stopping,
     Suspected,
+    SwitchbackCleared,
     Tick,
     Tracked,
 )
@@ -113,6 +114,9 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
                 machine.retire(tags)
         case RestartRequested(at=at, hierarchy=name, why=reason):
             return restart_in_place(context, name, at, reason)
+        case SwitchbackCleared():
+            if event.hierarchy in context.machines:
+                context.machines[event.hierarchy].state.switchback_cleared = event.nodes
         case ReachFound():
             reachability.handle_probe_result(context, event)
         case PeerConfigDiverged(peer=peer, unlike=diverged):

@@ -206,6 +206,15 @@ class ReachFound:
 
 
 @dataclass(frozen=True)
+class SwitchbackCleared:
+    """The nodes that have just proved their access to AWS, so that a hierarchy may switch back to them."""
+
+    at: Instant
+    hierarchy: HierarchyId
+    nodes: tuple[NodeId, ...] | None  # None if the hierarchy's switchback needs no such check
+
+
+@dataclass(frozen=True)
 class Tracked:
     """The health check of a `track` resource has a new result on this node."""
 
@@ -319,6 +328,7 @@ Event = (
     | ReachFound
     | Suspected
     | Tracked
+    | SwitchbackCleared
     | Retiring
     | RestartRequested
     | ConfigLoaded

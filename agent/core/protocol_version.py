@@ -53,6 +53,7 @@ DEFINITION_VERSION = 3  # the first version that records definitions in register
 KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
 DRILL_UNDO_VERSION = 3  # the first version with the RPC `drill-undo` (`agent.services.drill_cleanup`)
 TAKEOVER_NEEDS_VERSION = 3  # the first version with the RPC `takeover-needs` (`agent.runtime.readiness`)
+TARGET_CHECK_VERSION = 3  # the first version with the RPC `check-access` (`agent.runtime.move_targets`)
 FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
 

@@ -250,6 +250,14 @@ class StrayState:
 
 
 @dataclass
+class PlannedArrival:
+    """A planned move to this node that has not reached service yet. See `policy.rollback`."""
+
+    origin: NodeId  # the previous owner
+    retried_since: dict[Tag, Instant] = field(default_factory=dict)  # each restore's first unknown result
+
+
+@dataclass
 class HierarchyState:
     """The runtime state of one hierarchy on this node."""
 
@@ -287,6 +295,9 @@ class HierarchyState:
     order: OrderWait = field(default_factory=OrderWait)
     known_definition: KnownDefinition | None = None
     reported_superseded: bool = False  # whether the alarm about a missed configuration change is raised
+    arrival: PlannedArrival | None = None
+    # The nodes that have just passed the check for a switchback; None if a switchback needs no check.
+    switchback_cleared: tuple[NodeId, ...] | None = None
 
     @property
     def settled(self) -> bool:

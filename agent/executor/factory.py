@@ -151,6 +151,11 @@ class KitFactory:
                 return
             await asyncio.sleep(WARM_UP_BACKOFF_S[min(attempt, len(WARM_UP_BACKOFF_S) - 1)])
 
+    @property
+    def aws(self) -> AwsSession:
+        """Return the AWS session that the kits share."""
+        return self._aws
+
     def close(self) -> None:
         """Close the AWS session and release its threads."""
         self._aws.close()

@@ -18,6 +18,15 @@ from agent.executor.probe import NO_PROBES, Probe
 from recovery_kits.contract import Finding, Kit, KitError, Part
 
 CHECK_TIMEOUT_S = 5.0  # The timeout per resource. It is short because an operator waits for the result.
+# The changes that AWS offers no dry run for. Their kits can only show that they may read the same objects.
+ACTIONS_WITHOUT_DRY_RUN = frozenset(
+    {
+        "ec2:AssignPrivateIpAddresses",
+        "elasticloadbalancing:DeregisterTargets",
+        "elasticloadbalancing:RegisterTargets",
+        "route53:ChangeResourceRecordSets",
+    }
+)
 
 _log = logging.getLogger(__name__)
 
@@ -65,7 +74,7 @@ async def validation_findings(
     """Validate the resources `tags` and their `probes`, and return the certain and the uncertain findings.
 
     Omit findings about anything that an inactive dependency provides, such as a script on a filesystem that
-    is not mounted on this node.
+    is not mounted on this node. No dependency provides access to AWS.
     """
     local_tags = [tag for tag in tags if tag in kits]
     found = await asyncio.gather(*(_validate(tag, kits[tag], probes.get(tag)) for tag in local_tags))
@@ -73,7 +82,8 @@ async def validation_findings(
         (tag, finding)
         for tag, tag_findings in zip(local_tags, found, strict=True)
         for finding in tag_findings
-        if unavailable_parts(cluster, kits, tag, active).isdisjoint(
+        if finding.access
+        or unavailable_parts(cluster, kits, tag, active).isdisjoint(
             [finding.of] if finding.of else kits[tag].looks_at
         )
     ]
@@ -97,6 +107,14 @@ async def find_alias_conflicts(
                 problem = f"the resource {holder} already uses {managed.name} under another name"
                 found.append((tag, Finding(problem, "correct or delete one of the two resources")))
     return found
+
+
+def unproved_access(kit: Kit[Any]) -> list[Finding]:
+    """Return a note if a takeover of the resource needs permissions that no dry run can prove."""
+    permissions = kit.permissions(kit.parameters) if kit.aws_services else ()
+    actions = ACTIONS_WITHOUT_DRY_RUN & {action for needed in permissions for action in needed.actions}
+    problem = f"only read access is verified, because AWS has no dry run for {' or '.join(sorted(actions))}"
+    return [Finding(problem, "prove the permission with a switchover", note=True)] if actions else []
 
 
 def unavailable_parts(
@@ -159,4 +177,5 @@ async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None) -> list[Findin
     except Exception as error:  # noqa: BLE001 (a third-party kit may raise any exception)
         reason = f"{type(error).__name__}: {error}"
         _log.warning("Cannot validate the resource %s on this host: %s", tag, reason)
-    return [Finding(f"cannot validate the resource: {reason}", "run kage check on the node", certain=False)]
+    problem, calls_aws = f"cannot validate the resource: {reason}", bool(kit.aws_services)
+    return [Finding(problem, "run kage check on the node", certain=False, access=calls_aws)]

@@ -233,19 +233,19 @@ class Ec2Fence:
                 return [
                     _finding(node, FenceFailedError(f"{instance} has EC2 stop protection enabled", remedy))
                 ]
-            await self._dry_run("stop_instances", instance)
+            await self._dry_run("stop_instances", instance, Force=True)
             if target.action == "reboot":
                 await self._dry_run("start_instances", instance)
         except AwsError as error:
             return [_finding(node, _failure(instance, error), certain=not error.unanswered)]
         return []
 
-    async def _dry_run(self, operation: str, instance: str) -> None:
+    async def _dry_run(self, operation: str, instance: str, **arguments: Any) -> None:
         """Check with a dry run that `operation` is permitted on the instance. Raise `AwsError` if it is
         not.
         """
         try:
-            await self._ec2(operation, authority=ALWAYS, InstanceIds=[instance], DryRun=True)
+            await self._ec2(operation, authority=ALWAYS, InstanceIds=[instance], DryRun=True, **arguments)
         except AwsError as error:
             if error.code != "DryRunOperation":
                 raise

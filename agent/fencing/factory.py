@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 
 from agent.config.schema.fencing import AgentLevel, Ec2Level, FencingLevel
 from agent.core.ids import NodeId
 from agent.fencing.cluster_labs import ClusterLabsFence
 from agent.fencing.ec2 import Ec2Fence
 from agent.fencing.levels import Level, Levels
-from recovery_kits.contract import Ec2, Permission
+from recovery_kits.contract import Ec2, Finding, Permission
 
 
 def open_levels(levels: Sequence[FencingLevel], me: NodeId, ec2: Ec2) -> Levels:
@@ -26,6 +26,11 @@ def open_fence(level: FencingLevel, me: NodeId, ec2: Ec2) -> Ec2Fence | ClusterL
             return Ec2Fence(me, level.targets, ec2)
         case AgentLevel():
             return ClusterLabsFence(me, level.targets)
+
+
+def ec2_checks(levels: Sequence[FencingLevel], me: NodeId, ec2: Ec2) -> list[Awaitable[list[Finding]]]:
+    """Return, for each EC2 level, a check with dry runs that the node `me` may stop the other nodes."""
+    return [open_fence(level, me, ec2).findings() for level in levels if isinstance(level, Ec2Level)]
 
 
 def level_permissions(level: FencingLevel, me: NodeId | None) -> tuple[Permission, ...]:

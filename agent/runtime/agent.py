@@ -54,6 +54,7 @@ from agent.executor.probe import address_findings, build_probes
 from agent.executor.replicas import InSyncSets
 from agent.executor.standby_records import StandbyRecords
 from agent.executor.usage import UsageMeter
+from agent.fencing.factory import ec2_checks
 from agent.notify.notifier import Notifier
 from agent.runtime import downtime
 from agent.runtime.context import ServiceContext
@@ -61,6 +62,7 @@ from agent.runtime.driver import CoreDriver, PendingCommands, wait_for_goodbye
 from agent.runtime.external import ExternalRequests
 from agent.runtime.gauges import node_metrics
 from agent.runtime.machine_identity import watch_addresses
+from agent.runtime.move_targets import MoveTargets
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.path_monitor import PathMonitor
 from agent.runtime.platform import REAL_PLATFORM, Platform
@@ -199,6 +201,9 @@ class Agent:
             machine=platform.machine_id(),
         )
         self.readiness = self._make_readiness()
+        self._move_targets = MoveTargets(
+            self.node, lambda: self._kits.kits, rpc=self.rpc, feed=self.feed, emit=self.notices.add
+        )
         self.context = self._make_context()
 
     def _make_context(self) -> ServiceContext:
@@ -211,6 +216,7 @@ class Agent:
             emit=self.emit,
             submit=self.command,
             get_config=lambda: self.config,
+            check_target=self._move_targets.rejection,
         )
 
     def _make_comm(self) -> Comm:
@@ -257,6 +263,7 @@ class Agent:
             unverified_paths=lambda name: self.config.unverified_paths.get(name, ()),
             probes=lambda: build_probes(self.config, self._kits.kits),
             check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),
+            fence_checks=lambda: ec2_checks(self.config.fencing_levels, self.me, self._kits.aws.ec2),
         )
 
     async def run(self) -> None:
@@ -313,6 +320,7 @@ class Agent:
             restartable("history", self.history.run),
             restartable("readiness", self.readiness.run),
             restartable("shortfalls", self.readiness.known.run),
+            restartable("switchback", self._move_targets.run),
             restartable("paths", self.path_monitor.run),
             restartable("aws", self._kits.keep_warm),
             restartable("arbiter", self.external.warm_up),

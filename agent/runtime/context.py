@@ -6,7 +6,8 @@ are not in the context. The composition root passes each of them only to the ser
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,7 +15,7 @@ from typing import Any, Protocol
 from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
 from agent.core.effects import Answer, Kind, Severity
-from agent.core.ids import NodeId
+from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text
 from agent.runtime.view import ClusterView
@@ -42,11 +43,19 @@ class ServiceContext:
     emit: Emit  # adds a notice to this node's event log
     submit: Submit
     get_config: Callable[[], Config]
+    # Returns the reason not to move a hierarchy to a node (None: its successor), or ""; see `move_targets`.
+    check_target: Callable[[HierarchyId, NodeId | None], Awaitable[str]]
 
     @property
     def config(self) -> Config:
         """Return the active configuration, which may change at any `await`."""
         return self.get_config()
+
+    async def check_successors(self, node: NodeId) -> str:
+        """Return the reasons not to move the hierarchies of `node` to their successors, or ""."""
+        names = [spec.name for spec in self.config.cluster.hierarchies]
+        checks = (self.check_target(name, None) for name in names if self.cluster.owner_of(name) == node)
+        return "; ".join(filter(None, await asyncio.gather(*checks)))
 
     @property
     def peers(self) -> list[NodeId]:

@@ -7,6 +7,7 @@ Invariants:
 - A check changes nothing, and no failover decision depends on its result.
 - A check costs the owner one request. It runs every `CHECK_INTERVAL_S`, and when an operator requests it.
 - A standby is never reported as ready if any part of the check was inconclusive.
+- A standby that gets no response from AWS is reported as not ready.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, starmap
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,7 @@ from agent.core.phrases import message
 from agent.core.policy import reachability
 from agent.core.policy.vote_count import arbiter_errors
 from agent.core.protocol_version import TAKEOVER_NEEDS_VERSION
-from agent.executor.preflight import unavailable_parts, validation_findings
+from agent.executor.preflight import CHECK_TIMEOUT_S, unavailable_parts, unproved_access, validation_findings
 from agent.executor.probe import Probe
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
@@ -76,6 +77,7 @@ class StandbyCheck(msgspec.Struct, frozen=True):
     shortfalls: list[Shortfall]
     compared_with: str = ""  # the owner, or "" if the check was inconclusive
     why_not: str = ""  # the reason why the check was inconclusive
+    unproved: list[str] = msgspec.field(default_factory=list)  # the permissions that no dry run can prove
 
 
 class _Fingerprint(msgspec.Struct, frozen=True):
@@ -123,9 +125,11 @@ class Readiness:
         probes: Callable[[], Mapping[Tag, Probe]] = dict,  # returns the resources' configured health checks
         # Given a hierarchy's tags and its owner, returns the problems with the health checks' addresses.
         check_addresses: Callable[[list[Tag], NodeId], list[tuple[Tag, Finding]]] = lambda _tags, _owner: [],
+        fence_checks: Callable[[], Sequence[Awaitable[list[Finding]]]] = tuple,  # one per EC2 fencing level
     ) -> None:
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
         self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
+        self._fence_checks = fence_checks
         self._facts, self._lock = HostFacts(run), asyncio.Lock()
         self._results, self._checked_at = dict[HierarchyId, StandbyCheck](), float("-inf")
         self._reported = dict[HierarchyId, frozenset[str]]()
@@ -156,7 +160,12 @@ class Readiness:
                     for spec, owner in owners
                     if node.state.me in spec.nodes and owner != node.state.me
                 ]
-                results = await asyncio.gather(*(self._check_hierarchy(node, *pair) for pair in standby))
+                fencing, results = await asyncio.gather(
+                    self._fencing_shortfalls(self._fence_checks() if standby else ()),
+                    asyncio.gather(*(self._check_hierarchy(node, *pair) for pair in standby)),
+                )
+                for result in results:
+                    result.shortfalls.extend(fencing)
                 self._results = {
                     spec.name: result for (spec, _), result in zip(standby, results, strict=True)
                 }
@@ -175,6 +184,17 @@ class Readiness:
             else result
             for result in results
         ]
+
+    @staticmethod
+    async def _fencing_shortfalls(checks: Sequence[Awaitable[list[Finding]]]) -> list[Shortfall]:
+        """Return the problems that could keep this node from fencing a lost owner through EC2."""
+        try:
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                found = list(chain(*await asyncio.gather(*checks)))
+        except TimeoutError:
+            found = [_doubt(f"EC2 did not respond within {CHECK_TIMEOUT_S:g} s")]
+        remedy = "check this node's connection to the EC2 API"
+        return [Shortfall("fencing", finding.problem, finding.remedy or remedy) for finding in found]
 
     def _lacks_verification(self, peer: NodeId, name: str) -> bool:
         """Return whether the hierarchy may have needs that the peer's release does not know about."""
@@ -208,7 +228,9 @@ class Readiness:
         if owner is not None:
             found += self._check_addresses(tags, owner)
         shortfalls = [
-            Shortfall(about, finding.problem, finding.remedy) for about, finding in found if finding.certain
+            Shortfall(about, finding.problem, finding.remedy)
+            for about, finding in found
+            if finding.certain or finding.access
         ]
         shortfalls += await asyncio.to_thread(
             lambda: [*_full_disks(Path("/var"), self._state_dir), *_expiring_certificates(files)]
@@ -216,9 +238,19 @@ class Readiness:
         if spec.name in node.context.machines:  # The configuration may have changed during the check.
             shortfalls += _connectivity_shortfalls(node, spec.name, owner)
             shortfalls += map(_stray_shortfall, node.context.machines[spec.name].confirmed_strays)
-        if doubts := [_describe_doubt(about, finding) for about, finding in found if not finding.certain]:
-            return StandbyCheck(spec.name, time.time(), shortfalls, why_not="; ".join(doubts))
-        return StandbyCheck(spec.name, time.time(), shortfalls, compared_with=owner or "")
+        doubts = [
+            _describe_doubt(about, finding)
+            for about, finding in found
+            if not (finding.certain or finding.access)
+        ]
+        return StandbyCheck(
+            spec.name,
+            time.time(),
+            shortfalls,
+            compared_with="" if doubts else owner or "",
+            why_not="; ".join(doubts),
+            unproved=[_describe_doubt(tag, note) for tag in tags for note in unproved_access(kits[tag])],
+        )
 
     async def _compare(
         self, owner: NodeId | None, name: HierarchyId, arriving: Mapping[str, set[Part]]

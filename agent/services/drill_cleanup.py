@@ -28,6 +28,7 @@ from agent.core.messages import BringInService, Recover
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import DRILL_UNDO_VERSION
 from agent.runtime.context import ServiceContext
+from agent.runtime.move_targets import RETRY_INTERVAL_S
 from agent.runtime.result import REJECTION, Rejection
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
@@ -152,6 +153,9 @@ class DrillCleanup:
         ):
             return False
         pending.retry_s = now + context.config.cluster.runs_ms / 1_000
+        if await context.check_target(undo.hierarchy, context.me):
+            pending.retry_s = now + RETRY_INTERVAL_S
+            return False
         answer = await context.submit(BringInService(hierarchy=undo.hierarchy, node=context.me), undo.user)
         if answer.accepted:
             text = message("drill-undone", hierarchy=undo.hierarchy, node=context.me)

@@ -3,7 +3,8 @@
 Invariants:
 - Each node injects the fault into itself, so all of the cluster's safety rules still apply.
 - Every drill ends automatically, even if the client or node that requested it is gone (see `drill_cleanup`).
-- A drill that would cost quorum starts only if it is forced.
+- A drill that would cost quorum, or move a hierarchy to a node without access to AWS, starts only
+  if it is forced.
 """
 
 from __future__ import annotations
@@ -102,6 +103,8 @@ class DrillRunner:
         loss = self._context.cluster.quorum_loss(NodeId(name), at) if event in NODE_EVENTS else ""
         if loss and not options.force:
             return Result.rejected(message("drill-needs-force", why=loss))
+        if not options.force and (reason := await self._check_targets(request, options)):
+            return Result.rejected(message("drill-target-not-ready", why=reason))
         owner = self._target(request)
         if owner is None or not (records := self._undo_records(request, owner, options)):
             return await self._trigger(request, options)
@@ -110,6 +113,13 @@ class DrillRunner:
         if not result.accepted:
             await self.cleanup.send(owner, records, discard=True)
         return result
+
+    async def _check_targets(self, request: _DrillRequest, options: DrillOptions) -> str:
+        """Return the reason why a node to which the drill would move a hierarchy is not ready, or ""."""
+        if request.event in NODE_EVENTS:
+            return await self._context.check_successors(NodeId(request.name))
+        name = next(iter(self._hierarchies(request)), None)
+        return "" if name is None else await self._context.check_target(name, options.node)
 
     def _hierarchies(self, request: _DrillRequest) -> list[HierarchyId]:
         """Return the hierarchies that a drill moves."""

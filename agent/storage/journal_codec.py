@@ -51,6 +51,7 @@ _CLASSES: dict[str, type[Any]] = {
     "ReachFound": events.ReachFound,
     "Suspected": events.Suspected,
     "Tracked": events.Tracked,
+    "SwitchbackCleared": events.SwitchbackCleared,
     "Retiring": events.Retiring,
     "BeginningAnew": events.RestartRequested,
     "ConfigLoaded": events.ConfigLoaded,

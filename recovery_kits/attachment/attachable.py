@@ -9,7 +9,8 @@ from typing import Any, ClassVar
 
 from agent.aws import AwsError, AwsFault
 from recovery_kits.attachment.move import Attachment, CannotMoveError, describe_holder
-from recovery_kits.contract import ALWAYS, Finding, Tools
+from recovery_kits.aws.dry_run import denied_changes
+from recovery_kits.contract import Finding, Tools
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,16 +115,13 @@ class Attachable(ABC):
         if blocker := self._find_blocker(description, identity.availability_zone):
             return [Finding(*blocker)]
         detach_request = self.detach_arguments(description.attachment or Attachment(identity.instance_id, ""))
+        changes = [(f"attach_{self.resource_type}", self._attach_request(identity.instance_id))]
+        if all(detach_request.values()):  # A detached network interface has no attachment ID to dry-run with.
+            changes.append((f"detach_{self.resource_type}", detach_request))
         return [
             *await self._slot_findings(identity.instance_id),
             *await self._holder_findings(description, identity.instance_id),
-            *await self._permission_findings("attach", self._attach_request(identity.instance_id)),
-            # A detached network interface has no attachment ID, so detaching it cannot be dry-run.
-            *(
-                await self._permission_findings("detach", detach_request)
-                if all(detach_request.values())
-                else ()
-            ),
+            *await denied_changes(self._tools.aws, changes),
         ]
 
     def _attach_request(self, instance: str) -> dict[str, Any]:
@@ -165,19 +163,3 @@ class Attachable(ABC):
             problem = f"{self.id} will be deleted when {attachment.instance} is terminated"
             findings.append(Finding(problem, description.retain_command))
         return findings
-
-    async def _permission_findings(self, action: str, parameters: dict[str, Any]) -> list[Finding]:
-        """Check with an EC2 dry run that this node's IAM role may perform `action` ("attach" or "detach").
-
-        Raises AwsError if EC2 gives no conclusive response.
-        """
-        try:
-            await self._tools.aws.ec2(
-                f"{action}_{self.resource_type}", authority=ALWAYS, DryRun=True, **parameters
-            )
-        except AwsError as error:
-            if error.unanswered:
-                raise
-            if error.kind is AwsFault.AUTH:
-                return [Finding(str(error), error.step)]
-        return []  # EC2 also reports a successful dry run as an error (DryRunOperation).

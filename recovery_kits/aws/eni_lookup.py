@@ -51,7 +51,7 @@ async def attachment_findings(aws: Aws, eni: Mapping[str, Any]) -> list[Finding]
         instance_id = (await aws.identity()).instance_id
     except AwsError as error:  # Return a finding instead of raising, so that the other checks still run.
         remedy = error.step or "retry when IMDS responds"
-        return [Finding(str(error), remedy, certain=not error.unanswered)]
+        return [Finding(str(error), remedy, certain=not error.unanswered, access=error.unanswered)]
     if attached_to == instance_id:
         return []
     problem = (

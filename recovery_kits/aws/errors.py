@@ -43,4 +43,11 @@ def to_finding(error: AwsError, keys: str) -> Finding:
     used.
     """
     default_remedy = "retry when AWS responds" if error.unanswered else f"correct {keys}"
-    return Finding(str(error), error.step or default_remedy, certain=not error.unanswered)
+    return Finding(
+        str(error), error.step or default_remedy, certain=not error.unanswered, access=lacks_access(error)
+    )
+
+
+def lacks_access(error: object) -> bool:
+    """Return whether `error` shows that AWS denied a request or did not respond to it."""
+    return isinstance(error, AwsError) and (error.unanswered or error.kind is AwsFault.AUTH)

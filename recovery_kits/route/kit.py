@@ -16,7 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import IPv4Network, IPv6Network
 from typing import Any, ClassVar
 
@@ -24,6 +24,7 @@ from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
 from recovery_kits.aws import consistency, errors
 from recovery_kits.aws.consistency import ChangeTracker, combine_errors, not_shown_error
+from recovery_kits.aws.dry_run import Change, denied_changes
 from recovery_kits.aws.eni_lookup import find_interface
 from recovery_kits.aws.retry import with_retries
 from recovery_kits.contract import (
@@ -146,7 +147,8 @@ class RouteKit(Kit[RouteParameters]):
     async def validate(self) -> list[Finding]:
         """Check that the tables and the ENI exist in one VPC, and that the ENI accepts routed packets.
 
-        If the destination is a prefix list, also check that the list exists.
+        If the destination is a prefix list, also check that the list exists. Dry-run the changes that
+        `restore` would make.
         """
         aws, parameters = self.tools.aws, self.parameters
         try:
@@ -157,9 +159,25 @@ class RouteKit(Kit[RouteParameters]):
                 findings.append(no_tables_finding(parameters, await self._tables.vpc(interface)))
             vpcs = {table.vpc for table in tables.values() if table.exists}
             findings += await interface_findings(aws, parameters, interface, vpcs)
-            return findings + await prefix_list_findings(aws, parameters)
+            findings += await prefix_list_findings(aws, parameters)
+            return findings + await denied_changes(aws, self._takeover_changes(tables.values(), interface))
         except AwsError as error:
             return [errors.to_finding(error, "`route_tables`, `vpc` or `interface`")]
+
+    def _takeover_changes(self, tables: Iterable[RouteTable], interface: str) -> Iterator[Change]:
+        """Yield the changes that `restore` would send for `tables` in their present state."""
+        for table in (table for table in tables if table.exists):
+            route = {"role": self.parameters.role_arn, **self._route_arguments(table.id, interface)}
+            yield "replace_route", route
+            if table.target is None:
+                yield "create_route", route
+        if self.parameters.repair_source_dest_check:
+            attribute = {"NetworkInterfaceId": interface, "SourceDestCheck": {"Value": False}}
+            yield "modify_network_interface_attribute", attribute
+
+    def _route_arguments(self, table: str, interface: str) -> dict[str, str]:
+        destination = destination_parameter(self.parameters.destination)
+        return {"RouteTableId": table, "NetworkInterfaceId": interface, **destination}
 
     async def _find_interface(self) -> str:
         """Return the ID of the ENI that the routes must point at. Raises AwsError if the lookup fails."""
@@ -273,14 +291,7 @@ class RouteKit(Kit[RouteParameters]):
         If `create` is false, tables without an existing route are skipped and omitted from the result. Raises
         Unanswered if this node has lost its authority over the hierarchy.
         """
-        routes = [
-            {
-                "RouteTableId": table,
-                "NetworkInterfaceId": interface,
-                **destination_parameter(self.parameters.destination),
-            }
-            for table in tables
-        ]
+        routes = [self._route_arguments(table, interface) for table in tables]
         outcomes = await asyncio.gather(*(self._upsert_route(route, create=create) for route in routes))
         results: dict[str, AwsError | None] = {}
         for route, error in zip(routes, outcomes, strict=True):

@@ -22,6 +22,7 @@ from typing import Any, ClassVar
 from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
 from recovery_kits.aws import errors
+from recovery_kits.aws.errors import lacks_access
 from recovery_kits.aws.retry import MAX_ATTEMPTS, back_off, with_retries
 from recovery_kits.contract import Check, Finding, Kit, Permission, Tools
 from recovery_kits.route53.parameters import NoRecordValueError, Route53Parameters, local_value
@@ -154,7 +155,9 @@ class Route53Kit(Kit[Route53Parameters]):
             remedy = error.step or fallback
             if error.kind is AwsFault.NOT_FOUND:
                 remedy = "correct hosted_zone_id; `aws route53 list-hosted-zones` lists the existing zones"
-            findings.append(Finding(str(error), remedy, certain=not error.unanswered))
+            findings.append(
+                Finding(str(error), remedy, certain=not error.unanswered, access=lacks_access(error))
+            )
         return findings
 
     async def _update_record(self, action: str, *, from_other_nodes: bool) -> None:

@@ -138,3 +138,5 @@ class Finding:
     note: bool = False  # True for an informational finding that does not make any action fail.
     # The category of the faulty or missing object. None means any category in the kit's `looks_at`.
     of: Part | None = None
+    # True if AWS denied a request or did not respond. This prevents a planned move to the node.
+    access: bool = False

@@ -197,7 +197,10 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
             certain = not isinstance(error, Unanswered)
             return [
                 Finding(
-                    error.reason, remedy or "AWS did not respond; run the check again later", certain=certain
+                    error.reason,
+                    remedy or "AWS did not respond; run the check again later",
+                    certain=certain,
+                    access=errors.lacks_access(error.__cause__),
                 )
             ]
         except AwsError as error:

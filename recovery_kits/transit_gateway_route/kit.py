@@ -19,6 +19,7 @@ from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
 from recovery_kits.aws import errors
 from recovery_kits.aws.consistency import ChangeTracker, combine_errors
+from recovery_kits.aws.dry_run import denied_changes
 from recovery_kits.contract import Check, Finding, Kit, KitError, NotShownYet, Permission, Tools
 from recovery_kits.transit_gateway_route.parameters import TransitGatewayRouteParameters
 from recovery_kits.transit_gateway_route.routes import Route, describe_mismatch, parse_route, search_arguments
@@ -106,14 +107,22 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
         return errors.combine_checks(checks)
 
     async def validate(self) -> list[Finding]:
-        """Check that the tables and attachments exist and match, and that they can reach this node."""
+        """Check that the tables and attachments exist and match, and that they can reach this node.
+
+        Dry-run the changes that `restore` would make.
+        """
         try:
-            found = await findings(self.tools.aws, self.parameters)
-            if not found:
-                await asyncio.gather(*(self._fetch_route(table) for table in self.parameters.route_tables))
+            return await findings(self.tools.aws, self.parameters) or await self._denied_changes()
         except AwsError as error:
             return [errors.to_finding(error, "`route_tables` or `attachments`")]
-        return found
+
+    async def _denied_changes(self) -> list[Finding]:
+        tables = self.parameters.route_tables
+        routes = dict(zip(tables, await asyncio.gather(*map(self._fetch_route, tables)), strict=True))
+        changes = [("replace_transit_gateway_route", self._route_arguments(table)) for table in tables]
+        missing = [table for table, route in routes.items() if route is None]
+        changes += [("create_transit_gateway_route", self._route_arguments(table)) for table in missing]
+        return await denied_changes(self.tools.aws, changes)
 
     async def _update_route(self, table: str) -> None:
         """Point one table's route at this node's VPC attachment and verify it, or raise KitError."""
@@ -161,14 +170,15 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
             await self._change("replace_transit_gateway_route", table)
 
     async def _change(self, operation: str, table: str) -> None:
-        await self.tools.aws.ec2(
-            operation,
-            authority=self.tools.authority,
-            role=self.parameters.role_arn,
-            TransitGatewayRouteTableId=table,
-            DestinationCidrBlock=str(self.parameters.destination),
-            TransitGatewayAttachmentId=self.parameters.attachment_of[table],
-        )
+        await self.tools.aws.ec2(operation, authority=self.tools.authority, **self._route_arguments(table))
+
+    def _route_arguments(self, table: str) -> dict[str, Any]:
+        return {
+            "role": self.parameters.role_arn,
+            "TransitGatewayRouteTableId": table,
+            "DestinationCidrBlock": str(self.parameters.destination),
+            "TransitGatewayAttachmentId": self.parameters.attachment_of[table],
+        }
 
     async def _check(self, table: str) -> Check:
         try:

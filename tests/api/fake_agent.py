@@ -66,6 +66,7 @@ class FakeAgent:
         self.commands: list[Command] = []
         self.callers = list[str]()  # The user who sent each of `commands`.
         self.departed = False
+        self.unready_target = ""  # The reason with which the check of a move's target fails.
         self.forecast = VoteForecast()  # The effect of any departure or configuration change on the votes.
         self.drills = list[PlanWanted]()
         self.drill_reports = list[DrillReport]()
@@ -171,6 +172,12 @@ class FakeAgent:
 
     async def forecast_votes(self, text: str, name: str) -> VoteForecast:
         return self.forecast
+
+    async def check_target(self, name: str, node: str) -> str:
+        return self.unready_target
+
+    async def check_successors(self) -> str:
+        return self.unready_target
 
     def depart(self, *, keep_quorum: bool) -> AnswerReport:
         if keep_quorum and self.forecast.quorum_loss:

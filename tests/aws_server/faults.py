@@ -70,6 +70,7 @@ class Call:
     key: str  # access key id
     operation: str
     fault: Fault
+    dry_run: bool = False
 
 
 @dataclass(frozen=True)
@@ -122,7 +123,7 @@ class Faults:
                 if rule.left is not None:
                     rule.left -= 1
             fault_rule = next((rule for rule in matching if rule.fault != "none"), Rule(status=200, code=""))
-            self._journal.append(Call(time.time(), key, operation, fault_rule.fault))
+            self._journal.append(Call(time.time(), key, operation, fault_rule.fault, "DryRun=true" in body))
             return FaultPlan(
                 fault=fault_rule.fault,
                 status=fault_rule.status,

@@ -7,6 +7,7 @@ were written against moto 5.2.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
@@ -14,6 +15,7 @@ from moto import backends
 from moto.core import responses, utils
 from moto.ec2.exceptions import RouteAlreadyExistsError
 from moto.ec2.models.route_tables import Route, RouteBackend
+from moto.ec2.responses.route_tables import RouteTables
 
 from tests.aws_server import (
     addresses,
@@ -55,6 +57,22 @@ def install() -> None:
     ):
         for owner, name, replacement in module.patches():
             _patch(owner, name, replacement)
+    _patch(RouteTables, "create_route", _create_route_response)
+    _patch(RouteTables, "replace_route", _replace_route_response)
+
+
+def _with_dry_run(handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Make a request handler honor `DryRun`. Unpatched moto applies such a change to a route."""
+
+    def handle(response: Any) -> Any:
+        response.error_on_dryrun()
+        return handler(response)
+
+    return handle
+
+
+_create_route_response = _with_dry_run(RouteTables.create_route)
+_replace_route_response = _with_dry_run(RouteTables.replace_route)
 
 
 def _patch(owner: object, name: str, replacement: object) -> None:

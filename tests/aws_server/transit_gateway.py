@@ -24,6 +24,7 @@ def patches() -> Iterator[tuple[type, str, object]]:
 
 
 def _create(response: Any) -> ActionResult:
+    response.error_on_dryrun()
     routes, destination = _routes(response), response._get_param("DestinationCidrBlock")
     if destination in routes:
         raise EC2ClientError("RouteAlreadyExists", f"Route {destination} already exists.")
@@ -31,6 +32,7 @@ def _create(response: Any) -> ActionResult:
 
 
 def _replace(response: Any) -> ActionResult:
+    response.error_on_dryrun()
     routes, destination = _routes(response), response._get_param("DestinationCidrBlock")
     if destination not in routes:
         raise EC2ClientError("InvalidRoute.NotFound", f"Route {destination} does not exist.")

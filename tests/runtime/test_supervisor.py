@@ -26,6 +26,7 @@ from agent.reconfig.rolling_restart import RollingRestart
 from agent.runtime import supervisor
 from agent.runtime.external import ExternalRequests
 from agent.runtime.known_shortfalls import KnownShortfalls
+from agent.runtime.move_targets import MoveTargets
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.path_monitor import PathMonitor
 from agent.runtime.readiness import Readiness
@@ -61,6 +62,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "readiness": (Readiness, "run"),
     "paths": (PathMonitor, "run"),
     "shortfalls": (KnownShortfalls, "run"),
+    "switchback": (MoveTargets, "run"),
     "aws": (KitFactory, "keep_warm"),
     "arbiter": (ExternalRequests, "warm_up"),
     "reload": (daemon, "_reload_on_change"),

@@ -59,10 +59,11 @@ from agent.core.events import (
     SelfFenceTimersReady,
     Stopping,
     Suspected,
+    SwitchbackCleared,
     Tick,
     Tracked,
 )
-from agent.core.ids import ActionId, Instant, RequestId, Tag
+from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, RequestId, Tag
 from agent.core.messages import (
     ArbiterRecord,
     AskKit,
@@ -156,6 +157,7 @@ EVENTS: list[Event] = [
     KitAnswered(AT, REQUEST, accepted=True, text="paused"),
     ReplicasChanged(AT, NAME, TAG, (A, B)),
     CopyFound(AT, NAME, ReplicaReport(tag=TAG, holds=Holds.WHOLE, as_of_s=1_800_000_000)),
+    SwitchbackCleared(AT, HierarchyId("groupware"), (NodeId("db-01"),)),
     Tracked(AT, Tag("primary"), TrackResult(Health.FAILED, "the status is 503")),
     ReachFound(AT, NAME, ReachabilityReport(reached=1, asked=3, mark="5d41402a")),
     ReportHeard(AT, B, 1, REPORT),

@@ -51,7 +51,7 @@ def make_context(me: str, config: Config | None = None, **fields: Any) -> Servic
     """Return a context that provides the system clock, `config` and `fields`, and nothing else."""
     active = config or make_config()
     defaults: dict[str, Any] = {
-        **dict.fromkeys(("state_dir", "rpc", "cluster", "emit", "submit"), Unavailable()),
+        **dict.fromkeys(("state_dir", "rpc", "cluster", "emit", "submit", "check_target"), Unavailable()),
         "clock": Clock(),
         "get_config": lambda: active,
     }

@@ -19,6 +19,7 @@ class MoveReport(msgspec.Struct, frozen=True, kw_only=True):
     reached: bool | None  # Whether the requested state was reached. None if the command did not wait.
     text: str
     took_ms: int
+    rolled_back: bool = False  # Whether a switchover failed, and the previous owner runs the hierarchy again.
 
 
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):

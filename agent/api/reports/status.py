@@ -294,6 +294,8 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     compared_with: str | None = None
     looked_time: float | None = None
     shortfalls: list[ShortfallView] = msgspec.field(default_factory=list)
+    # The AWS permissions that no dry run can prove. They do not affect `ready`.
+    unproved: list[str] = msgspec.field(default_factory=list)
 
 
 class ReadyView(msgspec.Struct, frozen=True, kw_only=True):

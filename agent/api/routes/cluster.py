@@ -68,6 +68,7 @@ class DepartureBody(msgspec.Struct, forbid_unknown_fields=True):
     """The optional request body to make this node leave the cluster."""
 
     keep_quorum: bool = False  # Reject the request if the cluster would lose quorum without this node.
+    check_targets: bool = False  # Reject the request if a node that would take over has no access to AWS.
 
 
 class InServiceBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -79,6 +80,12 @@ class InServiceBody(msgspec.Struct, forbid_unknown_fields=True):
     term: int | None = None
     ignore_order: bool = False  # Start the hierarchy even if those in its `waits_for` are not in service.
     use_local_config: bool = False  # Start on this node although it missed a configuration change.
+    force: bool = False  # Move the hierarchy without checking that `node` has access to AWS.
+
+
+def _unready_target(reason: str) -> AnswerReport:
+    text = f"{reason}. Nothing was stopped. Fix the problem first, or add --force to move anyway"
+    return AnswerReport(accepted=False, text=text)
 
 
 class StoppedBody(msgspec.Struct):
@@ -223,6 +230,8 @@ class ClusterEndpoints:
             DepartureBody,
             'send {"keep_quorum": true} or no body',
         )
+        if body.check_targets and (reason := await self._await_with_timeout(self._core.check_successors())):
+            return command_response(_unready_target(reason))
         return command_response(self._core.depart(keep_quorum=body.keep_quorum))
 
     async def in_service(self, request: Request) -> Response:
@@ -250,13 +259,19 @@ class ClusterEndpoints:
                 "the web console is not allowed to start a superseded configuration",
                 "use `kage in-service --use-local-config` on the node",
             )
+        node = None if body.node is None else NodeId(body.node)
+        if node is not None and not body.force:
+            if reason := await self._await_with_timeout(
+                self._core.check_target(HierarchyId(hierarchy.name), node)
+            ):
+                return command_response(_unready_target(reason))
+            hierarchy = self._require_hierarchy(hierarchy.name)  # The term may have changed during the check.
         if body.term not in {None, hierarchy.term}:
             text = (
                 f"the ownership of {hierarchy.name} has changed since you read its status: the term is now "
                 f"{hierarchy.term}, not {body.term}. Check the status and retry."
             )
             return command_response(AnswerReport(accepted=False, text=text))
-        node = None if body.node is None else NodeId(body.node)
         powered_off = None if body.owner_is_off is None else NodeId(body.owner_is_off)
         command = BringInService(
             hierarchy=HierarchyId(hierarchy.name),

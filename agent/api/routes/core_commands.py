@@ -8,6 +8,7 @@ from agent.api.reports import AnswerReport
 from agent.api.transport.caller import current_caller
 from agent.core.effects import Kind, Severity
 from agent.core.events import Departing
+from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import message
 from agent.runtime.context import ServiceContext
@@ -24,6 +25,14 @@ class CoreCommands:
         """Submit a command to the core. An accepted command has started, but may not have finished yet."""
         answer = await self._context.submit(command, current_caller())
         return AnswerReport(accepted=answer.accepted, text=answer.text)
+
+    async def check_target(self, name: HierarchyId, node: NodeId) -> str:
+        """Return the reason not to move a running hierarchy to `node`, or "" if there is none."""
+        return await self._context.check_target(name, node)
+
+    async def check_successors(self) -> str:
+        """Return the reasons not to move this node's hierarchies to their successors, or ""."""
+        return await self._context.check_successors(self._context.me)
 
     def depart(self, *, keep_quorum: bool = False) -> AnswerReport:
         """Start handing over or stopping all services on this node, because its host is about to stop.

@@ -68,5 +68,6 @@ def _standby_view(
         why_unknown=check.why_not,
         compared_with=check.compared_with or None,
         looked_time=check.time,
+        unproved=check.unproved,
         shortfalls=shortfalls,
     )

@@ -26,7 +26,7 @@ from agent.config.toml.host_port import HostPort
 from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import dependencies_of, find_alias_conflicts
+from agent.executor.preflight import dependencies_of, find_alias_conflicts, unproved_access
 from agent.executor.probe import build_probes
 from agent.executor.takeover import TakeoverVerifier
 from agent.fencing import watchdog
@@ -181,7 +181,7 @@ async def _validate_resource(config: Config, kits: Mapping[Tag, Kit[Any]], tag: 
         if kits[dependency].brings != EVERY_PART
         for part in kits[dependency].brings
     }
-    findings = await kits[tag].validate()
+    findings = [*await kits[tag].validate(), *unproved_access(kits[tag])]
     for probe in build_probes(config, {tag: kits[tag]}).values():
         findings = [*findings, *await probe.validate()]
     return [

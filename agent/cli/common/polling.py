@@ -31,6 +31,7 @@ class Observation:
     reached: bool = False
     blocker: str = ""  # Why the goal currently cannot be reached; empty if it still can.
     text: str = ""  # Describes the observed state if the hierarchy's own summary does not.
+    rolled_back: bool = False  # The goal has definitely failed, and the previous state is restored.
 
 
 Goal = Callable[[HierarchyView], Observation]
@@ -44,6 +45,7 @@ class WaitResult:
     text: str
     took_s: float
     timed_out: bool = False
+    rolled_back: bool = False
 
 
 def in_service_on(node: str | None) -> Goal:
@@ -62,6 +64,32 @@ def in_service_on(node: str | None) -> Goal:
         return Observation(
             blocker=_stop_failure(hierarchy) or failure_text or _ineligibility(hierarchy, node)
         )
+
+    return evaluate
+
+
+def moved_to(node: str, before: HierarchyView) -> Goal:
+    """Return the goal that a hierarchy, whose state was `before`, is switched over to `node`.
+
+    If the switchover fails, the wait continues while the previous owner takes the hierarchy back.
+    """
+    origin, in_service = before.owner, in_service_on(node)
+    if origin is None or origin == node or _phase(before, origin) != "running":
+        return in_service
+
+    def evaluate(hierarchy: HierarchyView) -> Observation:
+        observation = in_service(hierarchy)
+        if observation.reached or hierarchy.term <= before.term or node not in hierarchy.nodes:
+            return observation
+        failed, phase = f"the switchover to {node} failed", _phase(hierarchy, origin)
+        if hierarchy.owner == origin and phase == "running":
+            cause = hierarchy.nodes[node].why_not or f"{node} did not take over"
+            text = f"{failed} and was rolled back; {hierarchy.name} is in service on {origin} again"
+            return Observation(text=f"{text}. Cause: {cause}", rolled_back=True)
+        is_returning = phase == "starting" or _phase(hierarchy, node) == "stopping"
+        if not observation.blocker or (is_returning and is_making_progress(hierarchy)):
+            return Observation()
+        return Observation(blocker=f"{failed}: {observation.blocker}")
 
     return evaluate
 
@@ -142,6 +170,8 @@ def wait(
         if observation.reached:
             text = observation.text or f"{hierarchy.name} is {verdict_headline(hierarchy)}"
             return WaitResult(reached=True, text=text, took_s=elapsed_s)
+        if observation.rolled_back:
+            return WaitResult(reached=False, text=observation.text, took_s=elapsed_s, rolled_back=True)
         blocked_since = (blocked_since or now) if observation.blocker else None
         if blocked_since is not None and now - blocked_since >= BLOCKED_GRACE_S:
             return WaitResult(reached=False, text=observation.blocker, took_s=elapsed_s)

@@ -1,7 +1,8 @@
 """`kage leave`: switch over or stop everything that runs on this node, before the host shuts down.
 
 kagemusha-shutdown.service runs the command when systemd shuts the host down. The node does not take over any
-hierarchy until its agent is restarted. Without `--force`, the command refuses to cost the cluster its quorum.
+hierarchy until its agent is restarted. Without `--force`, the command refuses to cost the cluster its quorum,
+or to hand a hierarchy to a node that has no access to AWS.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ def leave(options: Namespace) -> int:
     started_at = time.monotonic()
     before = client.status()
     owned = [hierarchy.name for hierarchy in before.hierarchies if hierarchy.owner == before.node]
-    response = client.depart(keep_quorum=True)
+    is_forced = options.force or _is_stop_command()
+    response = client.depart(keep_quorum=True, check_targets=not is_forced)
     if not response.accepted:
-        if not options.force and not _is_stop_command():
+        if not is_forced:
             return _report_refusal(response.text, json=options.json)
         print_error(f"warning: {response.text}")
         client.depart()
@@ -71,7 +73,9 @@ def _report_refusal(reason: str, *, json: bool) -> int:
     else:
         print_error(
             f"refused: {reason}",
-            "bring the missing voters back first; to leave anyway, add --force",
+            "`kage ready` checks the standbys"
+            if "--force" in reason
+            else "bring the missing voters back first; to leave anyway, add --force",
         )
     return exits.REFUSED
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Callable
 
+from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, MoveReport
 from agent.cli import exits
@@ -15,6 +16,7 @@ from agent.cli.common.polling import (
     Goal,
     WaitResult,
     in_service_on,
+    moved_to,
     out_of_service,
     recovered,
     resource_stopped,
@@ -29,14 +31,17 @@ def bring_in_service(options: Namespace) -> int:
     if options.all or options.name is None:
         return _run_for_all(options, service_all.start)
     client = AgentClient(options.socket)
+    before = find_hierarchy(client.status(), options.name) if options.node and not options.no_wait else None
     response = client.bring_in_service(
         options.name,
         options.node,
         options.owner_is_off,
         ignore_order=options.ignore_order,
         use_local_config=options.use_local_config,
+        force=options.force,
     )
-    return await_result(client, options, response, in_service_on(options.node))
+    goal = in_service_on(options.node) if before is None else moved_to(options.node, before)
+    return await_result(client, options, response, goal)
 
 
 def take_out_of_service(options: Namespace) -> int:
@@ -83,7 +88,8 @@ def _run_for_all(options: Namespace, run: Callable[[Namespace], int]) -> int:
         print_error("specify either a hierarchy or --all", "`kage status` lists the hierarchies")
         return exits.USAGE
     if options.no_wait or any(
-        getattr(options, name, None) for name in ("node", "owner_is_off", "ignore_order", "use_local_config")
+        getattr(options, name, None)
+        for name in ("node", "owner_is_off", "ignore_order", "use_local_config", "force")
     ):
         text = "--all handles the hierarchies in dependency order and accepts only the option --timeout"
         print_error(text, "to use options other than --timeout, specify a single hierarchy instead of --all")
@@ -124,4 +130,10 @@ def _move_report(response: AnswerReport, result: WaitResult | None) -> MoveRepor
     if result is None:
         return MoveReport(accepted=response.accepted, reached=None, text=response.text, took_ms=0)
     took_ms = round(result.took_s * 1_000)
-    return MoveReport(accepted=True, reached=result.reached, text=result.text, took_ms=took_ms)
+    return MoveReport(
+        accepted=True,
+        reached=result.reached,
+        text=result.text,
+        took_ms=took_ms,
+        rolled_back=result.rolled_back,
+    )

@@ -133,12 +133,20 @@ def add_dry_run(parser: ArgumentParser) -> None:
     )
 
 
-def add_force_quorum(parser: ArgumentParser) -> None:
-    """Add `--force` to a subcommand that can cost the cluster its quorum."""
+def add_force_quorum(parser: ArgumentParser, *, moves: bool = False) -> None:
+    """Add `--force` to a subcommand that can cost the cluster its quorum, and that may move hierarchies."""
     parser.add_argument(
         "--force",
         action="store_true",
-        help="continue even if the cluster would lose quorum",
+        help="continue even if the cluster would lose quorum"
+        + (", or a node that takes over has no access to AWS" if moves else ""),
+    )
+
+
+def add_force_move(parser: ArgumentParser) -> None:
+    """Add `--force` to a subcommand that moves a hierarchy."""
+    parser.add_argument(
+        "--force", action="store_true", help="move the hierarchy even if the target node has no access to AWS"
     )
 
 

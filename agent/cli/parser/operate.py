@@ -6,6 +6,7 @@ from argparse import ArgumentParser
 
 from agent.cli.parser.builder import (
     CommandGroup,
+    add_force_move,
     add_force_quorum,
     add_hierarchy,
     add_hierarchy_or_all,
@@ -43,6 +44,7 @@ def _in_service(commands: CommandGroup) -> None:
         action="store_true",
         help="start the hierarchy this once even if the hierarchies in its waits_for are not in service",
     )
+    add_force_move(parser)
     add_wait_options(parser)
 
 
@@ -108,7 +110,7 @@ def _leave(commands: CommandGroup) -> None:
         "operate.leave:leave",
         "move everything that runs on this node to other nodes, before the host is shut down",
     )
-    add_force_quorum(parser)
+    add_force_quorum(parser, moves=True)
     add_timeout(parser, "5min")
 
 

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from agent.cli.parser.builder import CommandGroup, add_file, add_force_quorum, add_package, add_timeout
+from agent.cli.parser.builder import (
+    CommandGroup,
+    add_file,
+    add_force_move,
+    add_force_quorum,
+    add_package,
+    add_timeout,
+)
 from agent.cli.parser.values import host_port
 
 
@@ -82,7 +89,9 @@ def _drill(commands: CommandGroup) -> None:
         )
         event.set_defaults(force=False)
         if name in {"node-lost", "leave"}:
-            add_force_quorum(event)
+            add_force_quorum(event, moves=True)
+        elif name != "path-lost":
+            add_force_move(event)
         event.add_argument(
             "--skip-in-maintenance",
             action="store_true",

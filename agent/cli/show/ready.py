@@ -48,4 +48,5 @@ def _standby_rows(standby: StandbyView) -> list[Row]:
     for shortfall in standby.shortfalls:
         lines.append(Row((Cell(f"{shortfall.about}: {shortfall.problem}"),), indent=4))
         lines.append(Row((Cell(f"remedy: {shortfall.remedy}", "dim"),), indent=6))
+    lines += [Row((Cell(f"note: {note}", "dim"),), indent=4) for note in standby.unproved]
     return lines + ([Row((Cell(standby.why_unknown),), indent=4)] if standby.why_unknown else [])

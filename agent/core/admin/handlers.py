@@ -224,6 +224,7 @@ def _take_over(context: NodeContext, name: HierarchyId, at: Instant) -> Decision
     must_fence = cluster.quorum is Quorum.NONE and cluster.fencing is Fencing.REQUIRED
     if cluster.quorum is Quorum.MAJORITY or must_fence:  # The node may have to wait, or may lose an election.
         context.machines[name].state.candidacy.wanted_until = later(at, COMMAND_RETRY_MS)
+    context.machines[name].state.arrival = None
     if not must_fence:
         effects += context.authority.acquire(name, at, replica_trust(context, name, at))
     force = way_out(cluster, context.state.peers, context.state.quorum)

@@ -33,6 +33,7 @@ from agent.core.policy import (
     ordering,
     preconditions,
     reachability,
+    rollback,
     shutdown,
     stop_failure,
     strays,
@@ -108,7 +109,7 @@ def fail_over(
 ) -> list[Effect]:
     """Fail over after a failure that local recovery could not fix, or retry locally if that is impossible."""
     name = machine.spec.name
-    successor = best_successor(context, name, at)
+    successor = rollback.target(context, machine, at) or best_successor(context, name, at)
     obstacle = no_failover_reason(machine, fault)
     if not obstacle and successor is None:
         obstacle = describe_no_successor(candidates(context, name, at))
@@ -310,6 +311,8 @@ def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
         return machine.advance(at)
     if hierarchy.trouble is not None:
         return fail_over(context, machine, hierarchy.trouble, at)
+    if (rolling_back := _roll_back(context, machine, at)) is not None:
+        return rolling_back
     if preconditions.runs_without_fencing(context, name) or ordering.not_running(context, name):
         return machine.advance(at)
     if hierarchy.arrived and (target := reachability.handover_target(context, name, at)) is not None:
@@ -325,6 +328,19 @@ def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
     if (target := switchback.due_target(context, machine, at)) is not None:
         return start_move(context, name, at, message("switchback", node=target), to=target)
     return machine.advance(at)
+
+
+def _roll_back(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
+    """Hand the hierarchy back if a planned move to this node is overdue. Return None if it is not."""
+    overdue = rollback.overdue_resource(context, machine, at)
+    if overdue is None or (origin := rollback.target(context, machine, at)) is None:
+        return None
+    tag, until = overdue.tag, later(at, machine.spec.failure_timeout_ms)
+    cause = machine.state.resources[tag].unknown_why
+    why = f"restore: no result within {overdue.limits.restore_ms / 1_000:g} s: {cause}"
+    failure = Failure(hierarchy=machine.spec.name, tag=tag, until=until, why=why)
+    reason = message("move-rolled-back", what=tag, why=why)
+    return _hand_over(context, machine, failure, at, to=origin, reason=reason)
 
 
 def _apply_tracking(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:

@@ -42,7 +42,8 @@ def preferred_node(context: NodeContext, spec: Hierarchy, at: Instant) -> NodeId
 def due_target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
     """Return the switchback target once a higher-priority node has been eligible for long enough, or None.
 
-    As a side effect, start or reset the timer for that delay.
+    As a side effect, start or reset the timer for that delay. If the runtime checks the hierarchy's targets
+    (`SwitchbackCleared`), the target must also have passed that check.
     """
     hierarchy = machine.state
     target = preferred_node(context, machine.spec, at) if hierarchy.arrived else None
@@ -52,4 +53,5 @@ def due_target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
     if hierarchy.better_since is None:
         hierarchy.better_since = at
     is_due = context.deadlines.passed(later(hierarchy.better_since, machine.spec.switchback_after_ms), at)
-    return target if is_due else None
+    cleared = hierarchy.switchback_cleared
+    return target if is_due and (cleared is None or target in cleared) else None

@@ -23,7 +23,7 @@ from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.phrases import message
-from agent.core.policy import maintenance, preconditions
+from agent.core.policy import maintenance, preconditions, rollback
 from agent.core.policy.eligibility import ineligibility_reason, placement_candidates, replica_trust
 from agent.core.policy.placement import PlacementView, placement_blocker, takeover_reason
 from agent.core.resources.machine import HierarchyMachine
@@ -73,6 +73,7 @@ def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> lis
     if owner is not None and context.peer_status(owner) is PeerStanding.ALIVE:
         machine.state.candidacy = Candidacy()
         return []  # This is a fast path for the common case; `evaluate` would reach the same result.
+    rollback.record_origin(context, machine)
     effects = preconditions.apply_confirmation_timeout(context, name, at)
     decision, candidacy = evaluate(context, name, at), machine.state.candidacy
     reason, blocker, candidacy.free_since = decision.reason, decision.blocker, decision.free_since

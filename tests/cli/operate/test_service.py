@@ -187,7 +187,13 @@ def test_no_wait_prints_response_and_returns(
     assert kage("in-service", "groupware", "--node", "db-02", "--no-wait", "--json") == 0
     text, _, report = capsys.readouterr().out.partition("\n")
     assert text == "begun"
-    assert json.loads(report) == {"accepted": True, "reached": None, "text": "begun", "took_ms": 0}
+    assert json.loads(report) == {
+        "accepted": True,
+        "reached": None,
+        "text": "begun",
+        "took_ms": 0,
+        "rolled_back": False,
+    }
 
 
 def test_confirm_no_returns_without_waiting(
@@ -276,6 +282,7 @@ def test_timeout_exits_4_with_json_report(
     report = json.loads(capsys.readouterr().out)
     assert report.pop("took_ms") >= 50
     assert report == {
+        "rolled_back": False,
         "accepted": True,
         "reached": False,
         "text": "timed out; current state: groupware is stopping on db-01.",
@@ -301,3 +308,30 @@ def test_wait_fails_when_hierarchy_is_removed_from_config(
     agent.statuses = [status(MOVING), structs.replace(status(), hierarchies=[])]
     assert kage("out-of-service", "groupware") == 1
     assert "groupware is no longer configured" in capsys.readouterr().err
+
+
+def test_failed_switchover_waits_for_rollback_and_reports_it() -> None:
+    def later(view: HierarchyView, terms: int) -> HierarchyView:
+        return structs.replace(view, term=ON_DB_01.term + terms)
+
+    goal, why_not = polling.moved_to("db-02", ON_DB_01), ("", "cyde_5_0 failed")
+    returning = hierarchy("db-01", ("starting", "stopped"), why_not=why_not, tree=resources(RESTORING, OSF))
+    assert goal(ON_DB_01) == goal(later(returning, 2)) == Observation()
+    assert goal(later(ON_DB_02, 1)).reached
+    outcome = goal(later(hierarchy("db-01", why_not=why_not), 2))
+    assert outcome.rolled_back
+    assert "the switchover to db-02 failed and was rolled back" in outcome.text
+    assert "Cause: cyde_5_0 failed" in outcome.text
+
+
+@pytest.mark.parametrize(
+    "argv", [("in-service", "groupware", "--node", "db-02", "--no-wait"), ("leave", "--timeout", "1ms")]
+)
+def test_move_to_unready_target_is_refused_without_force(
+    kage: Kage, agent: FakeAgent, argv: tuple[str, ...], capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent.unready_target = "db-02 is not ready to take over groupware"
+    assert (kage(*argv), agent.commands, agent.departed) == (1, [], False)
+    assert agent.unready_target in capsys.readouterr().err
+    kage(*argv, "--force")
+    assert agent.commands or agent.departed

@@ -71,7 +71,7 @@ def test_unavailable_aws_raises_alarm_but_causes_no_failover(
         lambda: cluster.state("route-vip", "db-01") == "ISP", TIMEOUT_S, "the route is checked"
     )
     calls = [each for each in cluster.cloud.journal() if each.at_s >= began_s]
-    changed_by = {each.key for each in calls if each.operation in CHANGES}
+    changed_by = {each.key for each in calls if each.operation in CHANGES and not each.dry_run}
     assert changed_by <= {"AKIADB-01"}, "the owner says anew what is so"
     assert cluster.routes_lead_to("db-01")
 
@@ -79,7 +79,7 @@ def test_unavailable_aws_raises_alarm_but_causes_no_failover(
 def test_switchover_during_aws_outage_moves_route_when_aws_returns(cluster: Cluster) -> None:
     _throttle(cluster)
     mark = now_ms()
-    cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02", "--no-wait")
+    cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02", "--no-wait", "--force")
     cluster.wait_down("db-01")
     assert not cluster.holds_address("db-01")
     cluster.wait_for_event(mark, "db-02", "resource-unknown", tag="route-vip")

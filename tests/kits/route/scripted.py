@@ -31,6 +31,8 @@ class ScriptedAws(NoAws):
     ) -> dict[str, Any]:
         """Record an EC2 call and dispatch it to the method of the same name."""
         self.called.append(operation)
+        if given.get("DryRun"):
+            raise AwsError(AwsFault.REFUSED, operation, "DryRunOperation", text="It would have succeeded.")
         answer: dict[str, Any] = getattr(self, f"_{operation}")(given)
         return answer
 

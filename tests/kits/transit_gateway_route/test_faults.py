@@ -277,3 +277,15 @@ def test_reassert_overrides_delayed_write_of_former_owner(
     db_02.reassert()
     assert gateway.route_targets() == [db_02.attachment] * 2
     assert db_02.check().health is Health.OK
+
+
+@pytest.mark.parametrize("operation", [REPLACE, CREATE])
+def test_validate_reports_denied_change_and_changes_nothing(
+    db_01: Node, gateway: Gateway, operation: str
+) -> None:
+    before = gateway.route_targets()
+    gateway.server.control.set_faults(unauthorized(operation))
+    (finding,) = db_01.validate()
+    assert finding.access
+    assert f"grant {operation}" in finding.remedy
+    assert gateway.route_targets() == before

@@ -1,0 +1,56 @@
+"""Rollback of a planned move whose target does not bring the hierarchy in service.
+
+A restore with an unknown result is normally retried without limit. After a planned move, however, the
+previous owner is known to have run the hierarchy moments ago, so the target hands it back.
+
+Invariants:
+- A move counts as planned only if the previous owner was eligible when it released the hierarchy to this
+  node. A failover is therefore never rolled back, and neither is a rollback, which records a failure.
+- Nothing is rolled back once the hierarchy has been in service on this node.
+- A restore that is in progress is not interrupted, because its own timeout limits it.
+"""
+
+from __future__ import annotations
+
+from agent.core.context import NodeContext
+from agent.core.ids import Instant, NodeId, later
+from agent.core.model import Resource
+from agent.core.policy.eligibility import eligible_peers
+from agent.core.resources.machine import HierarchyMachine
+from agent.core.state import Activity, PlannedArrival
+
+
+def record_origin(context: NodeContext, machine: HierarchyMachine) -> None:
+    """Record, before a takeover, whether a healthy owner has released the hierarchy to this node."""
+    name, me = machine.spec.name, context.state.me
+    register = context.authority.register(name)
+    machine.state.arrival = None
+    if register.successor != me or register.previous is None or register.previous == me:
+        return
+    report = context.peer_report(register.previous, name)
+    if report is not None and report.eligible and not report.yielded:
+        machine.state.arrival = PlannedArrival(register.previous)
+
+
+def target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
+    """Return the previous owner if a planned move to this node is unfinished and that node is eligible."""
+    arrival = machine.state.arrival
+    if arrival is None or machine.state.arrived:
+        return None
+    return arrival.origin if arrival.origin in eligible_peers(context, machine.spec.name, at) else None
+
+
+def overdue_resource(context: NodeContext, machine: HierarchyMachine, at: Instant) -> Resource | None:
+    """Return a resource whose restore has been retried for its restore timeout since a planned move.
+
+    As a side effect, start the timer of each resource that is being retried.
+    """
+    arrival = machine.state.arrival
+    if arrival is None:
+        return None
+    for spec, record in machine.resources():
+        if record.retries and record.activity is not Activity.ACTIVE:
+            deadline = later(arrival.retried_since.setdefault(spec.tag, at), spec.limits.restore_ms)
+            if context.deadlines.passed(deadline, at) and record.running is None:
+                return spec
+    return None

@@ -1,0 +1,142 @@
+"""Checks that the target of a planned move has access to AWS, before the owner stops anything.
+
+Invariants:
+- The target calls AWS for every check; no earlier result is used. No response counts as no access.
+- Only the move of a running hierarchy from a live owner is checked, so a failover never waits for a check.
+- Differences from the owner do not prevent a move, because they are normal while the nodes are patched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
+from agent.core.effects import Kind, Notice, Severity, notify
+from agent.core.enums import PeerStanding, Phase, Switchback
+from agent.core.events import SwitchbackCleared
+from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.model import Hierarchy
+from agent.core.node import Node
+from agent.core.phrases import message
+from agent.core.policy import switchback
+from agent.core.policy.eligibility import best_successor, placement_candidates
+from agent.core.protocol_version import TARGET_CHECK_VERSION
+from agent.executor.preflight import CHECK_TIMEOUT_S, validation_findings
+from agent.system.clock import boottime_ms
+from recovery_kits.contract import Kit
+
+POLL_INTERVAL_S = 1.0
+RETRY_INTERVAL_S = 60.0  # the time between two checks for a switchback whose target has no access
+
+# The request is the name of a hierarchy, and the response lists the problems.
+CHECK_ACCESS = Method("check-access", json_of(str), json_of(list[str]), CHECK_TIMEOUT_S + 2.0)
+
+
+class MoveTargets:
+    """Both roles of the check: the node that is about to move a hierarchy, and the target."""
+
+    def __init__(
+        self,
+        node: Node,
+        kits: Callable[[], Mapping[Tag, Kit[Any]]],
+        *,
+        rpc: PeerRpc,
+        feed: Callable[[SwitchbackCleared], None],
+        emit: Callable[[Notice], None],
+    ) -> None:
+        self._node, self._kits, self._rpc, self._feed, self._emit = node, kits, rpc, feed, emit
+        self._retry_at = dict[HierarchyId, float]()  # for each postponed switchback
+        rpc.register(CHECK_ACCESS, self._find_problems)
+
+    async def rejection(self, name: HierarchyId, target: NodeId | None) -> str:
+        """Return the reason not to move a hierarchy to `target` (None: its successor), or "".
+
+        The result is also "" if the core will reject the move, because the core gives the better reason.
+        """
+        state = self._node.state
+        target = self._move_target(name, target)
+        if target is None or not self._may_call_aws(state.cluster.hierarchy(name)):
+            return ""
+        if target != state.me and state.peers[target].vocabulary < TARGET_CHECK_VERSION:
+            return ""
+        try:
+            problems = await (
+                self._find_problems(name)
+                if target == state.me
+                else self._rpc.call(target, CHECK_ACCESS, name)
+            )
+        except PeerUnavailableError as error:
+            problems = [str(error)]
+        return f"{target} is not ready to take over {name}: {'; '.join(problems)}" if problems else ""
+
+    async def run(self) -> None:
+        """Clear each automatic switchback that is due once its target has access, until cancelled."""
+        while True:
+            for name in list(self._node.context.machines):
+                await self._clear_switchback(name)
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _clear_switchback(self, name: HierarchyId) -> None:
+        context, at = self._node.context, boottime_ms()
+        if (machine := context.machines.get(name)) is None:
+            return
+        spec, since = machine.spec, machine.state.better_since
+        needs_check = spec.switchback is Switchback.AUTOMATIC and bool(self._aws_tags(spec))
+        if machine.state.switchback_cleared != (idle := () if needs_check else None):
+            self._feed(SwitchbackCleared(at, name, idle))
+        if not needs_check or since is None or machine.phase is not Phase.RUNNING or machine.state.hands_off:
+            self._retry_at.pop(name, None)
+            return
+        if at - since < spec.switchback_after_ms or time.monotonic() < self._retry_at.get(name, 0.0):
+            return
+        if machine.state.leaving is not None or not (target := switchback.preferred_node(context, spec, at)):
+            return
+        reason = await self.rejection(name, target)
+        if not reason:
+            self._feed(SwitchbackCleared(boottime_ms(), name, (target,)))
+        elif name not in self._retry_at:
+            text = message("switchback-postponed", why=reason)
+            self._emit(
+                notify(boottime_ms(), Kind.STANDBY_NOT_READY, Severity.WARNING, text, hierarchy=name).notice
+            )
+        self._retry_at[name] = time.monotonic() + RETRY_INTERVAL_S
+
+    def _move_target(self, name: HierarchyId, wanted: NodeId | None) -> NodeId | None:
+        """Return the eligible node to which a running hierarchy would move, or None if there is no move."""
+        context, at = self._node.context, boottime_ms()
+        if name not in context.machines or (owner := context.authority.register(name).owner) is None:
+            return None
+        machine = context.machines[name]
+        if owner == context.state.me:
+            is_running, wanted = machine.phase is Phase.RUNNING, wanted or best_successor(context, name, at)
+        else:
+            report, is_alive = (
+                context.peer_report(owner, name),
+                context.peer_status(owner) is PeerStanding.ALIVE,
+            )
+            is_running = is_alive and report is not None and report.phase is Phase.RUNNING
+        avoided = {
+            candidate.node: candidate.avoided
+            for candidate in placement_candidates(context, machine.spec, at)
+            if candidate.can_take_over and candidate.node != owner and wanted in {None, candidate.node}
+        }
+        return min(avoided, key=avoided.__getitem__, default=None) if is_running else None
+
+    def _may_call_aws(self, spec: Hierarchy) -> bool:
+        """Return whether a hierarchy may use AWS. A node that cannot run it has no kits to find that out."""
+        return self._node.state.me not in spec.nodes or bool(self._aws_tags(spec))
+
+    def _aws_tags(self, spec: Hierarchy) -> list[Tag]:
+        kits = self._kits()
+        tags = (resource.tag for resource in spec.resources)
+        return [tag for tag in tags if tag in kits and kits[tag].aws_services]
+
+    async def _find_problems(self, name: str) -> list[str]:
+        """Return the problems with this node's access to the AWS objects of the hierarchy `name`."""
+        cluster = self._node.state.cluster
+        tags = [tag for spec in cluster.hierarchies if spec.name == name for tag in self._aws_tags(spec)]
+        found = await validation_findings(cluster, self._kits(), tags, active=())
+        return [f"{tag}: {finding.problem}" for tag, finding in found if finding.access]

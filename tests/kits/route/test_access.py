@@ -1,0 +1,40 @@
+"""Tests that the `route` kit proves its access with dry runs."""
+
+from __future__ import annotations
+
+from ipaddress import ip_network
+
+from tests.aws_server import AwsServer, World, throttle
+from tests.kits.fault_rules import unauthorized
+from tests.kits.route.harness import Node, operations, targets
+
+
+def test_validate_dry_runs_each_table_and_moves_nothing(
+    db_02: Node, aws_server: AwsServer, world: World
+) -> None:
+    before = targets(aws_server, world)
+    seen = len(operations(aws_server))
+    assert db_02.validate() == []
+    changes = [call for call in aws_server.control.journal()[seen:] if "Describe" not in call.operation]
+    assert [(call.operation, call.dry_run) for call in changes] == [("ec2:ReplaceRoute", True)] * len(before)
+    assert targets(aws_server, world) == before
+
+
+def test_validate_reports_denied_replace_route(db_02: Node, aws_server: AwsServer) -> None:
+    aws_server.control.set_faults(unauthorized("ec2:ReplaceRoute"))
+    (finding,) = db_02.validate()
+    assert (finding.certain, finding.access) == (True, True)
+    assert "grant ec2:ReplaceRoute" in finding.remedy
+
+
+def test_validate_needs_create_route_only_for_missing_route(db_02: Node, aws_server: AwsServer) -> None:
+    aws_server.control.set_faults(unauthorized("ec2:CreateRoute"))
+    assert db_02.validate() == []
+    (finding,) = db_02.validate(destination=ip_network("10.3.0.0/24"))
+    assert "grant ec2:CreateRoute" in finding.remedy
+
+
+def test_validate_is_uncertain_if_dry_run_is_throttled(db_02: Node, aws_server: AwsServer) -> None:
+    aws_server.control.set_faults(throttle("ec2:ReplaceRoute"))
+    (finding,) = db_02.validate()
+    assert (finding.certain, finding.access) == (False, True)

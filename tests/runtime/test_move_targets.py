@@ -1,0 +1,134 @@
+"""Tests the check of a planned move's target and its effect on readiness, with two in-process agents."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.api.reports import DrillWanted
+from agent.core.enums import Phase
+from agent.core.ids import NodeId
+from agent.core.messages import BringInService
+from agent.runtime import move_targets, readiness
+from recovery_kits.contract import Finding, Permission
+from recovery_kits.generic import GenericKit
+from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
+from tests.support.in_process_pair import DEAD_AFTER, WEB, InProcessNode, running_pair, until_b_stands_by
+from tests.support.waiting import on_loop, until
+
+NO_RESPONSE = Finding("EC2 did not respond", "retry when AWS responds", certain=False, access=True)
+Findings = dict[str, list[Finding]]
+
+
+@pytest.fixture
+def findings(monkeypatch: pytest.MonkeyPatch) -> Findings:
+    """Make `generic` count as an AWS kit, and return the findings that `web` reports on each node."""
+    by_node: Findings = {}
+
+    async def validate(kit: GenericKit) -> list[Finding]:
+        return by_node.get(kit.tools.node, []) if kit.tools.tag == "web" else []
+
+    async def skip_warm_up(*_arguments: object) -> None:
+        pass
+
+    monkeypatch.setattr(GenericKit, "aws_services", ("ec2",))
+    monkeypatch.setattr(GenericKit, "validate", validate)
+    monkeypatch.setattr("agent.aws.session.AwsSession.warm_up", skip_warm_up)
+    monkeypatch.setattr(readiness, "CACHE_TTL_S", 0.0)
+    monkeypatch.setattr(move_targets, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(move_targets, "RETRY_INTERVAL_S", 0.1)
+    return by_node
+
+
+@pytest.fixture
+def text(tmp_path: Path) -> str:
+    """Return a configuration in which `web` depends on a script, which may provide any part of the host."""
+    return write_config(tmp_path, dead_after=DEAD_AFTER, more=WEB).read_text()
+
+
+def runs(node: InProcessNode) -> bool:
+    return node.node_context.machines[NAME].phase is Phase.RUNNING
+
+
+async def move_to_b(a: InProcessNode, b: InProcessNode) -> None:
+    assert (await a.agent.command(BringInService(hierarchy=NAME, node=PEER))).accepted
+    await until(lambda: runs(b))
+
+
+@on_loop
+async def test_only_missing_access_rejects_target(tmp_path: Path, text: str, findings: Findings) -> None:
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        await until(
+            lambda: (report := b.node_context.peer_report(ME, NAME)) and report.phase is Phase.RUNNING
+        )
+        findings["b"] = [NO_RESPONSE]
+        reason = "b is not ready to take over app: web: EC2 did not respond"
+        assert await a.agent.context.check_target(NAME, PEER) == reason
+        assert await b.agent.context.check_target(NAME, PEER) == reason
+        assert await b.agent.context.check_successors(ME) == reason
+        assert await a.agent.context.check_target(NAME, ME) == ""
+        assert await a.agent.context.check_target(NAME, NodeId("unknown")) == ""
+        findings["b"] = [Finding("the volume is deleted with its instance", "retain it")]
+        assert await a.agent.context.check_target(NAME, PEER) == ""
+
+
+@on_loop
+async def test_standby_without_response_is_not_ready_and_warns(
+    tmp_path: Path, text: str, findings: Findings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    needed = Permission(why="Write", actions=("route53:ChangeResourceRecordSets",))
+    monkeypatch.setattr(GenericKit, "permissions", classmethod(lambda _cls, _parameters: (needed,)))
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        findings["b"] = [NO_RESPONSE]
+        (check,) = await b.agent.readiness.check()
+        assert NO_RESPONSE.problem in [shortfall.problem for shortfall in check.shortfalls]
+        assert "no dry run for route53:ChangeResourceRecordSets" in check.unproved[0]
+        assert notices_of_kind(b.agent, "standby-not-ready")
+        await move_to_b(a, b)  # The core does not depend on the result.
+
+
+@on_loop
+async def test_standby_that_may_not_fence_is_not_ready(tmp_path: Path, text: str) -> None:
+    async def denied() -> list[Finding]:
+        return [Finding("a: StopInstances: UnauthorizedOperation", "grant it")]
+
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        b.agent.readiness._fence_checks = lambda: [denied()]
+        (check,) = await b.agent.readiness.check()
+        assert "fencing" in [shortfall.about for shortfall in check.shortfalls]
+
+
+@on_loop
+async def test_drill_to_target_without_access_needs_force(
+    tmp_path: Path, text: str, findings: Findings
+) -> None:
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        findings["b"] = [NO_RESPONSE]
+        for force in (False, True):
+            assert runs(a)
+            request = DrillWanted(event="in-service", name=NAME, node=PEER, force=force)
+            result = await a.services.drills.start(request, "")
+            assert result.accepted is force, result.text
+        await until(lambda: runs(b))
+
+
+@on_loop
+async def test_switchback_is_postponed_until_target_has_access(
+    tmp_path: Path, text: str, findings: Findings
+) -> None:
+    nodes = 'nodes = ["a", "b"]\n'
+    text = text.replace(nodes, f'{nodes}switchback = "automatic"\nswitchback_after = "100ms"\n')
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        await until(lambda: b.node_context.machines[NAME].state.switchback_cleared == ())
+        findings["a"] = [NO_RESPONSE]
+        await move_to_b(a, b)
+        await until(lambda: notices_of_kind(b.agent, "standby-not-ready"))
+        assert runs(b)
+        findings.clear()
+        await until(lambda: runs(a))
