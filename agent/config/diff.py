@@ -24,6 +24,7 @@ from agent.config.resolve.membership import implied_region
 from agent.config.tables import PRESETS
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.locations import InService as InService  # noqa: PLC0414 (re-exported)
 from agent.core.model import Cluster, Hierarchy, Resource, Thing
 
 _RESTART_ADVICE = (
@@ -38,14 +39,6 @@ _RESTART_ALL_ADVICE = (
 _PRESET_SETTINGS = ("cluster.heartbeat_interval", "cluster.dead_after")
 # For each replicated kit, the optional parameters that may change while the resource is in service.
 _CHANGEABLE_IN_SERVICE = {"mirror": ("comm_path", "bitmap_chunk_kib")}
-
-
-@dataclass(frozen=True)
-class InService:
-    """The node on which a hierarchy is, or may be, in service, and the affected resources."""
-
-    node: NodeId
-    tags: Collection[Tag]  # The resources that are, or may be, in service on that node.
 
 
 @dataclass(frozen=True)

@@ -13,14 +13,14 @@ import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from agent.config.diff import InService
 from agent.config.model import Config
 from agent.config.toml.durations import format_duration
 from agent.core.authority.forced_quorum import is_forced
 from agent.core.effects import Notice
-from agent.core.enums import RUNS, Action, Health, Outcome, PeerStanding, Phase
-from agent.core.ids import HierarchyId, NodeId, Tag
-from agent.core.model import Cluster, Hierarchy, Resource
+from agent.core.enums import Action, Health, Outcome, Phase
+from agent.core.ids import HierarchyId, Tag
+from agent.core.locations import InService, in_service
+from agent.core.model import Cluster, Resource
 from agent.core.node import Node
 from agent.core.policy.definitions import is_missed_change
 from agent.core.policy.switchback import preferred_node
@@ -272,12 +272,6 @@ async def _run_quick_check(kit: Kit[Any], timeout_ms: int) -> Check:
         return Check.unknown(reason) if is_resource_exhaustion(error) else Check.failed(reason)
 
 
-def in_service(node: Node) -> dict[HierarchyId, InService]:
-    """Return the node and the resources of every hierarchy that is or may be running in the cluster."""
-    locations = {spec.name: _locate(node, spec) for spec in node.state.cluster.hierarchies}
-    return {name: service for name, service in locations.items() if service is not None}
-
-
 def exposed_to_change(node: Node, after: Cluster) -> dict[HierarchyId, InService]:
     """Return the result of `in_service` without the hierarchies that already run elsewhere as in `after`.
 
@@ -289,39 +283,3 @@ def exposed_to_change(node: Node, after: Cluster) -> dict[HierarchyId, InService
         for name, service in in_service(node).items()
         if name not in missed or service.node == node.state.me
     }
-
-
-def _locate(node: Node, spec: Hierarchy) -> InService | None:
-    """Return where a hierarchy is or may be running, checking this node, then the owner, then other peers."""
-    me, node_context = node.state.me, node.context
-    local_tags = [
-        resource.tag for resource in spec.resources if node_context.resource_is_active(resource.tag)
-    ]
-    if local_tags:
-        return InService(me, local_tags)
-    owner = node_context.authority.register(spec.name).owner
-    peers = [peer for peer in node.state.peers if peer != owner]
-    if owner is not None and owner != me:
-        peers.insert(0, owner)
-    return next(
-        (service for peer in peers if (service := _running_on_peer(node, spec, peer, owner)) is not None),
-        None,
-    )
-
-
-def _running_on_peer(node: Node, spec: Hierarchy, peer: NodeId, owner: NodeId | None) -> InService | None:
-    """Return the resources of a hierarchy that are or may be running on `peer`, or None if there are none.
-
-    An unreachable owner is assumed to run all of them. A peer that does not report the hierarchy runs none.
-    """
-    if peer not in node.state.peers:
-        return None
-    all_tags = [resource.tag for resource in spec.resources]
-    state = node.state.peers[peer]
-    if state.standing is not PeerStanding.ALIVE or state.report is None:
-        return InService(peer, all_tags) if peer == owner else None
-    report = node.context.peer_report(peer, spec.name)
-    if report is None:
-        return None
-    running = [resource.tag for resource in report.resources if resource.state in RUNS]
-    return InService(peer, running) if running or peer == owner else None

@@ -26,13 +26,13 @@ from agent.core.authority.forced_quorum import is_forced
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
+from agent.core.locations import in_service
 from agent.core.node import Node
 from agent.core.phrases import message
 from agent.core.policy import preconditions
 from agent.reconfig.active import save_config
 from agent.reconfig.arbiter_migration import check_new_arbiters
 from agent.reconfig.history import ConfigHistory, clear_pending_restart
-from agent.reconfig.impact import in_service
 from agent.reconfig.joint_restart import JointRestart
 from agent.reconfig.startup import restart_disruptions
 from agent.reconfig.validation import RestartRequiredError

@@ -14,6 +14,7 @@ from agent.config.load import parse, read_text
 from agent.config.model import Config
 from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId, Tag
+from agent.core.locations import in_service
 from agent.core.node import Node
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
@@ -30,7 +31,6 @@ from agent.reconfig.impact import (
     describe_stopped_pools,
     exposed_to_change,
     find_disruptions,
-    in_service,
 )
 from agent.reconfig.startup import StartupConfig, connectivity_errors
 from agent.runtime.context import ServiceContext

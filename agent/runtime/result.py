@@ -8,13 +8,13 @@ the English text.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum
 
 import msgspec
 
 from agent.comm.rpc import Codec
 from agent.core.phrases import Text, message
 from agent.i18n import in_english
+from agent.runtime.request_status import Status as Status  # noqa: PLC0414 (re-exported)
 
 
 @dataclass(frozen=True)
@@ -26,14 +26,6 @@ class Rejection:
     def __str__(self) -> str:
         """Return the reason for the rejection in English."""
         return in_english(self.message)
-
-
-class Status(Enum):
-    """The outcome of a request: done, pending or rejected."""
-
-    DONE = "done"
-    PENDING = "pending"  # accepted, and still in progress
-    REJECTED = "rejected"
 
 
 @dataclass(frozen=True)

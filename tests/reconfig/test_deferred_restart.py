@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from agent.core.enums import PeerStanding
+from agent.core.locations import in_service
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.phrases import message
 from agent.i18n import in_english
 from agent.reconfig import rolling_restart
 from agent.reconfig.active import read_saved_config
-from agent.reconfig.impact import in_service
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind
 from tests.support.in_process_pair import (
     DEAD_AFTER,

@@ -19,11 +19,15 @@ from tests.simulation.mypyc_rewrite import rewrite_for_mypyc
 
 ROOT = Path(__file__).parents[2]
 BUILD_DIR = ROOT / "build/compiled"
-COPIED_PATHS = (
+COPIED_PATHS = (  # The simulator may import nothing else.
     "agent/__init__.py",
     "agent/_moved.py",
     "agent/core",
     "agent/i18n",
+    "agent/reconfig/__init__.py",
+    "agent/reconfig/protocol.py",
+    "agent/runtime/__init__.py",
+    "agent/runtime/request_status.py",
     "tests/__init__.py",
     "tests/simulated",
     "tests/simulation",

@@ -12,11 +12,11 @@ from dataclasses import dataclass, replace
 from agent.core.enums import PeerStanding
 from agent.core.events import ConfigLoaded, Retiring
 from agent.core.ids import FOREVER, HierarchyId, NodeId, Tag
+from agent.core.locations import in_service
 from agent.core.messages import AskKit, BringInService, TakeOutOfService
 from agent.core.model import Cluster, Hierarchy
 from agent.core.node import Node
 from agent.core.resources.manual_stop import START, STOP
-from agent.reconfig.impact import in_service
 from agent.reconfig.protocol import Base, Lineage, check_base
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.world import World
