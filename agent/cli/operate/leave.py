@@ -123,8 +123,12 @@ def _is_stopped_locally(status: StatusReport, hierarchy: HierarchyView) -> bool:
 
 
 def _is_stopping_locally(status: StatusReport, hierarchy: HierarchyView) -> bool:
-    state = hierarchy.nodes.get(status.node)
-    return state is not None and state.phase == "stopping" and is_making_progress(hierarchy)
+    """Return whether this node is stopping the hierarchy, or is waiting for its dependents to stop first."""
+    if (state := hierarchy.nodes.get(status.node)) is None:
+        return False
+    if state.waits is not None and state.waits.reason == "stop_order":
+        return True
+    return state.phase == "stopping" and is_making_progress(hierarchy)
 
 
 def _is_in_transit(status: StatusReport, hierarchy: HierarchyView, owned: Collection[str]) -> bool:

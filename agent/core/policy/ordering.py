@@ -23,9 +23,6 @@ from agent.core.policy import adoption
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal, PendingRelease
 
-# A host shutdown gives `kage leave` five minutes, and the awaited hierarchy needs its share of them to stop.
-MAX_SHUTDOWN_WAIT_MS = 150_000
-
 
 def not_running(context: NodeContext, name: HierarchyId) -> list[HierarchyId]:
     """Return the hierarchies that this one waits for and that are not known to be in service."""
@@ -104,13 +101,12 @@ def stop_in_order(
 
 
 def _stop_timeout_ms(context: NodeContext, name: HierarchyId) -> int:
-    """Return how long a stop may wait: the longest remove timeout at each level of dependents, added up."""
+    """Return how long a stop may wait: the longest graceful stop at each level of dependents, added up."""
     timeout_ms, level = 0, _dependents(context, name)
     while level:
-        resources = [resource for other in level for resource in context.machines[other].spec.resources]
-        timeout_ms += max(resource.limits.remove_ms for resource in resources)
+        timeout_ms += max(context.machines[other].spec.remove_ms for other in level)
         level = list({dependent for other in level for dependent in _dependents(context, other)})
-    return min(timeout_ms, MAX_SHUTDOWN_WAIT_MS) if context.state.departing else timeout_ms
+    return timeout_ms
 
 
 def _dependents(context: NodeContext, name: HierarchyId) -> list[HierarchyId]:

@@ -5,7 +5,8 @@ is held out of service stays stopped, and a live owner keeps its hierarchy. Othe
 ranked in this order:
 
 1. The successor named in the release.
-2. The nodes with the fewest hierarchies to avoid (`avoidance`).
+2. The nodes with the fewest hierarchies to avoid (`avoidance`). A node on which some of the resources already
+   run counts as having none, so that the preference stops nothing.
 3. The last owner, if no successor was named.
 4. A node on which some of the resources already run.
 5. The configured priority.
@@ -115,7 +116,7 @@ def rank_candidates(
     def key(candidate: Candidate) -> tuple[bool, int, bool, bool, int]:
         return (
             candidate.node != register.successor,
-            candidate.avoided,
+            0 if candidate.has_active_resources else candidate.avoided,
             register.successor is not None or candidate.node != register.previous,
             not candidate.has_active_resources,
             hierarchy.rank(candidate.node),

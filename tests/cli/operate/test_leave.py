@@ -9,7 +9,7 @@ import json
 import pytest
 from msgspec import structs
 
-from agent.api.reports import MaintenanceView, ResourceOnNode
+from agent.api.reports import MaintenanceView, ResourceOnNode, WaitView
 from agent.api.views.quorum import VoteForecast
 from agent.cli.operate import leave
 from tests.api.example_reports import TAGS, hierarchy, resources, status
@@ -128,13 +128,18 @@ def test_forced_leave_and_shutdown_unit_without_force_warn_and_hand_over(
     assert "warning: quorum would be lost" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("awaits_dependents", [False, True])
 def test_leave_at_shutdown_extends_timeouts_while_local_resources_stop(
-    agent: FakeAgent, kage: Kage, monkeypatch: pytest.MonkeyPatch
+    agent: FakeAgent, kage: Kage, monkeypatch: pytest.MonkeyPatch, awaits_dependents: bool
 ) -> None:
     notifications = list[str]()
     monkeypatch.setenv("SERVICE_RESULT", "success")
     monkeypatch.setattr("agent.system.sd_notify.notify", notifications.append)
     tree = resources({TAGS[0]: ResourceOnNode(state="ISU", action="remove")})
-    set_statuses(agent, ON_DB_01, *[hierarchy("db-01", ("stopping", "stopped"), tree=tree)] * 5, ON_DB_02)
+    stopping = hierarchy("db-01", ("stopping", "stopped"), tree=tree)
+    if awaits_dependents:
+        waiting = structs.replace(ON_DB_01.nodes["db-01"], waits=WaitView(reason="stop_order"))
+        stopping = structs.replace(ON_DB_01, nodes={**ON_DB_01.nodes, "db-01": waiting})
+    set_statuses(agent, ON_DB_01, *[stopping] * 5, ON_DB_02)
     assert kage("leave", "--timeout", "1ms") == 0
     assert notifications == ["EXTEND_TIMEOUT_USEC=30001000"] * 5

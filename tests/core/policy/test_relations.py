@@ -15,7 +15,7 @@ from agent.core.model import Hierarchy, Limits
 from agent.core.policy.explanation import explain
 from tests.core.queries import notices_of_kind, start_times
 from tests.core.reference import A, B, C, chain, cluster
-from tests.simulated.script import ScriptedResult
+from tests.simulated.script import HANGS, ScriptedResult
 from tests.simulated.world import World
 
 DB, WEB = HierarchyId("db"), HierarchyId("web")
@@ -112,12 +112,24 @@ def test_last_host_to_shut_down_keeps_order_without_quorum() -> None:
     assert last(world, Action.REMOVE, DB, A) >= last(world, Action.REMOVE, WEB, A) + SLOW_MS
 
 
-def test_stop_order_times_out() -> None:
+def test_stop_order_allows_for_remove_timeouts_of_whole_chain_at_host_shutdown() -> None:
     tags = [Tag(f"web-{index}") for index in range(3)]
-    web = replace(hierarchy(WEB, waits_for=(DB,)), resources=chain(*tags, limits=Limits(remove_ms=4_000)))
+    web = replace(hierarchy(WEB, waits_for=(DB,)), resources=chain(*tags, limits=Limits(remove_ms=60_000)))
     world = started(hierarchy(DB), web)
     for tag in tags:
-        world.script.always(A, tag, Action.REMOVE, ScriptedResult(takes_ms=SLOW_MS))
+        world.script.always(A, tag, Action.REMOVE, ScriptedResult(takes_ms=55_000))
+    world.depart(A)
+    world.run(164_000)
+    assert world.in_service(DB) == [A]
+    world.run(2_000)
+    assert A not in world.in_service(DB)
+
+
+def test_stop_order_times_out() -> None:
+    web = replace(hierarchy(WEB, waits_for=(DB,)), resources=chain(Tag(WEB), limits=Limits(remove_ms=4_000)))
+    world = started(hierarchy(DB), web)
+    world.script.always(A, Tag(WEB), Action.REMOVE, HANGS)
+    world.script.always(A, Tag(WEB), Action.FORCE_REMOVE, ScriptedResult(takes_ms=SLOW_MS))
     world.depart(A)
     world.run(3_500)
     assert world.in_service(DB) == [A]
@@ -224,3 +236,13 @@ def test_switchback_skips_node_with_avoided_hierarchy() -> None:
     world = started(hierarchy(DB), hierarchy(WEB, avoid=(DB,), switchback=Switchback.AUTOMATIC))
     world.run(30_000)
     assert locations(world) == [A, B]
+
+
+def test_first_start_adopts_running_hierarchy_beside_avoided_one() -> None:
+    world = World(cluster(hierarchy(DB), hierarchy(WEB, avoid=(DB,)), nodes=NODES, quorum=Quorum.MAJORITY))
+    world.machines[A].working |= {Tag(DB), Tag(WEB)}
+    world.machines[A].occupied |= {Tag(DB), Tag(WEB)}
+    world.start()
+    world.run(15_000)
+    assert locations(world) == [A, A]
+    assert start_times(world, Action.REMOVE, A, Tag(WEB)) == []
