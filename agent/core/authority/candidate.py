@@ -5,7 +5,8 @@ Invariants:
   which it started to request votes.
 - The winner has received the newest register of a majority. It declines ownership if that register shows that
   its replica is stale, that an operator holds the hierarchy out of service, or that another owner left the
-  hierarchy running when its agent was stopped, unless an operator has overridden that condition.
+  hierarchy running when its agent was stopped, unless an operator has overridden that condition. A stale
+  replica does not keep an owner from resuming a hierarchy that it left running itself.
 """
 
 from __future__ import annotations
@@ -205,7 +206,9 @@ def _win(election: Election, claim: Claim, at: Instant) -> list[Effect]:
 
 def _ownership_rejection(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
     """Return the reason why the election winner may not own the hierarchy, or None if it may."""
-    if newest.in_sync and me not in newest.in_sync and claim.trust is not Trust.FORCED:
+    # An owner may keep running on its peers' replicas. It starts nothing from a stale replica of its own.
+    is_resumed = newest.unattended and newest.owner == me
+    if newest.in_sync and me not in newest.in_sync and claim.trust is not Trust.FORCED and not is_resumed:
         return message("copy-not-in-sync")
     if newest.held and not claim.despite_hold:
         return message("held")

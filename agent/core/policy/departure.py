@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import PeerStanding, Quorum
@@ -54,6 +55,16 @@ def update_pin(context: NodeContext, name: HierarchyId, at: Instant) -> list[Eff
     return [*authority.update_register(replace(register, unattended=True)), notice]
 
 
+def maintain_pin(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
+    """Pin, reacquire or unpin a hierarchy with a resource that cannot be removed and is left as it is."""
+    unremoved = context.machines[name].state.unremoved
+    if unremoved is None or not unremoved.stays:
+        return []
+    if context.authority.status(name, at) is AuthorityStatus.HELD:
+        return update_pin(context, name, at)
+    return context.authority.acquire(name, at) if context.is_lease_exempt(name) else []
+
+
 def _unpin(context: NodeContext, name: HierarchyId) -> list[Effect]:
     context.machines[name].state.pinned = False
     _end_exemption(context, name)
@@ -85,7 +96,10 @@ def departing_replica(context: NodeContext, name: HierarchyId) -> NodeId | None:
     """Return a peer that holds an in-sync replica and whose host is shutting down, or None.
 
     Without a majority, that replica cannot be removed from the in-sync set, so every write would block.
+    That does not justify stopping a hierarchy in maintenance, for which the result is always None.
     """
+    if context.machines[name].state.hands_off:
+        return None
     for node in context.authority.register(name).in_sync:
         peer = context.state.peers.get(node)
         if peer is not None and peer.report is not None and peer.report.departing:
@@ -128,7 +142,7 @@ def _stopping_peers(context: NodeContext) -> tuple[NodeId, ...]:
 
 
 def awaited_owners(context: NodeContext) -> list[NodeId]:
-    """Return the running owners that have not dismissed this node yet.
+    """Return the running owners, and the candidates of this node's votes, that have not dismissed it yet.
 
     An owner of an older release dismisses no voter, so it is not awaited.
     """
@@ -140,7 +154,7 @@ def awaited_owners(context: NodeContext) -> list[NodeId]:
         for node, peer in state.peers.items()
         if peer.vocabulary >= DEPARTURE_VERSION
         and _is_running(context, peer)
-        and _owns_hierarchy(context, node)
+        and _may_own_hierarchy(context, node)
         and (
             peer.standing is not PeerStanding.ALIVE
             or not peer.report
@@ -159,5 +173,11 @@ def _is_running(context: NodeContext, peer: PeerState) -> bool:
     )
 
 
-def _owns_hierarchy(context: NodeContext, node: NodeId) -> bool:
-    return any(context.authority.register(name).owner == node for name in context.machines)
+def _may_own_hierarchy(context: NodeContext, node: NodeId) -> bool:
+    """Return whether `node` is an owner, or may have won with this node's vote and not reported that yet."""
+    for name in context.machines:
+        vote_state = context.authority.vote_state(name)
+        vote = None if vote_state is None else vote_state.vote
+        if context.authority.register(name).owner == node or (vote is not None and vote.candidate == node):
+            return True
+    return False

@@ -65,7 +65,8 @@ def reconcile(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effe
     if _has_lost_authority(context, name, at):
         return _stop_or_self_fence(context, machine, at)
     if machine.state.stuck:
-        return stop_failure.handle_stop_failure(context, machine, at)
+        effects = departure.maintain_pin(context, name, at)
+        return effects + stop_failure.handle_stop_failure(context, machine, at)
     if probing:
         return machine.advance(at)
     if status is AuthorityStatus.HELD:

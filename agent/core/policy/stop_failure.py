@@ -7,7 +7,7 @@ Invariants:
   cannot reset the hosts in an endless loop. The second time, the resource is left as it is and an alarm is
   raised.
 - A node that has lost its authority over a resource that it started, and cannot remove it, self-fences
-  regardless of earlier self-fences.
+  regardless of earlier self-fences, unless the hierarchy is exempt from its lease.
 - A resource that no agent started on this node causes no self-fence. Either it started at boot and would do
   so again, or it was started by hand, and neither case justifies interrupting other services.
 - A resource that a new configuration, including the cluster's first, introduced and that has never worked
@@ -38,7 +38,8 @@ def handle_stop_failure(context: NodeContext, machine: HierarchyMachine, at: Ins
     name, unremoved = machine.spec.name, machine.state.unremoved
     if unremoved is None or machine.state.ending:
         return []
-    must_fence = machine.state.past.was_up and context.authority.status(name, at) is AuthorityStatus.NONE
+    has_no_authority = context.authority.status(name, at) is AuthorityStatus.NONE
+    must_fence = machine.state.past.was_up and has_no_authority and not context.is_lease_exempt(name)
     if unremoved.stays and not must_fence:
         return []
     if unremoved.serial is None:

@@ -8,20 +8,21 @@ from itertools import permutations
 import pytest
 
 from agent.config.tables import PRESETS
-from agent.core.enums import Action, OnAuthorityLost, Outcome, Quorum
+from agent.core.enums import REMOVALS, Action, OnAuthorityLost, Outcome, Quorum
 from agent.core.events import AddressChecked, ReplicasChanged
-from agent.core.ids import NodeId
-from agent.core.messages import BringInService, TakeOutOfService
-from agent.core.model import Cluster
-from tests.core.reference import GROUPWARE, A, B, C
+from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService
+from agent.core.model import Cluster, Hierarchy
+from tests.core.reference import GROUPWARE, A, B, C, chain
 from tests.core.reference import cluster as reference_cluster
-from tests.simulated.script import ScriptedResult
+from tests.simulated.script import FAILS, ScriptedResult
 from tests.simulated.world import World
 from tests.simulation.directed import (
     CANDIDATE,
     CLUSTER,
     DELIVERY_MS,
     GRANT_MS,
+    INTERVAL_MS,
     OWNER,
     SERVICE,
     VOTER,
@@ -200,12 +201,7 @@ def test_voter_that_is_not_dismissed_exits_after_timeout() -> None:
 
 
 def test_mirrored_hierarchy_stops_before_last_replica_and_vote_shut_down() -> None:
-    scene = Scenario()
-    owner = scene.machines[OWNER]
-    assert owner.agent is not None
-    in_sync = ReplicasChanged(owner.clock(scene.now), SERVICE, RESOURCE.tag, (OWNER, CANDIDATE))
-    scene.step(owner, owner.agent, in_sync)
-    stop_agents(scene, VOTER)
+    scene = stop_agents(mirrored(OWNER, CANDIDATE), VOTER)
     since = scene.now
     scene.depart(CANDIDATE)
     stop_agents(scene, CANDIDATE)
@@ -252,3 +248,69 @@ def test_clone_of_owner_releases_nothing_when_its_host_shuts_down() -> None:
     scene.run(GRANT_MS // 2)
     assert scene.holders(SERVICE) == [OWNER]
     assert (CANDIDATE, Action.RESTORE) not in changes_since(scene, since)
+
+
+@pytest.mark.parametrize("offset_ms", range(4, 11))
+def test_voter_that_stops_during_election_waits_for_its_candidate(offset_ms: int) -> None:
+    scene = stop_agents(Scenario(), VOTER)
+    scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
+    while scene.node(OWNER).context.authority.register(SERVICE).owner == OWNER:
+        scene.run(1)
+    scene.run(offset_ms)
+    stop_agents(scene, OWNER).run(2 * GRANT_MS)
+    assert changes_since(scene, scene.now) == []
+    scene.start()
+    assert scene.run_until(lambda: scene.in_service(SERVICE), 10 * GRANT_MS)
+
+
+def mirrored(*in_sync: NodeId) -> Scenario:
+    """Return a healthy cluster whose resource is replicated, with `in_sync` as the in-sync set."""
+    spec = replace(CLUSTER.hierarchies[0], resources=(replace(RESOURCE, replicated=True),))
+    scene = Scenario()
+    scene.reload(replace(CLUSTER, hierarchies=(spec,)))
+    owner = scene.machines[OWNER]
+    assert owner.agent is not None
+    scene.step(owner, owner.agent, ReplicasChanged(owner.clock(scene.now), SERVICE, RESOURCE.tag, in_sync))
+    scene.run(2 * DELIVERY_MS)
+    assert scene.node(CANDIDATE).context.authority.register(SERVICE).in_sync == in_sync
+    return scene
+
+
+def test_owner_without_in_sync_replica_of_its_own_removes_pin_when_voters_return() -> None:
+    scene = stop_agents(mirrored(CANDIDATE), CANDIDATE, VOTER)
+    scene.run(2 * GRANT_MS)
+    scene.start()
+    assert scene.run_until(lambda: not is_pinned(scene), 4 * GRANT_MS)
+    scene.run(GRANT_MS)
+    scene.power_off(OWNER)
+    assert scene.run_until(lambda: scene.in_service(SERVICE) == [CANDIDATE], 4 * GRANT_MS)
+
+
+def test_hierarchy_in_maintenance_is_not_stopped_for_departing_replica() -> None:
+    scene = mirrored(OWNER, CANDIDATE)
+    scene.command(OWNER, Maintain(word=Maintenance(hierarchy=SERVICE, until_ms=scene.now + 100 * GRANT_MS)))
+    since = stop_agents(scene, VOTER).now
+    scene.depart(CANDIDATE)
+    stop_agents(scene, CANDIDATE).run(2 * GRANT_MS)
+    assert changes_since(scene, since) == []
+
+
+def test_resource_left_to_operator_does_not_reset_owner_when_voters_restart() -> None:
+    healthy = Hierarchy(name=HierarchyId("h1"), resources=chain(Tag("h1-low")), nodes=(OWNER,))
+    scene = Scenario(cluster=replace(CLUSTER, hierarchies=(*CLUSTER.hierarchies, healthy)))
+    broken = replace(RESOURCE, tag=Tag("never-worked"), depends_on=(RESOURCE.tag,))
+    for action in (Action.RESTORE, *REMOVALS):
+        scene.script.always(OWNER, broken.tag, action, FAILS)
+    spec = replace(CLUSTER.hierarchies[0], resources=(RESOURCE, broken))
+    scene.reload(replace(CLUSTER, hierarchies=(spec, healthy)))
+    scene.run(INTERVAL_MS)
+    scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
+    scene.run(GRANT_MS)
+    assert scene.node(OWNER).state.hierarchies[SERVICE].stuck
+    since = scene.now
+    stop_agents(scene, CANDIDATE, VOTER).run(2 * GRANT_MS)
+    scene.start()
+    scene.run(4 * GRANT_MS)
+    assert changes_since(scene, since) == []
+    assert scene.holders(SERVICE) == scene.in_service(healthy.name) == [OWNER]
+    assert not is_pinned(scene)
