@@ -359,3 +359,10 @@ def test_fence_times_out_when_api_hangs(runner: asyncio.Runner) -> None:
 
     with pytest.raises(FenceUnconfirmedError, match="EC2 has not responded"):
         runner.run(Ec2Fence(ME, {OTHER: target()}, ec2).fence(OTHER))
+
+
+def test_stop_is_confirmed_although_ec2_responds_after_read_timeout(cluster: Cluster) -> None:
+    cluster.server.control.set_faults(Rule(operation="ec2:*", delay_after_s=0.5))
+    with closing(AwsSession(REGION, read_timeout_ms=200, lease_ms=10_000)) as session:
+        cluster.session = session
+        assert cluster.fence(limit_ms=120_000) == f"{cluster.instance} is stopped"
