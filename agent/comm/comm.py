@@ -145,7 +145,12 @@ class Comm:
             build_heartbeat=self._build_heartbeat,
             on_heartbeat=self._handle_heartbeat,
             removals=RemovalNotices(
-                me, replaced, keyring, interval_ms=heartbeat.interval_ms, on_event=on_event
+                me,
+                replaced,
+                keyring,
+                incarnation=self.incarnation,
+                interval_ms=heartbeat.interval_ms,
+                on_event=on_event,
             ),
             on_frame=self._handle_frame,
             tally=self._tally,

@@ -5,8 +5,10 @@ A notice is encrypted like a heartbeat. Its body is a map, so an older agent dro
 
 Invariants:
 - Only an authentic heartbeat is answered, at most once per heartbeat interval, node and comm path.
-- A notice states how often the sender's `cluster.replaced` lists the receiver. That number never decreases,
-  so a replayed notice is still true, and the node's current host ignores it (`agent.core.policy.removal`).
+- A notice states how often the sender's `cluster.replaced` lists the receiver. The node's current host
+  lists at least as many, and ignores the notice (`agent.core.policy.removal`).
+- A notice is valid only for the incarnation whose heartbeat it answers. A replayed notice therefore cannot
+  retire a member of a cluster that was rebuilt with the same key and an empty `cluster.replaced`.
 """
 
 from __future__ import annotations
@@ -22,13 +24,14 @@ from agent.comm.wire import FrameDecryptor, FrameEncryptor, FrameKind, InvalidFr
 from agent.core.events import RemovalReported
 from agent.core.ids import Instant, NodeId, PathId
 
-_NOTICE_PREFIX = b"\x81"  # A msgpack map with one entry. A heartbeat is an array.
+_NOTICE_PREFIX = b"\x82"  # A msgpack map with two entries. A heartbeat is an array.
 
 
 class _Notice(msgspec.Struct, frozen=True):
-    """The body of a removal notice. The field name is part of the wire format."""
+    """The body of a removal notice. The field names are part of the wire format."""
 
     removed: int
+    incarnation: int  # the receiver's
 
 
 class RemovalNotices:
@@ -40,12 +43,13 @@ class RemovalNotices:
         replaced: Sequence[NodeId],
         keyring: Keyring,
         *,
+        incarnation: int,
         interval_ms: int,
         on_event: Callable[[RemovalReported], None],
     ) -> None:
         self._counts = Counter(node for node in replaced if node != me)
         self._decryptor = FrameDecryptor(keyring, me, self._counts)
-        self._interval_ms, self._on_event = interval_ms, on_event
+        self._incarnation, self._interval_ms, self._on_event = incarnation, interval_ms, on_event
         self._answered_at = dict[tuple[NodeId, PathId], Instant]()
 
     def answer(
@@ -63,16 +67,17 @@ class RemovalNotices:
         except InvalidFrameError:
             return None
         self._answered_at[header.sender, path] = at
-        notice = msgspec.msgpack.encode(_Notice(self._counts[header.sender]))
+        notice = msgspec.msgpack.encode(_Notice(self._counts[header.sender], header.incarnation))
         return encryptor.encrypt(node_hash(header.sender), path_hash(path), notice, peer_version=frame.opens)
 
     def receive(self, peer: NodeId, body: bytes, clock_ms: Callable[[], Instant]) -> bool:
-        """Pass the decrypted `body` to the core if it is a removal notice, and return whether it is one."""
+        """Return whether the decrypted `body` is a removal notice, and pass a current one to the core."""
         if not body.startswith(_NOTICE_PREFIX):  # This keeps the cost for a heartbeat low.
             return False
         try:
             notice = msgspec.msgpack.decode(body, type=_Notice)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return False
-        self._on_event(RemovalReported(clock_ms(), peer, notice.removed))
+        if notice.incarnation == self._incarnation:
+            self._on_event(RemovalReported(clock_ms(), peer, notice.removed))
         return True

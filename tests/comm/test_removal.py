@@ -31,8 +31,10 @@ def heartbeat(sender: NodeId) -> bytes:
 
 def test_former_host_is_answered_once_per_interval_with_its_count() -> None:
     events = list[RemovalReported]()
-    member = RemovalNotices(MEMBER, [FORMER, FORMER], KEYS, interval_ms=INTERVAL_MS, on_event=events.append)
-    former = RemovalNotices(FORMER, [], KEYS, interval_ms=INTERVAL_MS, on_event=events.append)
+    member = RemovalNotices(
+        MEMBER, [FORMER, FORMER], KEYS, incarnation=1, interval_ms=INTERVAL_MS, on_event=events.append
+    )
+    former = RemovalNotices(FORMER, [], KEYS, incarnation=1, interval_ms=INTERVAL_MS, on_event=events.append)
 
     def answer(datagram: bytes, at: int) -> bytes | None:
         return member.answer(memoryview(datagram), PATH, FrameEncryptor(KEYS, MEMBER, at), Instant(at))
@@ -48,5 +50,10 @@ def test_former_host_is_answered_once_per_interval_with_its_count() -> None:
     _, body = FrameDecryptor(KEYS, FORMER, [MEMBER]).decrypt_heartbeat(notice, PATH)
     for other in (BODY, body[:-1]):
         assert not former.receive(MEMBER, other, lambda: Instant(5))
+    restarted = RemovalNotices(
+        FORMER, [], KEYS, incarnation=2, interval_ms=INTERVAL_MS, on_event=events.append
+    )
+    assert restarted.receive(MEMBER, body, lambda: Instant(4))
+    assert not events, "a notice for an earlier incarnation is a replay"
     assert former.receive(MEMBER, body, lambda: Instant(5))
     assert events == [RemovalReported(Instant(5), MEMBER, 2)]
