@@ -1,8 +1,8 @@
-"""The keys and kits that earlier releases cannot read, with the protocol version that introduced each.
+"""The syntax that earlier releases cannot read, with the protocol version that introduced each item.
 
-An agent rejects a file with a key or kit that it does not know. A change that introduces one is therefore
-rejected while an older node is in the cluster (`ChangeValidator.check_readable_everywhere`). Register every
-addition to the file's syntax in one of the tables below.
+An agent rejects a file with a key, kit or notice kind that it does not know. A change that introduces one is
+therefore rejected while an older node is in the cluster (`ChangeValidator.check_readable_everywhere`).
+Register every addition to the file's syntax in one of the tables below.
 """
 
 from __future__ import annotations
@@ -25,10 +25,21 @@ NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "pool.*": {"vpcs": 3},
     "resource": {"health-check": 3},
 }
+# The kinds that the `notices` key of a destination can name.
+NEW_NOTICE_KINDS: Mapping[str, int] = {
+    "config-missed": 3,
+    "node-removed": 3,
+    "order-wait": 3,
+    "path-impaired": 3,
+    "quorum-forced": 3,
+    "start-delayed": 3,
+    "stop-forced": 3,
+    "stray-resource": 3,
+}
 
 
 def find_additions(document: dict[str, Any]) -> dict[str, int]:
-    """Return each new key or kit that `document` uses, with the protocol version that can read it."""
+    """Return each new key, kit or notice kind in `document`, with the protocol version that can read it."""
     found = dict[str, int]()
     for name, where, table in _named_tables(document):
         found |= {
@@ -36,6 +47,9 @@ def find_additions(document: dict[str, Any]) -> dict[str, int]:
         }
         if name.startswith("kit ") and (kit := name.removeprefix("kit ")) in NEW_KITS:
             found[f'kit = "{kit}"'] = NEW_KITS[kit]
+    for _, destination in find_tables(document, "notify.*"):
+        kinds = destination.get("notices", ())
+        found |= {f'notices = ["{kind}"]': since for kind, since in NEW_NOTICE_KINDS.items() if kind in kinds}
     return found
 
 
