@@ -217,6 +217,7 @@ class KitFactory:
             state_dir=self._state_dir / "kits",
             runtime_dir=self._runtime_dir / "kits",
             comm_paths=tuple(path.name for path in paths),
+            quorum_was_forced=bool(config.cluster.forced),
         )
 
 

@@ -46,7 +46,7 @@ async def findings(
         *_program_findings(),
         *await _module_findings(tools),
         *await _disk_findings(spec, classify_disk, chunk_kib, mirror_exists=bool(tools.replicas.in_sync())),
-        *await asyncio.to_thread(_network_findings, spec),
+        *await asyncio.to_thread(_network_findings, spec, quorum_was_forced=tools.site.quorum_was_forced),
         *_name_findings(spec.name),
         *await asyncio.to_thread(assembly_findings, configurations),
     ]
@@ -136,11 +136,14 @@ def _is_block_device(path: str) -> bool:
     return Path(path).is_block_device()  # The path is under /dev, so this call cannot hang.
 
 
-def _network_findings(spec: MirrorSpec) -> list[Finding]:
+def _network_findings(spec: MirrorSpec, *, quorum_was_forced: bool) -> list[Finding]:
     """Return a finding for each address on which the disk server cannot listen. Performs blocking I/O.
 
     An address on which this mirror's own disk server already listens is not a problem.
     """
+    if quorum_was_forced and not spec.peers:
+        problem = "the mirror has only one replica, because quorum was forced without its other nodes"
+        return [Finding(problem, "add a node, and run `kage extend` for the hierarchy", note=True)]
     if not spec.own_addresses or not all(spec.peers.values()) or not spec.peers:
         return [
             Finding(

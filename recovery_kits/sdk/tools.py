@@ -195,6 +195,7 @@ class Site:
     state_dir: Path = Path("/var/lib/kagemusha")  # for files that must survive a reboot
     runtime_dir: Path = Path("/run/kagemusha")  # for files that must not survive a reboot
     comm_paths: tuple[str, ...] = ()  # the names of the comm paths, in the order of each node's addresses
+    quorum_was_forced: bool = False  # whether `kage quorum force` has removed voters, so `nodes` may be few
 
 
 @dataclass(frozen=True)

@@ -66,6 +66,18 @@ async def run_checks(
     return await validation.findings(place, tools(run), classify_disk, (path, path.with_name("other.conf")))
 
 
+@pytest.mark.parametrize("was_forced", [False, True])
+@on_loop
+async def test_mirror_without_peers_is_only_a_note_after_quorum_was_forced(
+    place: MirrorSpec, run: ScriptedRunner, *, was_forced: bool
+) -> None:
+    kit_tools = tools(run)
+    kit_tools = replace(kit_tools, site=replace(kit_tools.site, quorum_was_forced=was_forced))
+    blank = AsyncMock(return_value=FoundDisk(DiskContent.BLANK))
+    found = await validation.findings(replace(place, peers={}), kit_tools, blank, ())
+    assert [finding.note for finding in found if "only one" in finding.problem] == [was_forced]
+
+
 @on_loop
 async def test_fully_equipped_host_has_no_findings(place: MirrorSpec, run: ScriptedRunner) -> None:
     assert await run_checks(place, run) == []
