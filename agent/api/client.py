@@ -152,20 +152,20 @@ class AgentClient:
         dry_run: bool,
         instead_of: str = "",
         name: str = "",
-        force: bool = False,
+        overwrite: bool = False,
         lose_quorum: bool = False,
     ) -> ChangeReport:
         """Activate the configuration `text` on all nodes or on none (two-phase commit).
 
         With `dry_run`, only validate the text and describe the changes. If `instead_of` is given, the change
         is rejected unless it equals the digest of the active configuration's text. `name` is the name of the
-        file that the text came from. `force` overwrites versions that the agent has missed, and `lose_quorum`
+        file that the text came from. `overwrite` discards versions that the agent lacks, and `lose_quorum`
         permits a change that costs quorum. The request can take up to `APPLIED_WITHIN_S` seconds.
         Follow a pending change with `config_change`.
         """
         body = {"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name}
-        if force:  # An agent of an earlier release rejects the field.
-            body["force"] = True
+        if overwrite:  # An agent of an earlier release rejects the field.
+            body["overwrite"] = True
         if lose_quorum:
             body["lose_quorum"] = True
         return self._post_command("/v1/config/apply", msgspec.json.encode(body), ChangeReport)

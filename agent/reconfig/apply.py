@@ -132,7 +132,7 @@ class ConfigCoordinator:
         base_digest: str = "",
         name: str = "",
         user: str = "",
-        force: bool = False,
+        overwrite: bool = False,
     ) -> ChangeResult:
         """Validate `text` on every reachable node, and activate it on all of them if none rejects it.
 
@@ -142,11 +142,11 @@ class ConfigCoordinator:
         Args:
             text: The new configuration.
             dry_run: Only validate the configuration and report its effects.
-            base_digest: The digest of the text that `text` was derived from. If it is given and any node has
-                a later version, the change is rejected, so that no concurrent change is lost.
+            base_digest: The digest of the text that `text` was derived from. If it is given and this node has
+                another text by now, the change is rejected, so that no concurrent change is lost.
             name: The name of the file that `text` came from, for error messages.
             user: The user who requested the change.
-            force: Overwrite cluster-wide versions that other nodes have and this node has missed.
+            overwrite: Discard versions that other nodes have and this node lacks, including their file edits.
         """
         rejection = await self._history.check_loaded()
         reachable, lineage = self._reachable_peers(), self._participant.lineage()
@@ -157,7 +157,7 @@ class ConfigCoordinator:
         self._is_preparing = True
         try:
             requested, text = text, await self._arbiter_migration.add_former_arbiter(text, name)
-            base = Base(lineage=lineage, text_digest=digest_of(text), is_explicit=bool(base_digest))
+            base = Base(lineage=lineage, text_digest=digest_of(text))
             request = ConfigRequest(
                 "preview" if dry_run else "reserve",
                 self._context.me,
@@ -165,7 +165,7 @@ class ConfigCoordinator:
                 name=name,
                 user=user,
                 attempt=secrets.token_hex(8),
-                base=None if force else base,
+                base=None if overwrite else base,
             )
             arbiter_note = "" if text == requested else message("both-arbiters-vote")
             prepared = await self._prepare(request, [self._context.me, *reachable], base, arbiter_note)
@@ -231,7 +231,7 @@ class ConfigCoordinator:
             unchanged = "" if dry_run else message("apply-unchanged")
             return ChangeResult(Status.REJECTED, join_lines(format_responses(refusals), unchanged))
         notes, warnings = (
-            join_lines(arbiter_note, *_overwritten_edits(base, checks)),
+            join_lines(arbiter_note, *_overwritten_edits(base, checks), self._cancellation_note(base)),
             checks[context.me].warnings,
         )
         if dry_run:
@@ -249,6 +249,13 @@ class ConfigCoordinator:
         task = asyncio.create_task(self._run_commit(request, responses, owners, timeout_s), name="apply")
         self._commit = _Commit(task, request, responses, notes, warnings)
         return self._commit
+
+    def _cancellation_note(self, base: Base) -> Text:
+        """Return a note if the change replaces a different version that awaits a restart, or else ""."""
+        pending = self._history.pending
+        if pending is None or digest_of(pending.version.text) == base.text_digest:
+            return ""
+        return message("apply-cancels", number=pending.version.number, node=pending.version.node)
 
     def _commit_request(self, request: ConfigRequest, checks: _Responses) -> ConfigRequest:
         """Build the request of the second phase. Its number is 0 if the text is already active everywhere."""
@@ -376,7 +383,7 @@ class ConfigCoordinator:
     def _remaining_nodes(self, new: Config | None = None) -> list[NodeId]:
         """Return the configured nodes, except those whose host `new` or a pending restart removes."""
         active = self._context.config
-        pending = new or self._reloader.rolling_restart.pending_config or active
+        pending = new or self._reloader.latest_config
         retired = Counter(pending.cluster.replaced) - Counter(active.cluster.replaced)
         return [node for node in active.cluster.nodes if node not in retired]
 
@@ -495,7 +502,7 @@ class ConfigCoordinator:
             response.number,
             response.text,
             change=remote.applied,
-            base=Base(lineage=local, text_digest=digest_of(response.text), is_explicit=True),
+            base=Base(lineage=local, text_digest=digest_of(response.text)),
             ancestors=remote.known,
         )
         result = await self._participant.catch_up(request, local)

@@ -152,18 +152,19 @@ class ForcedQuorum:
             node=request.by,
             applied=True,
             ancestors=self._reloader.history.known(),
+            skipped=self._reloader.history.skipped_by_next(),
         )
         pending = PendingVersion(version, _attribute(message("forced"), request.user))
-        self._reloader.history.pending = pending
+        superseded, self._reloader.history.pending = self._reloader.history.pending, pending
 
         def write() -> None:
             save_pending_restart(context.state_dir, pending)
-            replace_config_file(active.source, config.text, active.text)
+            replace_config_file(active.source, config.text, self._reloader.latest_config.text)
 
         try:
             await self._disk.run(write)
         except OSError as error:
-            self._reloader.history.pending = None
+            self._reloader.history.pending = superseded
             source = str(error.filename or active.source)
             return Rejection(message("config-unwritable", source=source, why=str(error.strerror)))
         text = _attribute(_describe_change(active, config), request.user)

@@ -26,7 +26,7 @@ from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.core.phrases import Text, message
 from agent.i18n import in_english
-from agent.reconfig.protocol import Lineage, merge_ancestors, version_id
+from agent.reconfig.protocol import Lineage, has_same_text, merge_ancestors, version_id
 from agent.runtime.result import Rejection
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
@@ -55,6 +55,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     order: str = ""  # see `Config.order`; "" if an earlier release recorded the version
     change: str = ""  # the id of a cluster-wide version; "" if an earlier release recorded the version
     ancestors: tuple[str, ...] = ()  # the ids of the cluster-wide versions that this version supersedes
+    skipped: tuple[str, ...] = ()  # the ids of those that still awaited a restart on this node
 
     @property
     def id(self) -> str:
@@ -184,6 +185,22 @@ class ConfigHistory:
         """Return the ids of the cluster-wide versions in the history, and of their ancestors."""
         applied = [version for version in self.versions.all() if version.applied]
         return merge_ancestors((*version.ancestors, version.id) for version in applied)
+
+    def skipped_by_next(self) -> tuple[str, ...]:
+        """Return the ids of the pending versions that this node never activates if it commits another."""
+        if self.pending is None:
+            return ()
+        return merge_ancestors((self.pending.version.skipped, (self.pending.version.id,)))
+
+    def is_cancelled(self, change: str, latest: Config) -> bool:
+        """Return whether a version with another text replaced `change` while it awaited a restart here.
+
+        The pending version counts only once it is the `latest` configuration, because its commit can fail.
+        """
+        versions = list(self.versions.all())
+        if self.pending is not None and self.pending.version.text == latest.text:
+            versions.append(self.pending.version)
+        return any(change in later.skipped and not has_same_text(change, later.id) for later in versions)
 
     def lineage(self, active: Config, awaiting_restart: Config | None) -> Lineage:
         """Return the lineage of the version that awaits a restart, or otherwise of the active version."""

@@ -175,6 +175,7 @@ class Participant:
             applied=True,
             change=request.change or protocol.version_id(request.number, digest_of(request.text)),
             ancestors=request.ancestors,
+            skipped=self._history.skipped_by_next(),
         )
         how = message("applied-while-away" if late else "applied-to-all")
         how = message("applied-by", how=how, user=request.user) if request.user else how
@@ -209,7 +210,9 @@ class Participant:
             return State.UNKNOWN
         if (is_this_attempt and state is not State.IDLE) or (is_this_change and state is State.COMMITTING):
             return state
-        if pending is not None and pending.version.id == request.change:
+        if self._history.is_cancelled(request.change, self._reloader.latest_config):
+            return State.CANCELLED
+        if pending is not None and request.change in {pending.version.id, *pending.version.skipped}:
             is_scheduled = self._reloader.rolling_restart.pending_config is not None
             return State.AWAITING_RESTART if is_scheduled else State.COMMITTING
         if request.change in self._history.known():

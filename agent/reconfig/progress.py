@@ -25,6 +25,7 @@ _STATE_MESSAGES = {
     State.AWAITING_RESTART: message("restart-for-config"),
     State.ACTIVE: message("apply-active"),
     State.REJECTED: message("apply-idle"),
+    State.CANCELLED: message("apply-idle"),
     State.UNKNOWN: message("apply-unknown"),
 }
 
@@ -59,6 +60,9 @@ def summarize(
 ) -> ChangeResult:
     """Describe a change in or after its second phase. `is_new` is false if it creates no version."""
     states = {node: response.state or State.UNKNOWN for node, response in responses.items()}
+    if State.CANCELLED in states.values():
+        text: Text = message("apply-cancelled", number=number_of(change))
+        return ChangeResult(status, text, change=change, states=states)
     if status is Status.REJECTED:
         failures = {node: response for node, response in responses.items() if states[node] is State.REJECTED}
         text = join_lines(format_responses(failures or responses), message("apply-unchanged"))

@@ -5,9 +5,10 @@ its requests.
 
 Invariants:
 - A node takes part in one change at a time, and commits only the attempt for which it is prepared.
-- A node gives up a cluster-wide version only for a version that descends from it, unless an operator forces
-  the change.
-- A change is reported as rejected only if no node has activated it and no node still can.
+- A node gives up a version, cluster-wide or from its own file, only for a version that descends from it,
+  unless an operator asks to overwrite it.
+- A change is reported as rejected only if no node has activated it and no node still can, or if a later
+  change has cancelled it on a node that was waiting to restart for it.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ class State(Enum):
     AWAITING_RESTART = "awaiting-restart"
     ACTIVE = "active"
     REJECTED = "rejected"
+    CANCELLED = "cancelled"  # A change with another text replaced this one while it awaited a restart.
     UNKNOWN = "unknown"  # The node did not respond, or has not loaded its history yet.
 
 
@@ -67,11 +69,10 @@ class Lineage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Base(msgspec.Struct, frozen=True, kw_only=True):
-    """The version on which a change is based, and how strictly the participants check it."""
+    """The version on which a change is based."""
 
     lineage: Lineage  # the coordinator's
     text_digest: str  # of the new text
-    is_explicit: bool = False  # The caller named the base version, so a file edit is a conflict too.
 
 
 def check_base(base: Base, local: Lineage) -> Phrase | None:
@@ -80,8 +81,8 @@ def check_base(base: Base, local: Lineage) -> Phrase | None:
         return None
     if not base.lineage.includes_applied(local):
         return message("apply-behind", number=local.number)
-    if base.is_explicit and not base.lineage.includes_edit(local):
-        return message("apply-stale-version", number=local.number, node=local.node)
+    if not base.lineage.includes_edit(local):
+        return message("apply-behind-edit", number=local.number)
     return None
 
 
@@ -90,7 +91,7 @@ def check_base_for_older_agent(base: Base, number: int, digest: str, *, applied:
     lineage = base.lineage
     if digest == lineage.digest or (number < lineage.number and digest in lineage.earlier):
         return None
-    return message("apply-behind", number=number) if applied or base.is_explicit else None
+    return message("apply-behind" if applied else "apply-behind-edit", number=number)
 
 
 def may_catch_up(local: Lineage, peer: Lineage) -> bool:
@@ -118,12 +119,19 @@ def number_of(change: str) -> int:
     return int(change.partition("-")[0])
 
 
+def has_same_text(change: str, other: str) -> bool:
+    """Return whether two version ids belong to the same text."""
+    return change.partition("-")[2] == other.partition("-")[2]
+
+
 def outcome(states: Collection[State], *, has_quorum: bool, is_complete: bool) -> Status:
     """Return the result of a change, given its state on the nodes that were queried.
 
     `has_quorum` means that these nodes may change the configuration without the others. `is_complete` means
     that they include every node to which the commit may have been sent.
     """
+    if State.CANCELLED in states:  # That node will never activate the change, so it cannot be applied.
+        return Status.REJECTED
     if has_quorum and all(state is State.ACTIVE for state in states):
         return Status.DONE
     if is_complete and all(state in {State.IDLE, State.REJECTED} for state in states):

@@ -192,6 +192,11 @@ class Reloader:
         """Return the longest time that a reload can take."""
         return change_timeout_s(self._context.config)
 
+    @property
+    def latest_config(self) -> Config:
+        """Return the configuration that awaits a rolling restart, or otherwise the active one."""
+        return self.rolling_restart.pending_config or self._context.config
+
     def reload_result(self) -> Result | None:
         """Return the current result of the latest `reload`, or None if this agent has not run one."""
         return None if self._latest_reload is None else _result_or_pending(self._latest_reload)
@@ -336,19 +341,20 @@ class Reloader:
             await self._wait_until_settled(SETTLE_TIMEOUT_S)
             if reason := precondition():
                 return Result.rejected(reason)
-            superseded, active_text = self.history.pending, self._context.config.text
+            superseded, expected_text = self.history.pending, self.latest_config.text
 
             def write() -> tuple[Callable[[], None], Path | None]:
                 if version is not None:
                     save_pending_restart(self._context.state_dir, version)
-                return replace_config_file(self._source, text, active_text)
+                return replace_config_file(self._source, text, expected_text)
 
+            self.history.pending = version  # From now on, a scheduled restart waits for this commit.
             try:
                 restore_file, backup = await self._disk.run(write)
             except OSError as error:
+                self.history.pending = superseded
                 path = str(error.filename or self._source)
                 return Result.rejected(message("config-unwritable", source=path, why=str(error.strerror)))
-            self.history.pending = version
             # The first phase of the apply checked the other conditions for a restart. If one of them has
             # ceased to hold since, the rolling restart waits for it.
             result = await self._reload(

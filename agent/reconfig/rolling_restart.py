@@ -7,6 +7,7 @@ Invariants:
 - An owner either keeps its quorum during a peer's restart or restarts with that peer (`joint_restart`).
 - A change that would be rejected to protect a running service is also rejected when it comes with a restart.
   If such a service starts after the validation, the restart waits.
+- A configuration is not restarted for, or saved, while this node commits a later change that replaces it.
 - The set of voters changes only if the core allows it. The core is consulted again after the agent has
   stopped, when it can grant no more votes. An agent that is killed before that point starts with the previous
   configuration and waits for its turn again.
@@ -137,7 +138,7 @@ class RollingRestart:
 
         The previous configuration stays active if the change is no longer safe or cannot be saved.
         """
-        if (config := self.pending_config) is None:
+        if (config := self.pending_config) is None or self._check_later_commit(config):
             return
         node = self._node
         voters_blocker = node.context.authority.membership_change_rejection(
@@ -184,7 +185,18 @@ class RollingRestart:
                 and peer_info[name].config_digest != config.digest
             ):
                 return Rejection(message("restarts-first", node=name))
-        return self._check_voters(config, node.state.stepped_at) or self._check_disruption(config)
+        return (
+            self._check_later_commit(config)
+            or self._check_voters(config, node.state.stepped_at)
+            or self._check_disruption(config)
+        )
+
+    def _check_later_commit(self, config: Config) -> Rejection | None:
+        """Return a rejection if this node is committing another version, which replaces `config`."""
+        pending = self._history.pending
+        if pending is None or pending.version.text == config.text:
+            return None
+        return Rejection(message("apply-busy", node=pending.version.node))
 
     def _check_disruption(self, config: Config) -> Rejection | None:
         """Return a rejection if restarting with `config` would disrupt a hierarchy that is in service.

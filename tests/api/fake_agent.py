@@ -236,13 +236,13 @@ class _ConfigCoordinator(_Service):
         self.versions.add(Version(number=1, digest="d1", text=TEXT, time=1.0, node="db-01"))
 
     async def apply(
-        self, text: str, *, dry_run: bool, base_digest: str, name: str, user: str, force: bool
+        self, text: str, *, dry_run: bool, base_digest: str, name: str, user: str, overwrite: bool
     ) -> ChangeResult:
         await self._agent._start_call()
         self._agent.applied += [] if dry_run else [text]
         if self._agent.change_results:
             return await self.progress("")
-        status = Status.REJECTED if "refuse" in text and not force else Status.DONE
+        status = Status.REJECTED if "refuse" in text and not overwrite else Status.DONE
         return ChangeResult(status, f"{'would' if dry_run else 'did'}: {text}")
 
     async def progress(self, change: str) -> ChangeResult | None:

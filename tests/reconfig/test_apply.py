@@ -320,7 +320,7 @@ async def test_pending_restart_is_restored_after_agent_is_killed(tmp_path: Path,
 
 @pytest.mark.usefixtures("compared_by_hand")
 @on_loop
-async def test_node_that_missed_a_version_cannot_undo_it_without_force(tmp_path: Path, text: str) -> None:
+async def test_node_that_missed_a_version_cannot_undo_it_without_overwrite(tmp_path: Path, text: str) -> None:
     async with running_node(tmp_path / "a", ME, text) as a:
         assert (await a.coordinator.apply(text + WEB, dry_run=False)).status is Status.DONE
         async with running_node(tmp_path / "b", PEER, text) as b:
@@ -332,21 +332,19 @@ async def test_node_that_missed_a_version_cannot_undo_it_without_force(tmp_path:
                 assert stale.status is Status.REJECTED
                 assert f"a: {english('apply-behind', number=2)}" in stale.text
             assert a.agent.config.text == text + WEB
-            forced = await b.coordinator.apply(f"{text}# mine", dry_run=False, force=True)
+            forced = await b.coordinator.apply(f"{text}# mine", dry_run=False, overwrite=True)
             assert forced.accepted, forced.text
             await until(lambda: a.agent.config.text == b.agent.config.text == f"{text}# mine")
 
 
 @on_loop
-async def test_file_edit_on_peer_conflicts_with_named_base_and_is_reported_otherwise(
-    tmp_path: Path, text: str
-) -> None:
+async def test_file_edit_on_peer_conflicts_unless_overwritten(tmp_path: Path, text: str) -> None:
     async with running_pair(tmp_path, text) as (a, b):
         b.file.write_text(text + WEB)
         assert (await b.reloader.reload()).accepted
         stale = await a.coordinator.apply(f"{text}# mine", dry_run=False, base_digest=digest_of(text))
-        assert f"b: {english('apply-stale-version', number=2, node='b')}" in stale.text
-        replacing = await a.coordinator.apply(f"{text}# mine", dry_run=False)
+        assert f"b: {english('apply-behind-edit', number=2)}" in stale.text
+        replacing = await a.coordinator.apply(f"{text}# mine", dry_run=False, overwrite=True)
         assert english("apply-replaces-edit", number=2, node="b") in replacing.text
 
 

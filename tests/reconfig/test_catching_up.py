@@ -62,7 +62,7 @@ async def test_only_explicit_apply_overwrites_manually_changed_file(tmp_path: Pa
         assert (a.digest, b.digest) == (by_hand, applied)
         assert by_hand != applied
         assert await b.coordinator.fetch_text(ME) == text
-        healed = await b.coordinator.apply(b.file.read_text(), dry_run=False)
+        healed = await b.coordinator.apply(b.file.read_text(), dry_run=False, overwrite=True)
         assert healed.accepted, healed.text
         assert a.digest == b.digest == applied
         assert by_hand in [each.digest for each in a.coordinator.versions.all()], "what was given up is kept"

@@ -30,7 +30,7 @@ class ChangeReport(AnswerReport, frozen=True, kw_only=True):
     # None for a dry run that was accepted, and in the response of an agent of an earlier release.
     outcome: Literal["applied", "rejected", "pending"] | None = None
     change: str = ""  # The id for `GET /v1/config/changes/ID`. Empty if the change never started.
-    # The state on each node: idle, prepared, committing, awaiting-restart, active, rejected or unknown.
+    # Each node's state: idle, prepared, committing, awaiting-restart, active, rejected, cancelled or unknown.
     nodes: dict[str, str] = msgspec.field(default_factory=dict)
     # The time that a pending change may take in total. It is 0 if the change waits for an operator.
     timeout_ms: int = 0

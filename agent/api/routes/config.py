@@ -51,7 +51,7 @@ class Applied(msgspec.Struct, forbid_unknown_fields=True):
     # If set, the request is rejected unless the active configuration's text has this digest.
     instead_of: str = ""
     name: str = ""  # The name of the file that the text came from.
-    force: bool = False  # Overwrite versions that other nodes have and this node has missed.
+    overwrite: bool = False  # Discard versions that other nodes have and this node lacks.
     lose_quorum: bool = False  # Apply the configuration even if the cluster would lose quorum.
 
 
@@ -142,7 +142,7 @@ class ConfigEndpoints:
                 base_digest=params.instead_of,
                 name=params.name,
                 user=current_caller(),
-                force=params.force,
+                overwrite=params.overwrite,
             )
         if result.accepted:
             warnings = (*result.warnings, *forecast.remarks, *filter(None, [forecast.quorum_loss]))

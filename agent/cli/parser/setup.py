@@ -19,10 +19,7 @@ from agent.cli.parser.builder import (
 )
 from agent.cli.parser.values import account, duration_ms, node_override, path_address, region
 
-_FORCE_HELP = (
-    "overwrite a configuration version that another node has and this node has missed, "
-    "and continue even if the cluster would lose quorum"
-)
+_OVERWRITE_HELP = "discard a configuration version or file edit that another node has and this node lacks"
 
 
 def _agent(commands: CommandGroup) -> None:
@@ -134,8 +131,9 @@ def _config(commands: CommandGroup) -> None:
     add_dry_run(apply)
     add_file(apply)
     _add_change_timeout(apply)
+    add_force_quorum(apply)
     base = apply.add_mutually_exclusive_group()
-    base.add_argument("--force", dest="overwrite", action="store_true", help=_FORCE_HELP)
+    base.add_argument("--overwrite", action="store_true", help=_OVERWRITE_HELP)
     base.add_argument(
         "--instead-of",
         type=int,
@@ -174,7 +172,8 @@ def _config(commands: CommandGroup) -> None:
         "number", type=int, metavar="NUMBER", help="the version number, as shown by `kage config history`"
     )
     _add_change_timeout(rollback)
-    rollback.add_argument("--force", dest="overwrite", action="store_true", help=_FORCE_HELP)
+    add_force_quorum(rollback)
+    rollback.add_argument("--overwrite", action="store_true", help=_OVERWRITE_HELP)
     actions.add("path", "setup.config:path", "print the path of the configuration file that `kage` uses")
 
 

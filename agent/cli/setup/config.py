@@ -84,7 +84,7 @@ def _follow(options: Namespace, first: ChangeReport) -> ChangeReport:
             time.sleep(POLL_INTERVAL_S)
             with suppress(Unreachable):  # The change may restart this node's agent.
                 report = client.config_change(first.change)
-    if report.outcome != "applied":
+    if report.outcome == "rejected":
         return report
     # A restarted agent no longer has the warnings and notes of the first response.
     node_lines = re.compile(rf"(?:(?:{'|'.join(map(re.escape, first.nodes))})(?:, |: ))|.*kage config wait")
@@ -160,8 +160,8 @@ def apply_config_text(options: Namespace, text: str, base_digest: str = "", name
             dry_run=options.dry_run,
             instead_of=base_digest,
             name=name,
-            force=getattr(options, "overwrite", False),
-            lose_quorum=getattr(options, "overwrite", False) or getattr(options, "force", False),
+            overwrite=getattr(options, "overwrite", False),
+            lose_quorum=getattr(options, "force", False),
         )
     return _finish(options, report, _HISTORY_HINT)
 

@@ -23,6 +23,7 @@ from agent.runtime.result import Status
 from tests.simulation.services.registry import Patch, mutant, simulation
 from tests.support.virtual_cluster import (
     AgentGoneError,
+    CommandResult,
     Host,
     ViolationError,
     VirtualCluster,
@@ -37,6 +38,12 @@ LOST, REJECTED_BUT_ACTIVE, SILENT_DRIFT = "is lost", "was rejected, but is activ
 
 def markers(text: str) -> set[int]:
     return {int(number) for number in re.findall(r"\[rule\.change-(\d+)\]", text)}
+
+
+def _final_code(result: CommandResult) -> int | None:
+    """Return the exit code, or None for a cancelled change, whose marker its successor may contain."""
+    is_cancelled = result.stdout and State.CANCELLED.value in json.loads(result.stdout)["nodes"].values()
+    return None if is_cancelled else result.code
 
 
 class Operators:
@@ -140,7 +147,7 @@ class Operators:
         if result.stdout:
             expected = {"applied": exits.OK, "rejected": exits.REFUSED, "pending": exits.TIMED_OUT}
             assert result.code == expected[json.loads(result.stdout)["outcome"]]
-        return text, result.code
+        return text, _final_code(result)
 
     async def _apply_without_base(self, host: Host, number: int) -> tuple[str, int | None]:
         """Apply an edit of the node's current text, and follow a pending change from any node."""
@@ -155,7 +162,8 @@ class Operators:
         text, result = await host.call(edit_and_apply())
         self.cluster.log(f"{host.name}: change {number} is {result.status.value}: {result.text}")
         if result.status is Status.PENDING:
-            return text, (await self.random.choice(self.hosts).kage("config", "wait", result.change)).code
+            host = self.random.choice(self.hosts)
+            return text, _final_code(await host.kage("config", "wait", result.change, "--json"))
         return text, exits.OK if result.accepted else exits.REFUSED
 
     async def _check_continuously(self) -> None:
