@@ -197,7 +197,9 @@ def test_second_interface_failure_blocks_neither_ssm_agent_nor_agent(
     machine = FirstBoot(monkeypatch, tmp_path)
     monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
     monkeypatch.setattr(
-        machine.program, "output", lambda *command: "running\n" if "general" in command else ""
+        machine.program,
+        "output",
+        lambda *command: "running\n" if "general" in command else machine.output(*command),
     )
     machine.failing_prefix = "nmcli connection up"
     asked = machine.boot().splitlines()

@@ -2,7 +2,6 @@
 
 resource "aws_efs_file_system" "data" {
   # checkov:skip=CKV_AWS_184:The example uses the account's default EFS key. Set kms_key_id to use a key of your own.
-  # checkov:skip=CKV2_AWS_18:The example leaves backups to the backup plans of your account.
   encrypted       = true
   throughput_mode = "elastic"
   tags            = { Name = "site-data" }
