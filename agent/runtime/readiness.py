@@ -69,7 +69,7 @@ NO_ARBITER = Shortfall(
 DELAY = "lease"  # the topic of the shortfall for a takeover that would wait for an extended lease
 
 
-class StandbyCheck(msgspec.Struct, frozen=True):
+class StandbyCheck(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of a standby's readiness check for one hierarchy."""
 
     hierarchy: str
