@@ -48,7 +48,7 @@ def test_node_with_lost_state_withholds_vote_until_all_voters_report() -> None:
     host.advance_time(60_000)
     assert vote(host) is None
     (alarm,) = host.with_message("votes-forgotten")
-    assert fields(alarm, "if-voter-is-off")["voter"] == "b"
+    assert fields(alarm, "if-majority-is-lost")["command"] == "kage quorum force --nodes-are-off b"
 
 
 @pytest.mark.parametrize("machine", ["i-1", UNKNOWN_MACHINE])
