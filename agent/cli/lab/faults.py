@@ -5,7 +5,7 @@ also drops the packets of established connections, which a security group would 
 
 Invariants:
 - A fault affects only instances and subnets that Terraform lists, and that are in the lab's VPC.
-- A subnet that contains a network interface of anything but the node is never isolated.
+- A subnet that contains an attached network interface of anything but the node is never isolated.
 - Only network ACLs with the tag `ACL_TAG` are deleted.
 """
 
@@ -66,7 +66,8 @@ class Faults:
             raise LabError(f"{node} is in {foreign[0]}, which is not a subnet of the lab")
         found = self._account.ec2("describe_network_interfaces", Filters=_filters({"subnet-id": subnets}))
         for interface in found["NetworkInterfaces"]:
-            if interface["NetworkInterfaceId"] not in own:
+            # An unattached interface carries no traffic. The lab has one as the routes' first target.
+            if interface["NetworkInterfaceId"] not in own and interface["Status"] != "available":
                 raise LabError(
                     f"a partition of {node} would also cut off {interface['NetworkInterfaceId']}",
                     f"move that network interface out of {interface['SubnetId']}",

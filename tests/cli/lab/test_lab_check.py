@@ -196,6 +196,10 @@ def test_check_refuses_resources_that_are_not_the_labs(
     lab: LabEndpoint, capsys: pytest.CaptureFixture[str]
 ) -> None:
     other = lab.ec2.create_network_interface(SubnetId=lab.world.subnets["db-01-1"])["NetworkInterface"]
+    assert check(lab, "--dry-run") == 0, "an unattached interface does not matter"
+    lab.ec2.attach_network_interface(
+        NetworkInterfaceId=other["NetworkInterfaceId"], InstanceId=lab.instances["client"], DeviceIndex=1
+    )
     assert check(lab, "--yes") == 1
     assert f"would also cut off {other['NetworkInterfaceId']}" in capsys.readouterr().err
     lab.ec2.create_tags(Resources=[lab.instances["db-02"]], Tags=[{"Key": "kagemusha", "Value": "shop"}])
