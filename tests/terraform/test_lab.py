@@ -19,8 +19,11 @@ from agent.cli.main import main
 from agent.comm.keys import Keyring, load
 from tests.aws_server import REGION
 from tests.machines.lab import NODES
+from tests.machines.machine import PATH, CommandFailedError
+from tests.machines.reference import KAGE
 from tests.support.logs import LOGS
 from tests.terraform.lab import ACCOUNT, NEW_RESOURCE_NAMES, OPERATOR, TerraformLab
+from tests.terraform.tool import find_terraform
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
@@ -122,6 +125,13 @@ def test_new_lab_is_conservative_and_exports_data_to_app_instances(made: Terrafo
     )
     assert json.loads(node["/etc/kagemusha/first-boot.json"])["required"] == ["nfs-kernel-server"]
     assert "What=10.1.0.10:/mnt/DIR1/share\n" in app["/etc/systemd/system/mnt-share.mount"]
+
+
+def test_lab_check_accepts_the_outputs_and_resources_of_the_lab(made: TerraformLab) -> None:
+    """moto runs no SSM command, so the check ends at its first query, after it has verified the resources."""
+    env = OPERATOR | {"PATH": f"{Path(find_terraform()).parent}:{PATH}"}
+    with pytest.raises(CommandFailedError, match="cannot read the output of `kage status --json` on db-01"):
+        made.vpc.run(KAGE, "lab", "check", str(made.folder), "--dry-run", env=env, timeout_s=180)
 
 
 def test_nodes_share_key_that_is_absent_from_state_and_user_data(made: TerraformLab) -> None:
