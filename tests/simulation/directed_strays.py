@@ -51,8 +51,24 @@ def owner_fails_beside_known_stray() -> Scenario:
     return _expect_one_instance(scene)
 
 
+def owner_reboots_beside_stray() -> Scenario:
+    """Reboot the owner, which reaches the other voter at once and a standby with a stray only later."""
+    scene = Scenario(cluster=PROBED)
+    scene.start_by_hand(CANDIDATE, RESOURCE.tag)
+    scene.run(4 * GRANT_MS)
+    scene.power_off(OWNER)
+    scene.network.partition(OWNER, CANDIDATE)
+    scene.boot(OWNER)
+    scene.run(GRANT_MS // 2)
+    if RESOURCE.tag in scene.machines[OWNER].working:
+        raise ViolationError(f"(s1) the owner started a resource that is known to run on {CANDIDATE}")
+    scene.network.heal()
+    return _expect_one_instance(scene)
+
+
 SCHEDULES: dict[str, Schedule] = {
     "owner_does_not_await_sweep": moved_by_hand_in_maintenance,
     "owner_ignores_strays": owner_fails_beside_known_stray,
+    "rebooted_owner_awaits_no_peer": owner_reboots_beside_stray,
     "strays_are_never_stopped": moved_by_hand_in_maintenance,
 }

@@ -23,7 +23,7 @@ from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.phrases import message
-from agent.core.policy import maintenance, preconditions, rollback
+from agent.core.policy import maintenance, preconditions, resumption, rollback
 from agent.core.policy.eligibility import ineligibility_reason, placement_candidates, replica_trust
 from agent.core.policy.placement import PlacementView, placement_blocker, takeover_reason
 from agent.core.resources.machine import HierarchyMachine
@@ -122,20 +122,22 @@ def _placement_view(context: NodeContext, name: HierarchyId, at: Instant) -> Pla
         register=register,
         candidates=placement_candidates(context, context.machines[name].spec, at),
         owner_status=_owner_status(context, owner, hierarchy.told_at, at) if owner is not None else None,
-        grace_until=_grace_until(context, name),
+        grace_until=_grace_until(context, name, at),
         free_since=free_since if free_since is not None else at,
         votes_free_at=later(settled_at, runs_ms) if cluster.quorum is Quorum.MAJORITY else NEVER,
         turn_delay_ms=cluster.heartbeat.dead_after_ms,
     )
 
 
-def _grace_until(context: NodeContext, name: HierarchyId) -> Instant | None:
+def _grace_until(context: NodeContext, name: HierarchyId, at: Instant) -> Instant | None:
     """Return the end of the startup wait for the reports that the placement depends on, or None."""
-    until = context.grace_until(name)
-    if until is not None or context.authority.register(name).owner is not None:
-        return until
-    waits = (context.grace_until(other) for other in context.machines[name].spec.avoid)
-    return next((wait for wait in waits if wait is not None), None)
+    is_owned = context.authority.register(name).owner is not None
+    for awaited in (name,) if is_owned else (name, *context.machines[name].spec.avoid):
+        if (until := context.grace_until(awaited)) is not None:
+            resumes_at = resumption.resumes_at(context, awaited)
+            if not context.deadlines.passed(resumes_at, at):
+                return min(until, resumes_at)
+    return None
 
 
 def _owner_status(
