@@ -78,7 +78,7 @@ def main() -> int:
 
 def _run_seed(seed: int, scale: int) -> World:
     chosen = options.generate(seed, scale=scale)
-    return run.simulate(chosen, faults.generate(chosen, operator_faults=True))
+    return run.simulate(chosen, faults.generate(chosen, operator_faults=True, correlated=True))
 
 
 def run_seeds(
@@ -131,7 +131,7 @@ def report_failure(seed: int, scale: int, into: Path) -> None:
     it.
     """
     chosen = options.generate(seed, scale=scale)
-    schedule = run.shrink(chosen, faults.generate(chosen, operator_faults=True))
+    schedule = run.shrink(chosen, faults.generate(chosen, operator_faults=True, correlated=True))
     path = run.write_scenario(chosen, schedule, scale, into)
     head = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False, timeout=10

@@ -23,6 +23,7 @@ from agent.core.messages import (
 )
 from tests.simulated.network import Impairment, Link
 from tests.simulated.world import World
+from tests.simulation import zone_faults
 from tests.simulation.config_changes import ConfigChanges
 from tests.simulation.options import PATHS, Options
 from tests.simulation.random_script import RandomScript
@@ -52,10 +53,13 @@ def parse(line: str) -> ScheduledFault:
     return ScheduledFault(int(at), kind, NodeId(node), NodeId(other), float(roll))
 
 
-def generate(options: Options, *, operator_faults: bool = False) -> list[ScheduledFault]:
+def generate(
+    options: Options, *, operator_faults: bool = False, correlated: bool = False
+) -> list[ScheduledFault]:
     """Generate the fault schedule for these options, deterministically from their seed.
 
-    With `operator_faults`, add operator mistakes, maintenance and configuration changes.
+    With `operator_faults`, add operator mistakes, maintenance and configuration changes. With `correlated`,
+    add zone outages if the options have them.
     """
     random, at = Random(options.seed + 1_000_000_007), options.grant_ms * 6
     kinds, weights = list(KINDS), list(KINDS.values())
@@ -65,10 +69,20 @@ def generate(options: Options, *, operator_faults: bool = False) -> list[Schedul
         node, other = random.sample(options.cluster.nodes, 2)
         kind = random.choices(kinds, weights)[0]
         faults.append(ScheduledFault(at, kind, node, other, min(round(random.random(), 4), 0.9999)))
-    if not operator_faults:
-        return faults
-    by_operator = (*_mistakes(options, at), *_maintenance(options, at), *_changes(options, at))
-    return sorted([*faults, *by_operator], key=lambda fault: fault.at)
+    if operator_faults:
+        faults += (*_mistakes(options, at), *_maintenance(options, at), *_changes(options, at))
+    if correlated and options.loses_zones:
+        faults += _zone_outages(options, at)
+    return sorted(faults, key=lambda fault: fault.at)
+
+
+def _zone_outages(options: Options, until: int) -> list[ScheduledFault]:
+    """Generate one to three failures of a whole zone."""
+    random, first = Random(options.seed + 5_000_000_029), options.grant_ms * 2
+    return [
+        ScheduledFault(random.randrange(first, until), "zone", *random.sample(options.cluster.nodes, 2), roll)
+        for roll in [round(random.random() * 0.9999, 4) for _ in range(random.randint(1, 3))]
+    ]
 
 
 def _mistakes(options: Options, until: int) -> list[ScheduledFault]:
@@ -228,6 +242,14 @@ class FaultInjector:
             self._world.break_resource(
                 fault.node, working[int(fault.roll * len(working))], killed=fault.roll < 0.5
             )
+
+    def zone(self, fault: ScheduledFault) -> None:
+        """Cut the power of a whole zone, while the arbiter fails or is slow and all kits are slow."""
+        world = self._world
+        for node in zone_faults.hosts_in_zone(world, fault.node):
+            self.kill(replace(fault, node=node))
+        disturbance_ms = self._duration_ms(fault.roll * 100 % 1, 3)
+        zone_faults.disturb(world, fault.roll * 10 % 1, disturbance_ms, disturbance_ms // 4)
 
     # Network faults
 

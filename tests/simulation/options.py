@@ -48,6 +48,7 @@ class Options:
     faults: int
     fault_interval_ms: int
     always_passing: frozenset[Tag] = frozenset()  # The resources whose probes pass on every standby.
+    loses_zones: bool = False  # Whole zones fail, together with the arbiter (`zone_faults`).
 
     @property
     def grant_ms(self) -> int:
@@ -107,6 +108,7 @@ def generate(seed: int, *, scale: int = 0, max_faults: int = 25) -> Options:
         faults=random.randint(1, max_faults),
         fault_interval_ms=int(grant_ms * random.choice((0.3, 1, 3))),
         always_passing=frozenset(spec.resources[-1].tag for spec in cluster.hierarchies if seed % 5 == 2),
+        loses_zones=seed % 7 in (4, 5),
     )
     cluster = _replicated(cluster) if options.mirrored else cluster
     node_configs = dict.fromkeys(nodes[::2] if seed % 4 == 1 else (), _with_shorter_timeouts(cluster))

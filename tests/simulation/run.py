@@ -27,6 +27,7 @@ from tests.simulated.violation import ViolationError
 from tests.simulated.world import World
 from tests.simulation import faults as drawn
 from tests.simulation import options as options_of
+from tests.simulation import zone_faults
 from tests.simulation.faults import FaultInjector, ScheduledFault
 from tests.simulation.options import Options
 from tests.simulation.random_script import RandomScript
@@ -115,7 +116,7 @@ def run_to_end(
                     f"(5) {name} recovered but did not stay healthy: {describe_registers(world)}"
                 )
             _await_healthy(world, name)
-        _check_tolerates_host_loss(world)
+        _check_tolerates_host_loss(world, options)
         world.verify()
     except (ViolationError, AssertionError) as error:
         error.add_note(format_notices(world))
@@ -174,10 +175,12 @@ def _withheld_votes(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]
     }
 
 
-def _check_tolerates_host_loss(world: World) -> None:
+def _check_tolerates_host_loss(world: World, options: Options) -> None:
     """Fail one random host, and check that the recovered cluster tolerates this as a new cluster would.
 
-    The host either loses power, or keeps sending but receives nothing. The fault is never repaired.
+    The host either loses power, or keeps sending but receives nothing. The fault is never repaired. With
+    `loses_zones`, the host's whole zone loses power if a majority remains, and the arbiter is disturbed no
+    more than an owner must tolerate.
 
     The check is skipped without three voters and majority quorum. It is also skipped if an agent of the first
     release is running, because that agent may be unable to read the arbiter's record, which it reports.
@@ -189,20 +192,27 @@ def _check_tolerates_host_loss(world: World) -> None:
         return
     if not world.run_until(lambda: not _arbiter_is_held(world), RECOVERY_TIMEOUT * world.grant_ms):
         raise ViolationError(f"(5) the arbiter's vote is never released: {world.arbiter.stores}")
-    dead = world.random.choice(cluster.nodes)
+    host = world.random.choice(cluster.nodes)
+    zone = tuple(node for node in zone_faults.hosts_in_zone(world, host) if node in cluster.nodes)
+    dead = zone if options.loses_zones and 2 * len(zone) < cluster.voters else (host,)
     survivors = [spec.name for spec in cluster.hierarchies if _must_survive(world, spec, dead)]
-    boots = {node: world.machines[node].boots for node in cluster.nodes if node != dead}
+    boots = {node: world.machines[node].boots for node in cluster.nodes if node not in dead}
     notice_count = len(world.raw_notices)
-    if world.random.random() < 0.5:
-        world.power_off(dead)
-        world.machines[dead].decommissioned = True
+    roll = world.random.random()
+    if options.loses_zones:
+        world.counts["zones lost with a tolerated disturbance"] += 1
+        zone_faults.disturb(world, roll, zone_faults.tolerated_outage_ms(world), world.grant_ms // 24)
+    if options.loses_zones or roll < 0.5:
+        for node in dead:
+            world.power_off(node)
+            world.machines[node].decommissioned = True
     else:
         world.counts["hosts that only send"] += 1
-        block_inbound(world, dead)
+        block_inbound(world, host)
     world.run(SETTLE_TIME * world.grant_ms)
     wait = partial(
         world.run_until,
-        lambda: all(set(world.in_service(name)) - {dead} for name in survivors),
+        lambda: all(set(world.in_service(name)) - set(dead) for name in survivors),
         RECOVERY_TIMEOUT * world.grant_ms,
     )
     if not wait() and not any(_recover_unremoved(world, name) and wait() for name in survivors):
@@ -246,15 +256,15 @@ def _arbiter_is_held(world: World) -> bool:
     )
 
 
-def _must_survive(world: World, spec: Hierarchy, dead: NodeId) -> bool:
+def _must_survive(world: World, spec: Hierarchy, dead: tuple[NodeId, ...]) -> bool:
     """Return whether the hierarchy must survive the loss of `dead`: it runs elsewhere or fails over
     automatically.
     """
-    may_move = len(spec.nodes) > 1 and (spec.confirm is None or spec.confirm.default)
+    may_move = bool(set(spec.nodes) - set(dead)) and (spec.confirm is None or spec.confirm.default)
     may_move = may_move and all(
         _must_survive(world, world.cluster.hierarchy(name), dead) for name in spec.waits_for
     )
-    return any(may_move or node != dead for node in world.in_service(spec.name))
+    return any(may_move or node not in dead for node in world.in_service(spec.name))
 
 
 def _was_moved(world: World, name: HierarchyId, since: int) -> bool:

@@ -12,6 +12,7 @@ import pytest
 from agent.core.enums import Action
 from tests.simulated.script import UNANSWERED
 from tests.simulated.world import World
+from tests.simulation import zone_faults
 from tests.simulation.healthy import CONSERVATIVE, all_healthy, healthy_world
 from tests.simulation.run import RECOVERY_TIMEOUT
 
@@ -57,3 +58,16 @@ def test_failed_check_triggers_recovery_without_outage() -> None:
     world.break_resource(world.in_service(hierarchy.name)[0], hierarchy.resources[0].tag)
     world.run(RECOVERY_TIMEOUT * world.grant_ms)
     assert [start.action for _, _, start in world.actions[began:]].count(Action.RECOVER) == 1
+
+
+@pytest.mark.parametrize("is_tolerated", [True, False])
+def test_owner_survives_loss_of_standby_zone_only_within_tolerated_outage(is_tolerated: bool) -> None:
+    world = healthy_world(2, CONSERVATIVE)
+    (owner,) = world.in_service(world.cluster.hierarchies[0].name)
+    (standby,) = set(world.cluster.nodes) - {owner}
+    outage_ms = zone_faults.tolerated_outage_ms(world) if is_tolerated else world.cluster.runs_ms
+    assert outage_ms > 0
+    zone_faults.disturb(world, 0, outage_ms, 0)
+    world.power_off(standby)
+    world.run(2 * world.grant_ms)
+    assert world.machines[owner].powered is is_tolerated

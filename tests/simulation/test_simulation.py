@@ -41,7 +41,7 @@ DETECTING_SEEDS = {
 def test_random_faults_preserve_single_owner_and_cluster_recovers(batch: int) -> None:
     for seed in range(batch * SEEDS, (batch + 1) * SEEDS):
         chosen = options.generate(seed, scale=100)
-        run.simulate(chosen, faults.generate(chosen, operator_faults=True))
+        run.simulate(chosen, faults.generate(chosen, operator_faults=True, correlated=True))
 
 
 REGRESSION_SEEDS = {  # Seeds that once failed, each with the bug that it exposed.
