@@ -29,6 +29,7 @@ from tests.bench import (
     stranded_clients,
     stress,
     web,
+    zones,
 )
 from tests.bench.figures import TABLE_HEADER, Figure
 from tests.machines.machine import PROJECT
@@ -76,6 +77,7 @@ def _benchmarks(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Ca
     return {
         "balanced": lambda: outages.outages("balanced", times),
         "fast": lambda: outages.outages("fast", times),
+        "zones": lambda: zones.figures(1 if quick else 3),
         "address-and-route": lambda: outages.address_and_route(times),
         "address-beside-route": lambda: outages.address_beside_route(times),
         "removal": lambda: outages.removal(times),
