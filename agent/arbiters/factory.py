@@ -38,13 +38,14 @@ def open_arbiter(
     dead_after_ms: int,
     thread_setup: Callable[[], None] | None = None,
     connect_timeout_ms: int = 0,
+    keep_connected: bool = True,
 ) -> ConditionalArbiter:
     """Create the arbiter client for the named cluster. `region` applies if `parameters` specify none.
 
     Call this function in the event loop's thread, and `close` the result. The arbiter gets its own AWS
     session, so that votes and recovery kits never wait for each other's calls. `thread_setup` runs in that
     session's worker threads (see `precede` of `AwsSession`). The connect timeout follows from
-    `dead_after_ms`, and `connect_timeout_ms` can raise it.
+    `dead_after_ms`, and `connect_timeout_ms` can raise it. `keep_connected` keeps an idle connection open.
     """
     timeout_s, max_timeout_s = call_timeout_s(dead_after_ms), max_call_timeout_s(dead_after_ms)
     max_ms = round(max_timeout_s * 1_000)  # A worker thread times out at about the same time as its caller.
@@ -53,7 +54,7 @@ def open_arbiter(
         connect_timeout_ms=min(max(round(timeout_s * WRITE_SHARE * 500), connect_timeout_ms), max_ms),
         read_timeout_ms=max_ms,
         precede=thread_setup,
-        keep_connected=True,
+        keep_connected=keep_connected,
     )
     match parameters:
         case DynamoDbParameters():

@@ -1,4 +1,4 @@
-"""A DNS cache that is refreshed in the background, so that an AWS call does not wait for a name server.
+"""A DNS cache that is refreshed in the background, so that a takeover does not wait for a name server.
 
 Invariants:
 - Only a caller that needs a name which has never been resolved waits, and only until its timeout.
@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 import logging
 import math
@@ -24,7 +25,7 @@ MIN_REFRESH_INTERVAL_S = 1.0  # applies after a connection has failed
 RETAIN_S = 600.0
 MAX_ADDRESSES = 8
 AVOID_S = 60.0  # how long an address that has failed is tried last
-CANCEL_POLL_S = 0.1
+CANCEL_POLL_S, ASYNC_POLL_S = 0.1, 0.01  # These apply only while a name has no addresses yet.
 
 _log = logging.getLogger(__name__)
 
@@ -56,8 +57,7 @@ class Resolver:
             return [host]
         deadline_s = time.monotonic() + timeout_s
         with self._changed:
-            entry = self._entries.setdefault(host, _Entry())
-            self.refresh(host, REFRESH_INTERVAL_S if entry.seen_at_s else 0.0)
+            entry = self._refreshed_entry(host)
             while not entry.seen_at_s:
                 if not entry.resolving:
                     raise OSError(f"cannot resolve {host}: {entry.error}")
@@ -69,6 +69,20 @@ class Resolver:
                 entry.seen_at_s,
                 key=lambda address: max(entry.failed_at_s.get(address, -math.inf), forgiven_s),
             )
+
+    async def await_addresses(self, host: str) -> list[str]:
+        """Return the addresses of `host` without blocking the event loop. Raise OSError if there are none.
+
+        If none are cached, wait for a look-up. The caller must limit the time.
+        """
+        if _is_address(host):
+            return [host]
+        entry = self._refreshed_entry(host)
+        while entry.resolving and not entry.seen_at_s:  # noqa: ASYNC110 (another thread resolves the name)
+            await asyncio.sleep(ASYNC_POLL_S)
+        if not entry.seen_at_s:
+            raise OSError(f"cannot resolve {host}: {entry.error}")
+        return list(entry.seen_at_s)
 
     def refresh(self, host: str, max_age_s: float | None = None) -> None:
         """Start a background look-up of `host`, unless one is running or began less than `max_age_s` ago."""
@@ -92,6 +106,13 @@ class Resolver:
             if (entry := self._entries.get(host)) and address in entry.seen_at_s:
                 entry.failed_at_s[address] = time.monotonic()
                 self.refresh(host, MIN_REFRESH_INTERVAL_S)
+
+    def _refreshed_entry(self, host: str) -> _Entry:
+        """Return the entry of `host`, after starting a look-up if it has no addresses or they are old."""
+        with self._changed:
+            entry = self._entries.setdefault(host, _Entry())
+            self.refresh(host, REFRESH_INTERVAL_S if entry.seen_at_s else 0.0)
+            return entry
 
     def _resolve(self, host: str, entry: _Entry) -> None:
         found, reason = list[str](), ""

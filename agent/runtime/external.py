@@ -25,6 +25,7 @@ from agent.arbiters.contract import (
 )
 from agent.aws import AwsSession
 from agent.aws.errors import AwsError
+from agent.aws.resolver import REFRESH_INTERVAL_S, RESOLVER
 from agent.config.model import Config
 from agent.config.schema.fencing import Ec2Level
 from agent.config.toml.host_port import HostPort
@@ -74,6 +75,7 @@ class ExternalRequests:
         self._levels = open_levels(config.fencing_levels, me, self._aws.ec2)
         self.warmed_up = asyncio.Event()  # Arbiter requests wait until `warm_up` sets this.
         self._tasks = set[asyncio.Task[None]]()
+        self._refresh_timer: asyncio.TimerHandle | None = None
 
     @property
     def arbiter(self) -> Arbiter | None:
@@ -81,7 +83,8 @@ class ExternalRequests:
         return self._arbiters[-1] if self._arbiters else None
 
     async def warm_up(self) -> None:
-        """Initialize the clients for the arbiter and EC2 fencing, so that no request has to wait for them."""
+        """Initialize the AWS clients and resolve host names, so that no request has to wait for them."""
+        self._refresh_probe_addresses()
         try:
             for arbiter in self._arbiters:
                 await arbiter.warm_up()
@@ -98,6 +101,7 @@ class ExternalRequests:
     def update_config(self, config: Config) -> None:
         """Use the isolation check addresses of a reloaded configuration. Other settings require a restart."""
         self._config = config
+        self._refresh_probe_addresses()
 
     def call_arbiter(self, request: AskArbiter) -> None:
         """Start an arbiter read or write. The core receives the result as an `ArbiterAnswered` event."""
@@ -120,11 +124,22 @@ class ExternalRequests:
 
     async def close(self) -> None:
         """Cancel all running requests, and release the threads and connections of the clients."""
-        for task in self._tasks:
-            task.cancel()
+        for task in (*self._tasks, self._refresh_timer):
+            if task is not None:
+                task.cancel()
         for arbiter in (*self._arbiters, *self._extended_lease_arbiters):
             arbiter.close()
         self._aws.close()
+
+    def _refresh_probe_addresses(self) -> None:
+        """Resolve the host names of the isolation check in the background, now and periodically."""
+        if self._refresh_timer is not None:
+            self._refresh_timer.cancel()
+        for address in self._config.isolation_check:
+            RESOLVER.refresh(address.host, 0.0)
+        if self._config.isolation_check:
+            loop = asyncio.get_running_loop()
+            self._refresh_timer = loop.call_later(REFRESH_INTERVAL_S, self._refresh_probe_addresses)
 
     def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(work, name=name)
@@ -161,11 +176,30 @@ class ExternalRequests:
 
 
 async def is_reachable(address: HostPort) -> bool:
-    """Return whether a TCP connection to `address` succeeds within `PROBE_TIMEOUT_S`."""
+    """Return whether a TCP connection to `address` succeeds within `PROBE_TIMEOUT_S`.
+
+    The cached addresses of a host name are tried in parallel, because some may be in a failed zone.
+    """
+    attempts = list[asyncio.Task[bool]]()
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
-            _, writer = await asyncio.open_connection(address.host, address.port)
+            hosts = await RESOLVER.await_addresses(address.host)
+            attempts += [asyncio.create_task(_accepts_connection(host, address.port)) for host in hosts]
+            for attempt in asyncio.as_completed(attempts):
+                if await attempt:
+                    return True
     except OSError:  # This includes TimeoutError.
+        return False
+    finally:
+        for task in attempts:
+            task.cancel()
+    return False
+
+
+async def _accepts_connection(host: str, port: int) -> bool:
+    try:
+        _, writer = await asyncio.open_connection(host, port)
+    except OSError:
         return False
     writer.transport.abort()
     return True
@@ -243,7 +277,8 @@ def _core_record(record: Record) -> ArbiterRecord:
 def _open_arbiters(platform: Platform, config: Config, lease_ms: int) -> tuple[Arbiter, ...]:
     """Open a client for each configured arbiter, with timeouts derived from the lease duration `lease_ms`.
 
-    The arbiters are called in sequence, so the duration is divided among them.
+    The arbiters are called in sequence, so the duration is divided among them. The holder of an extended
+    lease has time to connect, so its clients keep no idle connection.
     """
     return tuple(
         platform.open_arbiter(
@@ -253,6 +288,7 @@ def _open_arbiters(platform: Platform, config: Config, lease_ms: int) -> tuple[A
             dead_after_ms=lease_ms // len(config.arbiters),
             thread_setup=raise_thread_priority,
             connect_timeout_ms=config.aws.connect_timeout_ms,
+            keep_connected=lease_ms <= config.cluster.heartbeat.dead_after_ms,
         )
         for parameters in config.arbiters
     )

@@ -11,6 +11,8 @@ import pytest
 
 from agent.arbiters.contract import Record, Version
 from agent.arbiters.documents import encode
+from agent.aws.resolver import Resolver
+from agent.config.schema.arbiter import DynamoDbParameters
 from agent.config.toml.host_port import HostPort
 from agent.core.effects import AskArbiter
 from agent.core.enums import ArbiterOutcome
@@ -21,8 +23,10 @@ from agent.fencing.contract import FenceFailedError
 from agent.fencing.levels import Level, Levels
 from agent.runtime import external as module
 from agent.runtime.external import ExternalRequests
+from agent.runtime.platform import Platform
 from agent.system.clock import boottime_ms
 from tests.arbiters.fake import ScriptedArbiter, ScriptedStore, StoreFault
+from tests.aws.test_resolver import HOST, FakeDns, wait_until
 from tests.support.in_process_agent import read_config, write_config
 from tests.support.waiting import on_loop
 
@@ -203,3 +207,41 @@ async def test_isolation_probe_counts_successful_connections(
     assert isinstance(probed, OutsideProbed)
     assert (probed.reached, probed.asked) == (1, 2)
     await asked.external.close()
+
+
+@on_loop
+async def test_isolation_probe_uses_cached_addresses_while_dns_is_dead(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked, dns, resolver = ExternalHarness(tmp_path, monkeypatch), FakeDns(), Resolver()
+    dns.addresses = ["127.0.0.2", "127.0.0.1"]  # Only the second address accepts connections.
+    monkeypatch.setattr(socket, "getaddrinfo", dns)
+    monkeypatch.setattr(module, "RESOLVER", resolver)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        addresses = tuple(HostPort(host, listener.getsockname()[1]) for host in (HOST, "unknown.test"))
+        asked.external.update_config(replace(asked.config, isolation_check=addresses))
+        await asyncio.to_thread(wait_until, lambda: dns.lookups == len(addresses))
+        await resolver.await_addresses(HOST)
+        dns.alive.clear()
+        try:
+            asked.external.probe()
+            probed = await asked.next_event()
+        finally:
+            dns.alive.set()
+    assert isinstance(probed, OutsideProbed)
+    assert (probed.reached, probed.asked) == (1, 2)
+    await asked.external.close()
+
+
+@on_loop
+async def test_only_clients_of_normal_lease_keep_idle_connection(tmp_path: Path) -> None:
+    config, kept = read_config(write_config(tmp_path)), list[bool]()
+    config = replace(config, arbiter=DynamoDbParameters(table="votes"))
+
+    def open_arbiter(*_: object, keep_connected: bool, **__: object) -> ScriptedArbiter:
+        kept.append(keep_connected)
+        return ScriptedArbiter(ScriptedStore())
+
+    platform = Platform(open_arbiter=open_arbiter)
+    await ExternalRequests(ME, config, boottime_ms, lambda _event: None, platform=platform).close()
+    assert kept == [True, False]
