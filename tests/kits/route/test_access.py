@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from ipaddress import ip_network
 
+import pytest
+
+from recovery_kits.aws import dry_run
 from tests.aws_server import AwsServer, World, throttle
 from tests.kits.fault_rules import unauthorized
 from tests.kits.route.harness import Node, operations, targets
@@ -38,3 +41,15 @@ def test_validate_is_uncertain_if_dry_run_is_throttled(db_02: Node, aws_server: 
     aws_server.control.set_faults(throttle("ec2:ReplaceRoute"))
     (finding,) = db_02.validate()
     assert (finding.certain, finding.access) == (False, True)
+
+
+def test_validate_limits_dry_runs_and_notes_the_rest(
+    db_02: Node, aws_server: AwsServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dry_run, "MAX_DRY_RUNS_PER_OPERATION", 1)
+    seen = len(operations(aws_server))
+    finding, _ = db_02.validate(destination=ip_network("10.3.0.0/24"))
+    assert (finding.note, finding.access) == (True, False)
+    assert "only the first 1 of 2 replace_route calls" in finding.problem
+    dry_runs = [call.operation for call in aws_server.control.journal()[seen:] if call.dry_run]
+    assert sorted(dry_runs) == ["ec2:CreateRoute", "ec2:ReplaceRoute"]
