@@ -12,3 +12,7 @@ from tests.simulation import relations
 )
 def test_relations_hold_under_random_faults(seed: int) -> None:
     assert relations.find_violation(seed, 0) is None
+
+
+def test_avoid_decides_failover_despite_long_takeover_margin() -> None:
+    relations.check_placements(relations.generate(93, 0))

@@ -115,6 +115,12 @@ def _placement_view(context: NodeContext, name: HierarchyId, at: Instant) -> Pla
     )
     # Use the longest value, so that nodes with different configurations count their turns from the same time.
     runs_ms = max([cluster.runs_ms, *[peer.runs_ms for peer in context.state.peers.values()]])
+    votes_free_at = later(settled_at, runs_ms)
+    if owner is not None and any(spec.avoid for spec in cluster.hierarchies):
+        # Promises outlast the detection of a lost owner. With a long margin, the first two nodes in line
+        # would campaign at the same time, and either could win.
+        lost_at = free_since if free_since is not None else at
+        votes_free_at = max(votes_free_at, later(lost_at, runs_ms - cluster.heartbeat.dead_after_ms))
     return PlacementView(
         me=context.state.me,
         at=at,
@@ -124,7 +130,7 @@ def _placement_view(context: NodeContext, name: HierarchyId, at: Instant) -> Pla
         owner_status=_owner_status(context, owner, hierarchy.told_at, at) if owner is not None else None,
         grace_until=_grace_until(context, name, at),
         free_since=free_since if free_since is not None else at,
-        votes_free_at=later(settled_at, runs_ms) if cluster.quorum is Quorum.MAJORITY else NEVER,
+        votes_free_at=votes_free_at if cluster.quorum is Quorum.MAJORITY else NEVER,
         turn_delay_ms=cluster.heartbeat.dead_after_ms,
     )
 
