@@ -82,13 +82,13 @@ def handle_replicas_changed(context: NodeContext, event: ReplicasChanged) -> lis
 
 
 def _are_grants_overdue(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
-    """Return whether the lease has not been renewed for half its duration and three heartbeat intervals."""
+    """Return whether the lease has not been renewed for half its duration and two heartbeat intervals."""
     cluster = context.state.cluster
     if cluster.quorum is not Quorum.MAJORITY:
         return False
     grant_ms, interval_ms = cluster.heartbeat.dead_after_ms, cluster.heartbeat.interval_ms
     remaining_ms = context.authority.safe_until(name) - cluster.margin_ms - at
-    return remaining_ms < min(grant_ms // 2, grant_ms - 3 * interval_ms)
+    return remaining_ms < min(grant_ms // 2, grant_ms - 2 * interval_ms)
 
 
 def tick(context: NodeContext, at: Instant) -> list[Effect]:
