@@ -28,6 +28,7 @@ NEW_KEYS: Mapping[str, Mapping[str, int]] = {
 # The kinds that the `notices` key of a destination can name.
 NEW_NOTICE_KINDS: Mapping[str, int] = {
     "config-missed": 3,
+    "members-excluded": 3,
     "node-removed": 3,
     "order-wait": 3,
     "path-impaired": 3,

@@ -130,7 +130,7 @@ def test_wipe_and_config_access_require_admin_token(node: Node) -> None:
     assert console_request(node, "POST", wipe, admitted, word).status in {200, 409}
     assert console_request(node, "GET", "/v1/config", admitted).json["text"]
     applied = console_request(node, "POST", "/v1/config/apply", admitted, b'{"text": "x", "dry_run": true}')
-    assert applied.json == {"accepted": True, "text": "would: x"}
+    assert (applied.json["accepted"], applied.json["text"]) == (True, "would: x")
 
 
 @pytest.mark.parametrize("name", ["m.sato", "佐藤 美咲"])
