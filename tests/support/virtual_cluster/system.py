@@ -27,6 +27,7 @@ from agent.api import server
 from agent.api.client import AgentClient
 from agent.api.routes.backend import Backend
 from agent.api.transport.caller import caller_headers
+from agent.cli.setup import check
 from agent.reconfig import file_watcher
 from agent.system.blocking import BlockingRunner
 from recovery_kits.registry import GROUP, kits
@@ -79,13 +80,14 @@ def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
         "os.fork": forbid,
         "os.posix_spawn": forbid,
     }
-    # These parts of the product only adapt threads or Unix sockets.
+    # These parts of the product only adapt threads or Unix sockets, or inspect the operating system.
     adapters: list[tuple[object, str, object]] = [
         (BlockingRunner, "_start_thread", _start_blocking_call),
         (file_watcher, "ConfigWatch", _watch_file),
         (server, "serve", _serve_api),
         (server, "serve_console", lambda *_: asyncio.sleep(0)),
         (AgentClient, "_exchange", _exchange),
+        (check, "run_host_checks", lambda *_: asyncio.sleep(0, ([], []))),
     ]
     kit = EntryPoint(VirtualKit.kind, f"{VirtualKit.__module__}:{VirtualKit.__name__}", GROUP)
     with ExitStack() as stack:
