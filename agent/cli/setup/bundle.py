@@ -11,6 +11,7 @@ from __future__ import annotations
 import difflib
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,7 +25,9 @@ from agent.comm.keys import KeyFileError, Keyring
 from agent.config.errors import ConfigError
 from agent.config.load import parse, read_text
 from agent.config.model import Config
-from agent.reconfig.history import HISTORY_FILE
+from agent.core.ids import NodeId
+from agent.reconfig.active import SavedConfigDamagedError, read_saved_config, save_config
+from agent.reconfig.history import HISTORY_FILE, clear_pending_restart
 from agent.system.atomic_file import create_file, replace_file
 from agent.system.text import sanitize
 from recovery_kits.registry import kits
@@ -71,6 +74,24 @@ class Bundle:
         replace_file(self.config.source, self.config.text.encode())
         if self.history is not None and not (state_dir / HISTORY_FILE).exists():
             replace_file(state_dir / HISTORY_FILE, self.history)
+
+    def supersede_former_membership(self, state_dir: Path, node: NodeId) -> None:
+        """Replace the saved configuration and the history if they date from before the removal of `node`.
+
+        The agent would otherwise start with the saved configuration, as the host that was removed. With the
+        new one, it discards its votes. Raise OSError if a write fails.
+        """
+        try:
+            if (saved := read_saved_config(state_dir)) is None:
+                return
+            before = parse(saved.text, self.config.source, kits(), None).cluster
+        except (SavedConfigDamagedError, ConfigError):
+            return  # The agent ignores such a saved configuration.
+        if node in before.nodes and before.replaced.count(node) >= self.config.cluster.replaced.count(node):
+            return
+        clear_pending_restart(state_dir)
+        replace_file(state_dir / HISTORY_FILE, self.history or b"[]")
+        save_config(state_dir, self.config, time.time())  # This is last, so that a retry repeats every step.
 
     def confirm_replacement(self, name: str, *, yes: bool) -> int:
         """Show the existing content that the bundle would replace, and ask the operator for confirmation.

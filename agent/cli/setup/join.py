@@ -222,6 +222,7 @@ def _install_bundle(inviter: _Inviter, options: Namespace) -> AnswerReport:
             text="the joining host already has a configuration or key, and replacing it was not confirmed",
         )
     bundle.install(options.state_dir)
+    bundle.supersede_former_membership(options.state_dir, node)
     config = bundle.config
     text = f"Received {config.source} and {config.key_file} for cluster {config.cluster.name}."
     return AnswerReport(accepted=True, text=text)
