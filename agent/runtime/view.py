@@ -14,7 +14,7 @@ import msgspec
 
 from agent.comm.stats import PeerInfo
 from agent.core.context import NodeContext
-from agent.core.enums import REMOVALS, PeerStanding, Phase, Reason
+from agent.core.enums import REMOVALS, OnShutdown, PeerStanding, Phase, Reason
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Maintenance, Register
 from agent.core.model import Hierarchy
@@ -80,6 +80,20 @@ class ClusterView:
     def quorum_loss(self, node: NodeId, at: Instant) -> str:
         """Return the reason why the cluster would lose quorum without `node`, or "" if it would not."""
         return vote_count.quorum_loss(self._node_context, at, node)
+
+    def outages_on_leave(self, at: Instant) -> dict[HierarchyId, str]:
+        """Return the running hierarchies that should switch over if this node leaves but cannot, with why."""
+        context, outages = self._node_context, dict[HierarchyId, str]()
+        for name, machine in context.machines.items():
+            is_running = self.owner_of(name) == context.state.me and machine.some_active
+            should_move = machine.spec.on_shutdown is OnShutdown.SWITCH_OVER and machine.state.leaving is None
+            if context.state.departing or not (is_running and should_move):
+                continue
+            if machine.state.hands_off:
+                outages[name] = f"it is in maintenance (to end that, run `kage maintenance off {name}`)"
+            elif best_successor(context, name, at) is None:
+                outages[name] = "no other node is eligible to take it over"
+        return outages
 
     def register(self, name: HierarchyId) -> Register | None:
         """Return the ownership record of a hierarchy, or None if the hierarchy is not configured."""

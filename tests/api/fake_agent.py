@@ -179,7 +179,7 @@ class FakeAgent:
     async def check_successors(self) -> str:
         return self.unready_target
 
-    def depart(self, *, keep_quorum: bool) -> AnswerReport:
+    def depart(self, *, keep_quorum: bool, keep_services: bool) -> AnswerReport:
         if keep_quorum and self.forecast.quorum_loss:
             return AnswerReport(accepted=False, text=self.forecast.quorum_loss)
         self.departed = True
@@ -236,7 +236,15 @@ class _ConfigCoordinator(_Service):
         self.versions.add(Version(number=1, digest="d1", text=TEXT, time=1.0, node="db-01"))
 
     async def apply(
-        self, text: str, *, dry_run: bool, base_digest: str, name: str, user: str, overwrite: bool
+        self,
+        text: str,
+        *,
+        dry_run: bool,
+        base_digest: str,
+        name: str,
+        user: str,
+        overwrite: bool,
+        **_: object,
     ) -> ChangeResult:
         await self._agent._start_call()
         self._agent.applied += [] if dry_run else [text]

@@ -34,20 +34,35 @@ class CoreCommands:
         """Return the reasons not to move this node's hierarchies to their successors, or ""."""
         return await self._context.check_successors(self._context.me)
 
-    def depart(self, *, keep_quorum: bool = False) -> AnswerReport:
+    def depart(self, *, keep_quorum: bool = False, keep_services: bool = False) -> AnswerReport:
         """Start handing over or stopping all services on this node, because its host is about to stop.
 
-        With `keep_quorum`, refuse if the cluster would lose quorum without this node.
+        With `keep_quorum`, refuse if the cluster would lose quorum without this node. With `keep_services`,
+        refuse if a running hierarchy that is configured to switch over would stay down.
         """
         context = self._context
         loss = context.cluster.quorum_loss(context.me, context.clock.boottime_ms())
         if loss and keep_quorum:
             return AnswerReport(accepted=False, text=loss)
+        if keep_services and (outages := self._describe_outages()):
+            text = f"{outages}. Nothing was stopped. Fix that first, or add --force to accept the outage"
+            return AnswerReport(accepted=False, text=text)
         if loss:
             context.emit(Kind.DEPARTING, Severity.WARNING, message("leaves-without-quorum", why=loss))
         self._depart(Departing(self._context.clock.boottime_ms()))
         return AnswerReport(
             accepted=True, text=f"{self._context.me} is handing over or stopping its services"
+        )
+
+    def _describe_outages(self) -> str:
+        """Describe the hierarchies that would stay down if this node left. Pool instances never move."""
+        context = self._context
+        outages = context.cluster.outages_on_leave(context.clock.boottime_ms())
+        pools = {pool.hierarchy.name for pool in context.config.pools}
+        return "; ".join(
+            f"{name} would stop and stay down, because {reason}"
+            for name, reason in outages.items()
+            if name not in pools
         )
 
 

@@ -2,7 +2,7 @@
 
 kagemusha-shutdown.service runs the command when systemd shuts the host down. The node does not take over any
 hierarchy until its agent is restarted. Without `--force`, the command refuses to cost the cluster its quorum,
-or to hand a hierarchy to a node that has no access to AWS.
+to leave a hierarchy down that should switch over, or to hand one to a node that has no access to AWS.
 """
 
 from __future__ import annotations
