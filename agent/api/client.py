@@ -154,6 +154,7 @@ class AgentClient:
         name: str = "",
         overwrite: bool = False,
         lose_quorum: bool = False,
+        timeout_ms: int | None = None,
     ) -> ChangeReport:
         """Activate the configuration `text` on all nodes or on none (two-phase commit).
 
@@ -161,13 +162,16 @@ class AgentClient:
         is rejected unless it equals the digest of the active configuration's text. `name` is the name of the
         file that the text came from. `overwrite` discards versions that the agent lacks, and `lose_quorum`
         permits a change that costs quorum. The request can take up to `APPLIED_WITHIN_S` seconds.
-        Follow a pending change with `config_change`.
+        With `timeout_ms`, a slow commit is reported as pending after that time. Follow a pending change with
+        `config_change`.
         """
-        body = {"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name}
+        body: dict[str, object] = {"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name}
         if overwrite:  # An agent of an earlier release rejects the field.
             body["overwrite"] = True
         if lose_quorum:
             body["lose_quorum"] = True
+        if timeout_ms is not None:
+            body["timeout_ms"] = timeout_ms
         return self._post_command("/v1/config/apply", msgspec.json.encode(body), ChangeReport)
 
     def config_change(self, change: str) -> ChangeReport:
@@ -225,7 +229,7 @@ class AgentClient:
         """Make the agent hand over or stop all its services, because its host is about to stop.
 
         With `keep_quorum`, the agent refuses if the cluster would lose quorum without this node.
-        With `check_targets`, it refuses if a node that would take over has no access to AWS.
+        With `check_targets`, it refuses if no node would take over, or if that node has no access to AWS.
         """
         flags = {"keep_quorum": keep_quorum, "check_targets": check_targets}
         body = {key: True for key, is_set in flags.items() if is_set}

@@ -133,6 +133,7 @@ class ConfigCoordinator:
         name: str = "",
         user: str = "",
         overwrite: bool = False,
+        timeout_s: float | None = None,
     ) -> ChangeResult:
         """Validate `text` on every reachable node, and activate it on all of them if none rejects it.
 
@@ -147,7 +148,9 @@ class ConfigCoordinator:
             name: The name of the file that `text` came from, for error messages.
             user: The user who requested the change.
             overwrite: Discard versions that other nodes have and this node lacks, including their file edits.
+            timeout_s: The time after which to return a pending result. The first phase is always completed.
         """
+        started_s = self._context.clock.monotonic()
         rejection = await self._history.check_loaded()
         reachable, lineage = self._reachable_peers(), self._participant.lineage()
         if rejection := rejection or self._check_can_apply(text, reachable):
@@ -175,19 +178,27 @@ class ConfigCoordinator:
             self._is_preparing = False
         if isinstance(prepared, ChangeResult):
             return prepared
-        await asyncio.wait({prepared.task}, timeout=COMMIT_TIMEOUT_S)
+        wait_s = COMMIT_TIMEOUT_S
+        if timeout_s is not None:
+            wait_s = min(wait_s, max(started_s + timeout_s - self._context.clock.monotonic(), 0.0))
+        await asyncio.wait({prepared.task}, timeout=wait_s)
         return self._result_of(prepared)
 
     async def progress(self, change: str = "") -> ChangeResult | None:
-        """Return the current result of the change with this id, by default of this node's latest change.
+        """Return the current result of the change with this id, by default of the cluster's latest one.
 
         Any node can do this, also after a restart. Return None if there has been no cluster-wide change.
         """
-        context, commit = self._context, self._commit
-        is_running = commit is not None and not commit.task.done()
-        latest = commit.request.change if commit and is_running else self._participant.latest_change
-        if not (change := change or latest):
+        context, is_named = self._context, bool(change)
+        if not is_named:
+            change = await self._find_latest_change()
+            if coordinator := self._unnumbered_change_by(change):
+                text = message("apply-validating", node=coordinator)
+                return ChangeResult(Status.PENDING, text, timeout_s=RESERVATION_TIMEOUT_S)
+        if not change:
             return None
+        commit = self._commit
+        is_running = commit is not None and not commit.task.done()
         if commit is not None and commit.request.change != change:
             commit = None
         if commit is not None:
@@ -196,7 +207,7 @@ class ConfigCoordinator:
                 return result
             if result.status is Status.REJECTED and change not in self._history.known():
                 return result
-        alive = [peer for peer in context.peers if context.cluster.peer_status(peer) is PeerStanding.ALIVE]
+        alive = self._live_peers()
         # With two votes, as when a sole survivor adds a node, no change can be made without this node.
         has_quorum = (
             context.cluster.has_majority(context.clock.boottime_ms()) or context.config.cluster.voters <= 2
@@ -206,7 +217,31 @@ class ConfigCoordinator:
         states = [response.state or State.UNKNOWN for response in responses.values()]
         status = protocol.outcome(states, has_quorum=has_quorum, is_complete=not missing)
         notes = join_lines(*map(self._catch_up_message, missing))
-        return summarize(status, change, responses, context.config, notes=notes)
+        result = summarize(status, change, responses, context.config, notes=notes)
+        if has_quorum or any(state is not State.ACTIVE for state in states):
+            return result
+        # The change may have ended long ago. Only a caller that follows this very change waits for quorum,
+        # which a rolling restart interrupts briefly.
+        text = message("apply-unconfirmed", number=protocol.number_of(change), nodes=list(responses))
+        return replace(result, message=text, timeout_s=result.timeout_s if is_named else 0.0)
+
+    async def _find_latest_change(self) -> str:
+        """Return the id of the latest change whose second phase has started on a live node, or ""."""
+        responses = await self._send(self._live_peers(), ConfigRequest("version"))
+        if self._commit is not None and not self._commit.task.done():
+            return self._commit.request.change
+        of_peers = (peer.committing or (peer.lineage or Lineage()).applied for peer in responses.values())
+        changes = filter(None, (self._participant.latest_change, *of_peers))
+        return max(changes, key=protocol.number_of, default="")
+
+    def _unnumbered_change_by(self, latest: str) -> str:
+        """Return the coordinator of a change after `latest` that is still in its first phase, or ""."""
+        is_reserved = self._is_preparing or self._participant.is_prepared
+        return self._busy_with() if is_reserved and latest in {"", *self._history.known()} else ""
+
+    def _live_peers(self) -> list[NodeId]:
+        context = self._context
+        return [peer for peer in context.peers if context.cluster.peer_status(peer) is PeerStanding.ALIVE]
 
     async def _prepare(
         self, request: ConfigRequest, nodes: list[NodeId], base: Base, arbiter_note: Text

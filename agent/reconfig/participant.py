@@ -57,6 +57,7 @@ class ConfigResponse(msgspec.Struct, frozen=True):
     state: State | UnsetType = UNSET  # the state of the request's change on the responder
     order: str | UnsetType = UNSET  # see `Config.order`
     lineage: Lineage | UnsetType = UNSET
+    committing: str = ""  # the id of the change that the responder is committing, if any
 
 
 CONFIGURATION = Method("configuration", json_of(ConfigRequest), json_of(ConfigResponse), VALIDATE_TIMEOUT_S)
@@ -76,6 +77,11 @@ class Participant:
     def busy_with(self) -> str:
         """Return the coordinator of the change in which this node is taking part, or "" if there is none."""
         return self._part.coordinator if self._part.is_busy(self._context.clock.monotonic()) else ""
+
+    @property
+    def is_prepared(self) -> bool:
+        """Return whether this node is reserved for a change whose commit has not arrived yet."""
+        return self._part.state_at(self._context.clock.monotonic()) is State.PREPARED
 
     @property
     def latest_change(self) -> str:
@@ -107,6 +113,7 @@ class Participant:
             state=state,
             order=config.order,
             lineage=self.lineage(),
+            committing=self._part.change if self._part.state is State.COMMITTING else "",
         )
 
     async def catch_up(self, request: ConfigRequest, local: Lineage) -> Result | None:

@@ -123,7 +123,8 @@ def test_cluster_wide_stop_records_term_of_stopped_hierarchy(
 def test_rejection_returns_409_with_reason(agent: FakeAgent, socket_path: Path) -> None:
     agent.response = AnswerReport(accepted=False, text="db-02 is lost")
     for target in ("/v1/hierarchies/groupware/in-service", "/v1/config/reload"):
-        assert api_request(socket_path, "POST", target) == (409, {"accepted": False, "text": "db-02 is lost"})
+        code, body = api_request(socket_path, "POST", target)
+        assert (code, body["accepted"], body["text"]) == (409, False, "db-02 is lost")
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from msgspec import structs
 
 from agent.api.reports import (
     ArbiterView,
+    AuthorityView,
     HierarchyView,
     MaintenanceView,
     ReachView,
@@ -374,6 +375,18 @@ CASES = {
         status(hierarchy("db-01", ("probing", "stopped"), tree=STOPPED)),
         "moving",
         [verdict_message("probing", node="db-01")],
+    ),
+    "its owner found it running and waits for quorum": Case(
+        status(
+            structs.replace(
+                hierarchy("db-01", ("probing", "stopped")),
+                unattended=True,
+                authority=AuthorityView(standing="seeking", left_ms=None, votes={}),
+            )
+        ),
+        "moving",
+        [verdict_message("awaits-quorum", node="db-01")],
+        ("kage nodes",),
     ),
     "an operator stopped it": Case(
         status(hierarchy(None, ("stopped", "stopped"), held=True, tree=STOPPED)),

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
+import re
+from argparse import Namespace
+from unittest.mock import Mock
 
 import pytest
 
+from agent.cli.setup import join
+from agent.cli.setup.bundle import create_bundle
 from agent.core.effects import Severity
 from agent.i18n import in_english
 from tests.support.virtual_cluster import ARBITER, VirtualCluster, cluster_toml, simulate
@@ -50,8 +54,9 @@ async def add_node(cluster: VirtualCluster, node: str, *options: str) -> None:
     assert result.code == 0, result
     await cluster.until(lambda: cluster["b"].is_up and node in cluster["b"].agent.config.cluster.nodes)
     await asyncio.sleep(10)
-    shutil.copy(cluster["b"].config_file, cluster[node].config_file)
-    (cluster[node].state_dir / "accepted.json").unlink(missing_ok=True)
+    host, archive = cluster[node], create_bundle(cluster["b"].agent.config, cluster["b"].state_dir)
+    arguments = Namespace(config=host.config_file, state_dir=host.state_dir, node=node, yes=True)
+    assert join._install_bundle(join._Inviter(Mock(), host.name, archive), arguments).accepted
     cluster[node].boot()
     await wait_for_members(cluster)
     await asyncio.sleep(10)
@@ -71,6 +76,7 @@ def test_sole_survivor_serves_across_a_reboot_and_grows_without_an_outage() -> N
         for command in (("node", "remove", "c"), ("in-service", "app", "--timeout", "2s")):
             refused = await cluster["b"].kage(*command)
             assert "kage quorum force --nodes-are-off a,c" in refused.stdout + refused.stderr, command
+            assert not re.search(r"\w If the unreachable", refused.stderr)
 
         assert "split-brain" in await force(cluster, "b", "ac")
         (logged,) = cluster["b"].notices("quorum-forced")
@@ -95,6 +101,37 @@ def test_sole_survivor_serves_across_a_reboot_and_grows_without_an_outage() -> N
     simulate(scenario)
 
 
+@pytest.mark.parametrize("removal", ["forced", "while off", "notified"])
+def test_removed_host_joins_again_with_its_old_state_and_takes_over(removal: str) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        if removal == "forced":  # The host still believes that it owns a hierarchy that is deleted.
+            await cluster.start(cluster_toml("abc", settings=GRACE, hierarchies={"app": "cab", "solo": "c"}))
+            await lose(cluster, "ac")
+            await force(cluster, "b", "ac")
+            await add_node(cluster, "c", "--force")
+            await add_node(cluster, "a")
+        else:
+            await cluster.start(cluster_toml("abcd", settings=GRACE, hierarchies={"app": "bc"}))
+            await lose(cluster, "c")
+            result = await cluster["b"].kage("node", "remove", "c")
+            assert result.code == 0, result
+            await asyncio.sleep(20)
+            if removal == "notified":
+                cluster["c"].boot()
+                await cluster.until(lambda: cluster["c"].is_up and cluster["c"].status().removed_by)
+                await cluster["c"].shut_down()
+            await add_node(cluster, "c")
+        assert not cluster["c"].status().removed_by
+        assert cluster["c"].agent.config.text == cluster["b"].agent.config.text
+        result = await cluster["b"].kage("extend", "app", "c")
+        assert result.code == 0, result
+        await asyncio.sleep(5)
+        cluster["b"].power_off()
+        await cluster.until(lambda: cluster.hosts_running("app-db") == ["c"])
+
+    simulate(scenario)
+
+
 def test_node_that_never_joins_is_removed_again_without_an_outage() -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(cluster_toml("abc", settings=GRACE))
@@ -103,6 +140,8 @@ def test_node_that_never_joins_is_removed_again_without_an_outage() -> None:
         since_s = cluster.now_s
         assert (await cluster["b"].kage("node", "add", "d", "net1=10.0.1.4", "--force")).code == 0
         await asyncio.sleep(10)
+        check = await cluster["b"].kage("status", "--check")
+        assert (check.code, "app is unmonitored on b until quorum is back" in check.stdout) == (3, True)
         await force(cluster, "b", "d")
         await asyncio.sleep(5)
         assert not cluster.happened("stopped", "fenced", since_s=since_s)

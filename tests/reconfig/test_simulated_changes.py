@@ -6,6 +6,7 @@ import asyncio
 import json
 
 from agent.cli import exits
+from agent.reconfig.participant import ConfigRequest
 from agent.runtime.result import Status
 from tests.support.virtual_cluster import (
     VirtualCluster,
@@ -77,5 +78,75 @@ def test_change_is_rejected_promptly_if_owner_of_deleted_resource_is_away() -> N
         result = await host.call(host.services.config_coordinator.apply(text, dry_run=False))
         assert result.status is Status.REJECTED, result.text
         assert host.config_file.read_text() == text + SLOW
+
+    simulate(scenario)
+
+
+def test_timeout_ends_apply_early_and_wait_on_prepared_node_follows_the_same_change() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        text = cluster_toml(NODES, preset="conservative", hierarchies={"app": "c"})
+        await cluster.start(text + SLOW)
+        file = cluster["a"].config_file.with_name("new.toml")
+        file.write_text(f"{text}{SLOW}# an earlier change\n")
+        assert (await cluster["a"].kage("config", "apply", str(file))).code == exits.OK
+        file.write_text(text)
+        since_s = cluster.now_s
+        pending = await cluster["a"].kage("config", "apply", str(file), "--timeout", "2s", "--json")
+        assert pending.code == exits.TIMED_OUT
+        assert cluster.now_s - since_s < 4  # This is virtual time.
+        waited = await cluster["b"].kage("config", "wait", "--json")
+        assert (waited.code, json.loads(waited.stdout)["change"]) == (0, json.loads(pending.stdout)["change"])
+        assert {cluster[name].agent.config.text for name in NODES} == {text}
+
+    simulate(scenario)
+
+
+def test_wait_follows_a_change_that_is_still_in_its_first_phase() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        text = cluster_toml(NODES)
+        await cluster.start(text)
+        participant = cluster["b"].services.config_coordinator._participant
+        await cluster["b"].call(participant.handle(ConfigRequest("reserve", "a", text=text, attempt="1")))
+        waiting = asyncio.create_task(cluster["b"].kage("config", "wait"))
+        await asyncio.sleep(5)
+        assert not waiting.done()
+        assert (await cluster["a"].kage("unextend", "app", "c")).code == exits.OK
+        result = await waiting
+        assert (result.code, "version: 2" in result.stdout, "validating" in result.stdout) == (0, True, False)
+
+    simulate(scenario)
+
+
+def test_wait_on_node_that_boots_alone_reports_lack_of_quorum_at_once() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml(NODES))
+        assert (await cluster["a"].kage("unextend", "app", "c")).code == exits.OK
+        for name in NODES:
+            cluster[name].power_off()
+        cluster["a"].boot()
+        await asyncio.sleep(20)
+        since_s = cluster.now_s
+        result = await cluster["a"].kage("config", "wait")
+        assert cluster.now_s - since_s < 2  # This is virtual time.
+        assert result.code == exits.TIMED_OUT
+        assert "Without quorum" in result.stdout
+        assert "pending" not in result.stdout
+        assert any("a cannot start services" in warning for warning in cluster["a"].status().warnings)
+
+    simulate(scenario)
+
+
+def test_applying_an_export_stores_no_header_and_creates_a_version_only_if_edited() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        text, host = f"# note: written by the operator\n{cluster_toml(NODES)}", cluster["a"]
+        await cluster.start(text)
+        file = host.config_file.with_name("new.toml")
+        for _ in range(2):
+            file.write_text(
+                (await host.kage("config", "show")).stdout + ("" if file.exists() else "# edit\n")
+            )
+            assert (await host.kage("config", "apply", str(file))).code == exits.OK
+            assert host.agent.config.text == f"{text}# edit\n"
+            assert len(json.loads((await host.kage("config", "history", "--json")).stdout)) == 2
 
     simulate(scenario)

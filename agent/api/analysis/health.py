@@ -34,7 +34,12 @@ from agent.pools.reports import PoolShown
 
 HEALTHY, DEGRADED, UNKNOWN, DOWN = STATES = ("healthy", "degraded", "unknown", "down")  # From best to worst.
 _STATE_BY_TONE = {"ok": HEALTHY, "warning": DEGRADED, "off": DEGRADED, "unknown": UNKNOWN}  # Otherwise down.
-_STATE_BY_VERDICT = {"no-instance": HEALTHY, "probing": UNKNOWN, "left-running": UNKNOWN}
+_STATE_BY_VERDICT = {
+    "no-instance": HEALTHY,
+    "probing": UNKNOWN,
+    "awaits-quorum": UNKNOWN,
+    "left-running": UNKNOWN,
+}
 _SHOW_POOLS = "kage pools"
 
 

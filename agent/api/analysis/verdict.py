@@ -119,11 +119,27 @@ def _base_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
         return _stuck_verdict(hierarchy, hierarchy.owner)
     if tags := failed_resources(hierarchy):
         return _failed_verdict(status, hierarchy, hierarchy.owner, tags)
+    if _awaits_quorum_to_adopt(hierarchy):
+        advice = Advice(id="restore-quorum", command="kage nodes")
+        return Verdict(id="awaits-quorum", tone="moving", values={"node": hierarchy.owner}, advice=[advice])
     if owner is not None and owner.phase in TRANSITIONAL_PHASES:
         return Verdict(id=owner.phase, tone="moving", values={"node": hierarchy.owner}, advice=[WAIT])
     if owner is not None and owner.phase == "running":
         return _running_verdict(status, hierarchy, hierarchy.owner)
     return _unreachable_owner_verdict(status, hierarchy, hierarchy.owner)
+
+
+def _awaits_quorum_to_adopt(hierarchy: HierarchyView) -> bool:
+    """Return whether the owner's restarted agent found the hierarchy running, and has no lease for it yet.
+
+    The agent does not repeat the checks until then, so the current state is unknown.
+    """
+    owner, authority = hierarchy.owner or "", hierarchy.authority
+    if owner not in hierarchy.nodes or hierarchy.nodes[owner].phase != "probing":
+        return False
+    states = (resource.nodes.get(owner) for resource in hierarchy.resources)
+    was_running = all(state is not None and state.state in RUNNING_STATES for state in states)
+    return was_running and hierarchy.unattended and authority is not None and authority.standing != "held"
 
 
 def verdict_headline(hierarchy: HierarchyView, language: str = "en") -> str:

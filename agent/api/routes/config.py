@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from dataclasses import replace
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 from starlette.requests import Request
@@ -33,7 +33,7 @@ from agent.runtime.result import Rejection, Result, Status
 
 BODY_TIMEOUT_S = 10.0  # the time that a client gets to send a configuration
 RELOAD = "reload"  # the id of this node's latest reload
-LATEST = "latest"  # stands for the id of this node's latest cluster-wide change
+LATEST = "latest"  # stands for the id of the latest cluster-wide change
 
 _VERSION_ID = re.compile(r"[0-9]{1,9}-[0-9a-f]{12}")
 _OUTCOMES: dict[Status, Literal["applied", "rejected", "pending"]] = {
@@ -53,6 +53,8 @@ class Applied(msgspec.Struct, forbid_unknown_fields=True):
     name: str = ""  # The name of the file that the text came from.
     overwrite: bool = False  # Discard versions that other nodes have and this node lacks.
     lose_quorum: bool = False  # Apply the configuration even if the cluster would lose quorum.
+    # The time after which to respond if the change is still pending.
+    timeout_ms: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
 class PlannedText(msgspec.Struct, forbid_unknown_fields=True):
@@ -143,6 +145,7 @@ class ConfigEndpoints:
                 name=params.name,
                 user=current_caller(),
                 overwrite=params.overwrite,
+                timeout_s=None if params.timeout_ms is None else params.timeout_ms / 1_000,
             )
         if result.accepted:
             warnings = (*result.warnings, *forecast.remarks, *filter(None, [forecast.quorum_loss]))

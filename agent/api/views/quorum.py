@@ -58,14 +58,19 @@ def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView 
     return AuthorityView(standing=standing.value, left_ms=left_ms, votes=dict(_votes(node, name, at)))
 
 
-def votes_warning(count: VoteCount, me: NodeId, *, is_pinned: bool = False) -> str:
+def votes_warning(count: VoteCount, me: NodeId, *, is_pinned: bool = False, is_owner: bool = True) -> str:
     """Return a warning if missing votes have cost the cluster its quorum, or if one more loss would.
 
-    Return "" otherwise. `is_pinned` means that the services on this node run without a lease.
+    Return "" otherwise. `is_pinned` means that the services on this node run without a lease, and `is_owner`
+    that this node runs any.
     """
     if not count.needed or not count.absent or count.spare > 0:
         return ""
-    if count.has_quorum:
+    if not is_owner and count.has_quorum:
+        consequence = "if one more vote is lost, the cluster loses quorum"
+    elif not is_owner:
+        consequence = f"{me} cannot start services until quorum is back"
+    elif count.has_quorum:
         consequence = f"if one more vote is lost, services on {me} must stop"
     elif is_pinned:
         consequence = f"services on {me} keep running, but are not recovered or moved until quorum is back"

@@ -38,7 +38,12 @@ def status_warnings(
         since = f" (since {_format_time(arbiter.since_time)})" if arbiter.since_time is not None else ""
         messages.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
     is_pinned = bool(node.state.left_alone) and not node.context.lease_deadlines()
-    if votes := votes_warning(count_votes(node.context, boottime_ms()), agent.me, is_pinned=is_pinned):
+    is_owner = any(
+        node.context.authority.register(name).owner == agent.me and not machine.is_down
+        for name, machine in node.context.machines.items()
+    )
+    count = count_votes(node.context, boottime_ms())
+    if votes := votes_warning(count, agent.me, is_pinned=is_pinned, is_owner=is_owner):
         messages.append(votes)
     messages += [in_english(text) for text in strays.describe_all(node.context)]
     if node.state.ownership.store_failed:

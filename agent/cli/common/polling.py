@@ -198,7 +198,9 @@ def has_timed_out(timeout_s: float | None, started_at: float, last_activity_at: 
 
 def _describe_delay(hierarchy: HierarchyView, seen_from: str) -> str:
     """Describe a hierarchy's state, what it is waiting for, and the steps that an operator can take."""
-    return " ".join([f"{verdict_sentence(hierarchy)}.", *recommended_steps(hierarchy, seen_from)])
+    *sentences, last = f"{verdict_sentence(hierarchy)}.", *recommended_steps(hierarchy, seen_from)
+    # A step may end with a command. The last one gets no full stop, so that it can be copied.
+    return " ".join([*(f"{sentence.removesuffix('.')}." for sentence in sentences), last])
 
 
 def _phase(hierarchy: HierarchyView, node: str) -> str:

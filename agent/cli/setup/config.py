@@ -16,7 +16,7 @@ import msgspec
 from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.client import AgentClient
 from agent.api.errors import Unreachable
-from agent.api.reports import ChangeReport, VersionView
+from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
@@ -26,9 +26,10 @@ POLL_INTERVAL_S = 0.5
 _HISTORY_HINT = "`kage config history` and `kage status` show which configuration is active"
 _FOLLOW_HINT = "`kage config wait` follows the change"
 
-# Matches the comment header that `kage config show` prints. The header becomes part of the configuration if
-# an operator edits and applies that output, so `show` strips old headers before it adds a new one.
-_HEADING = re.compile(r"\A(?:# .*, digest [0-9a-f]+, loaded .*\n(?:# note: .*\n)*)+")
+# Matches the comment header that `kage config show` prints. The header is part of the configuration if that
+# output was installed as the file, so `show` strips old headers before it adds a new one.
+_HEADING_LINE = r"# .*, digest [0-9a-f]+, loaded .*\n"
+_HEADING = re.compile(rf"\A(?:{_HEADING_LINE}(?:# note: .*\n)*)+")
 
 
 def show(options: Namespace) -> int:
@@ -58,22 +59,25 @@ def wait(options: Namespace) -> int:
     return _finish(options, AgentClient(options.socket).config_change(options.change), _HISTORY_HINT)
 
 
-def _finish(options: Namespace, report: ChangeReport, hint: str) -> int:
-    """Follow a change while it is pending, print its result, and return the exit code."""
+def _finish(options: Namespace, report: ChangeReport, hint: str, elapsed_s: float = 0.0) -> int:
+    """Follow a change while it is pending, print its result, and return the exit code.
+
+    `elapsed_s` is the part of the timeout that the first request has used.
+    """
     if report.outcome == "pending":
-        report = _follow(options, report)
+        report = _follow(options, report, time.monotonic() - elapsed_s)
     code = print_response(report, hint, json=options.json, refusal_prefix="")
     return exits.TIMED_OUT if report.outcome == "pending" else code
 
 
-def _follow(options: Namespace, first: ChangeReport) -> ChangeReport:
+def _follow(options: Namespace, first: ChangeReport, started_at: float) -> ChangeReport:
     """Poll a pending change until it ends, needs an operator or times out, and return the last report.
 
     Without `--timeout`, the agent derives the timeout from the configuration.
     """
-    client, report, started_at = AgentClient(options.socket), first, time.monotonic()
-    timeout_ms = first.timeout_ms
-    interrupt_hint = f"`kage config wait {first.change}` follows the change"
+    client, report = AgentClient(options.socket), first
+    timeout_ms, change = first.timeout_ms, first.change  # A change has no id during its first phase.
+    interrupt_hint = f"`kage config wait {change}` follows the change" if change else _FOLLOW_HINT
     with ProgressLine(enabled=not options.json, interrupt_hint=interrupt_hint) as progress:
         while report.outcome == "pending" and (report.timeout_ms or options.timeout is not None):
             timeout_ms = max(timeout_ms, report.timeout_ms) if options.timeout is None else options.timeout
@@ -83,7 +87,8 @@ def _follow(options: Namespace, first: ChangeReport) -> ChangeReport:
             progress.update(f"waiting for the change ({states})" if states else "waiting for the change")
             time.sleep(POLL_INTERVAL_S)
             with suppress(Unreachable):  # The change may restart this node's agent.
-                report = client.config_change(first.change)
+                report = client.config_change(change or "latest")
+                change = change or report.change
     if report.outcome == "rejected":
         return report
     # A restarted agent no longer has the warnings and notes of the first response.
@@ -100,11 +105,22 @@ def apply(options: Namespace) -> int:
     file = options.file or options.config
     if (text := read_validated_text(file)) is None:
         return exits.USAGE
-    if options.instead_of is None:
-        return apply_config_text(options, text, name=str(file))
-    if (base_version := _find_version(options, options.instead_of)) is None:
-        return exits.REFUSED
-    return apply_config_text(options, text, digest_of(base_version.text), name=str(file))
+    base_digest, header_lines = "", 0
+    if options.instead_of is not None:
+        if (base_version := _find_version(options, options.instead_of)) is None:
+            return exits.REFUSED
+        base_digest = digest_of(base_version.text)
+    if options.file and _HEADING.match(text):
+        exported, text = text, _without_header(text, AgentClient(options.socket).config())
+        header_lines = exported.count("\n") - text.count("\n")
+    return apply_config_text(options, text, base_digest, name=str(file), line_offset=header_lines)
+
+
+def _without_header(exported: str, active: ConfigReport) -> str:
+    """Remove the comments that `kage config show` added. An unedited export yields the active text."""
+    notes = "".join(f"(?:{re.escape(sanitize(f'# note: {note}'))}\n)?" for note in active.notes)
+    text = re.sub(rf"\A{_HEADING_LINE}{notes}", "", exported)
+    return active.text if text == _HEADING.sub("", active.text) else text
 
 
 def read_validated_text(file: Path) -> str | None:
@@ -143,13 +159,16 @@ def _find_version(options: Namespace, number: int) -> VersionView | None:
     return found
 
 
-def apply_config_text(options: Namespace, text: str, base_digest: str = "", name: str = "") -> int:
+def apply_config_text(
+    options: Namespace, text: str, base_digest: str = "", name: str = "", *, line_offset: int = 0
+) -> int:
     """Apply the configuration `text` on every reachable node, print the result, and return the exit code.
 
     If `base_digest` is given, the change is rejected unless the active configuration still has that digest
-    (compare-and-swap). `name` identifies the text in error messages.
+    (compare-and-swap). `name` identifies the text in error messages, whose line numbers are increased by
+    `line_offset`.
     """
-    client = AgentClient(options.socket, APPLIED_WITHIN_S + 5)
+    client, started_at = AgentClient(options.socket, APPLIED_WITHIN_S + 5), time.monotonic()
     if options.dry_run and not options.json:
         _print_diff(client.config().text, text, "active", "new")
     interrupt_hint = "" if options.dry_run else _FOLLOW_HINT
@@ -162,8 +181,13 @@ def apply_config_text(options: Namespace, text: str, base_digest: str = "", name
             name=name,
             overwrite=getattr(options, "overwrite", False),
             lose_quorum=getattr(options, "force", False),
+            timeout_ms=getattr(options, "timeout", None),
         )
-    return _finish(options, report, _HISTORY_HINT)
+    if line_offset:
+        numbers = re.compile(rf"(?<={re.escape(name)}:)\d+(?=:)")
+        shifted = numbers.sub(lambda match: str(int(match[0]) + line_offset), report.text)
+        report = msgspec.structs.replace(report, text=shifted)
+    return _finish(options, report, _HISTORY_HINT, time.monotonic() - started_at)
 
 
 def history(options: Namespace) -> int:
