@@ -57,7 +57,7 @@ class ConfigResponse(msgspec.Struct, frozen=True):
     state: State | UnsetType = UNSET  # the state of the request's change on the responder
     order: str | UnsetType = UNSET  # see `Config.order`
     lineage: Lineage | UnsetType = UNSET
-    committing: str = ""  # the id of the change that the responder is committing, if any
+    committing: str | UnsetType = UNSET  # the id of the change that the responder is committing, or ""
 
 
 CONFIGURATION = Method("configuration", json_of(ConfigRequest), json_of(ConfigResponse), VALIDATE_TIMEOUT_S)

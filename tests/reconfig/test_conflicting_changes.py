@@ -34,9 +34,9 @@ async def apply(host: Host, text: str, *options: str) -> dict[str, Any]:
 def test_change_that_is_replaced_before_its_restart_is_not_applied(successor: str, outcome: str) -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(TEXT)  # Restarts wait, because the agents have only just started.
-        first = await apply(cluster["a"], NEEDS_RESTART, "--timeout", "1ms")
+        first = await apply(cluster["a"], NEEDS_RESTART, "--timeout", "500ms")
         assert set(first["nodes"].values()) == {"awaiting-restart"}
-        second = await apply(cluster["b"], successor, "--timeout", "1ms")
+        second = await apply(cluster["b"], successor, "--timeout", "500ms")
         assert ("cancels configuration version 2" in second["text"]) == (outcome == "rejected")
         assert "never activated" not in second["text"], "a pending version is not a local edit"
         for _ in range(2):  # The result is the same before and after the successor becomes active.
@@ -86,10 +86,10 @@ def test_rolling_restart_waits_for_the_commit_of_a_later_change(monkeypatch: pyt
 
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(TEXT)
-        first = await apply(cluster["a"], NEEDS_RESTART, "--timeout", "1ms")
+        first = await apply(cluster["a"], NEEDS_RESTART, "--timeout", "500ms")
         for name in "abc":
             monkeypatch.setattr(cluster[name].services.reloader, "_reload", delayed(cluster[name]))
-        await apply(cluster["a"], successor := TEXT + resource_toml("app", "web"), "--timeout", "1ms")
+        await apply(cluster["a"], successor := TEXT + resource_toml("app", "web"), "--timeout", "500ms")
         await asyncio.sleep(60)
         for name in "abc":
             versions = cluster[name].services.config_coordinator.versions.all()
