@@ -18,7 +18,7 @@ PACKAGES = ("agent", "recovery_kits")
 # only from lower layers and from its own group. Groups of one layer are separated by "|".
 LAYERS = {
     "": (
-        "agent agent._moved",
+        "agent agent._moved agent.decoding",
         "agent.core | agent.i18n",
         "agent.system | agent.plan | agent.pools",
         "recovery_kits.contract recovery_kits.registry recovery_kits.sdk",
@@ -68,11 +68,12 @@ ALLOWED = {
         "agent.core",
         "agent.aws",
         *(f"agent.system.{name}" for name in ("addresses", "atomic_file", "blocking", "memory", "programs")),
+        "agent.decoding",
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),
         "agent.config.errors",
         "agent.config.toml.host_port",
     ),
-    "agent.console": ("agent.i18n", "agent.api.reports", "agent.api.transport"),
+    "agent.console": ("agent.i18n", "agent.api.reports", "agent.api.transport", "agent.decoding"),
 }
 AGENT, COMPOSITION_ROOT = "agent.runtime.agent", "agent.daemon"
 PURE = (

@@ -46,6 +46,7 @@ from agent.api.reports import (
 from agent.api.reports.balancers import PoolReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.transport.caller import caller_headers
+from agent.decoding import decode_json
 from agent.pools.reports import PoolShown
 from agent.pools.start_order import Together
 from agent.system.instance_lock import is_restarting
@@ -464,7 +465,7 @@ class AgentClient:
                 "try again in a moment; `ss -xp` shows the other clients",
             )
         try:
-            body = msgspec.json.decode(data, type=_ErrorBody)
+            body = decode_json(data, type=_ErrorBody)
         except (msgspec.DecodeError, UnicodeDecodeError):
             return self._protocol_error(f"HTTP {status}")
         # This suffix means that the route does not exist. An unknown object name has a different message.
@@ -478,7 +479,7 @@ class AgentClient:
 
     def _decode(self, data: bytes, report: type[T]) -> T:
         try:
-            return msgspec.json.decode(data, type=report)
+            return decode_json(data, type=report)
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
             raise self._protocol_error(str(exc)) from exc
 

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from agent.config.model import Config
 from agent.core.phrases import Phrase, message
+from agent.decoding import decode_json
 
 COLLISION_TURNS = 2  # This many alternating writes prove that both clusters are running.
 
@@ -143,6 +144,6 @@ def decode_fingerprints(content: bytes) -> Fingerprints:
     overwritten.
     """
     try:
-        return msgspec.json.decode(content, type=Fingerprints)
+        return decode_json(content, type=Fingerprints)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return Fingerprints()

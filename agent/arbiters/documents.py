@@ -16,6 +16,7 @@ import msgspec
 
 from agent.arbiters.contract import Record
 from agent.core.ids import HierarchyId
+from agent.decoding import decode_json
 
 BASE_FORMAT, EXTENDED_FORMAT = 1, 2
 
@@ -46,13 +47,13 @@ def encode(record: Record) -> bytes:
 def decode(content: bytes, hierarchy: HierarchyId) -> Record:
     """Decode the arbiter record of `hierarchy` from JSON, or raise `UnreadableRecordError`."""
     try:
-        format_number = msgspec.json.decode(content, type=_Header).kagemusha
+        format_number = decode_json(content, type=_Header).kagemusha
         if format_number not in {BASE_FORMAT, EXTENDED_FORMAT}:
             raise UnsupportedFormatError(
                 f"the record has format {format_number}, but this version of Kagemusha supports only formats "
                 f"{BASE_FORMAT} and {EXTENDED_FORMAT}"
             )
-        record = msgspec.json.decode(content, type=_Document).record
+        record = decode_json(content, type=_Document).record
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise UnreadableRecordError(
             f"the document is corrupt or is not a Kagemusha record: {error}"

@@ -7,7 +7,7 @@ from functools import cache
 from importlib import resources
 from typing import Any
 
-import msgspec
+from agent.decoding import decode_json
 
 DEFAULT_PARTITION = "aws"  # the partition of most regions, also used for regions that botocore does not know
 
@@ -15,7 +15,7 @@ DEFAULT_PARTITION = "aws"  # the partition of most regions, also used for region
 @cache
 def _load_partitions() -> list[dict[str, Any]]:
     file = resources.files("botocore") / "data/partitions.json"
-    partitions: list[dict[str, Any]] = msgspec.json.decode(file.read_bytes())["partitions"]
+    partitions: list[dict[str, Any]] = decode_json(file.read_bytes())["partitions"]
     return partitions
 
 

@@ -17,6 +17,7 @@ from botocore.config import Config
 from botocore.loaders import JSONFileLoader, Loader
 from botocore.session import Session
 
+from agent.decoding import decode_json
 from recovery_kits.contract import Service
 
 
@@ -80,7 +81,7 @@ class ModelFileLoader(JSONFileLoader):
         """Decode the model file at `file_path`, given without its extension. Return None if it does not
         exist.
         """
-        return msgspec.json.decode(text) if (text := _read(file_path)) is not None else None
+        return decode_json(text) if (text := _read(file_path)) is not None else None
 
 
 class LeanModelFileLoader(ModelFileLoader):
@@ -110,7 +111,7 @@ class _LazyShapes(Mapping[str, Any]):
         }
 
     def __getitem__(self, name: str) -> Any:
-        return msgspec.json.decode(self._encoded[name])
+        return decode_json(self._encoded[name])
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._encoded)
@@ -136,7 +137,7 @@ def _load_endpoints(file_path: str) -> dict[str, Any] | None:
     if (text := _read(file_path)) is None:
         return None
     content, partitions = _split_object(text), []
-    for partition in msgspec.json.decode(content.pop("partitions"), type=list[dict[str, msgspec.Raw]]):
+    for partition in decode_json(content.pop("partitions"), type=list[dict[str, msgspec.Raw]]):
         used_services = {
             name: service
             for name, service in _split_object(partition.pop("services")).items()
@@ -147,16 +148,16 @@ def _load_endpoints(file_path: str) -> dict[str, Any] | None:
 
 
 def _split_object(text: bytes | msgspec.Raw) -> dict[str, msgspec.Raw]:
-    return msgspec.json.decode(text, type=dict[str, msgspec.Raw])
+    return decode_json(text, type=dict[str, msgspec.Raw])
 
 
 def _decode_values(pieces: Mapping[str, msgspec.Raw]) -> dict[str, Any]:
-    return {name: msgspec.json.decode(raw) for name, raw in pieces.items()}
+    return {name: decode_json(raw) for name, raw in pieces.items()}
 
 
 def _strip_documentation(piece: msgspec.Raw) -> dict[str, Any]:
     """Decode an operation or a shape of an API model and remove its documentation strings."""
-    decoded: dict[str, Any] = msgspec.json.decode(piece)
+    decoded: dict[str, Any] = decode_json(piece)
     for item in (decoded, *decoded.get("members", {}).values()):
         item.pop("documentation", None)
     return decoded

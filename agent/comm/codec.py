@@ -42,6 +42,7 @@ from agent.core.messages import (
     VoteRequest,
 )
 from agent.core.protocol_version import FIRST_VERSION, replace_unknown_values
+from agent.decoding import convert, decode_msgpack
 
 CHALLENGE_BYTES = 8
 MAX_ECHOES = 4  # The number of incarnations of one peer whose challenges a heartbeat can echo.
@@ -243,13 +244,13 @@ def _decode_report(encoded: msgspec.Raw) -> Report:
         return _decode(encoded, Report)
     except InvalidFrameError:  # The cause may be only an enum value from a newer release.
         try:
-            return msgspec.convert(replace_unknown_values(msgspec.msgpack.decode(encoded)), Report)
+            return convert(replace_unknown_values(decode_msgpack(encoded)), Report)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             raise InvalidFrameError(DropReason.BODY) from None
 
 
 def _decode(body: bytes | msgspec.Raw, type_: type[_T]) -> _T:
     try:
-        return msgspec.msgpack.decode(body, type=type_)
+        return decode_msgpack(body, type=type_)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise InvalidFrameError(DropReason.BODY) from None

@@ -23,6 +23,7 @@ from agent.comm.keys import Keyring
 from agent.comm.wire import FrameDecryptor, FrameEncryptor, FrameKind, InvalidFrameError, node_hash, path_hash
 from agent.core.events import RemovalReported
 from agent.core.ids import Instant, NodeId, PathId
+from agent.decoding import decode_msgpack
 
 _NOTICE_PREFIX = b"\x82"  # A msgpack map with two entries. A heartbeat is an array.
 
@@ -75,7 +76,7 @@ class RemovalNotices:
         if not body.startswith(_NOTICE_PREFIX):  # This keeps the cost for a heartbeat low.
             return False
         try:
-            notice = msgspec.msgpack.decode(body, type=_Notice)
+            notice = decode_msgpack(body, type=_Notice)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return False
         if notice.incarnation == self._incarnation:

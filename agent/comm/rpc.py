@@ -27,6 +27,7 @@ import msgspec
 from agent.comm.comm import Comm
 from agent.core.ids import NodeId
 from agent.core.messages import RpcMessage, RpcRequest, RpcResponse
+from agent.decoding import decode_json
 
 LIVENESS_POLL_S = 1.0  # How often a caller checks that the peer is still reachable.
 MAX_CONCURRENT_REQUESTS = 8
@@ -69,7 +70,7 @@ TEXT = Codec[str](str.encode, bytes.decode)
 
 def json_of(type_: type[T]) -> Codec[T]:
     """Return the JSON codec of a type."""
-    return Codec(msgspec.json.encode, lambda body: msgspec.json.decode(body, type=type_))
+    return Codec(msgspec.json.encode, lambda body: decode_json(body, type=type_))
 
 
 def compressed(codec: Codec[T], max_bytes: int) -> Codec[T]:

@@ -13,9 +13,8 @@ import sys
 from asyncio.subprocess import PIPE
 from pathlib import Path
 
-import msgspec
-
 from agent.api.reports import AnswerReport, DrillReport, PlanWanted
+from agent.decoding import decode_json
 
 KAGE_COMMAND = (sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "agent.cli.main")
 
@@ -56,7 +55,7 @@ class DrillRunner:
                 process.kill()
         if not report:
             return AnswerReport(accepted=False, text=stderr.decode(errors="replace").strip())
-        hierarchies = msgspec.json.decode(report, type=DrillReport).hierarchies
+        hierarchies = decode_json(report, type=DrillReport).hierarchies
         return AnswerReport(
             accepted=process.returncode == 0, text="; ".join(hierarchy.text for hierarchy in hierarchies)
         )

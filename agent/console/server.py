@@ -50,6 +50,7 @@ from agent.console.live import EventBroadcaster
 from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, console_port
 from agent.console.upstream import Upstream
+from agent.decoding import decode_json
 
 SETTINGS_REFRESH_INTERVAL_S = (
     30.0  # The settings are refreshed periodically to pick up rotated keys and changed users.
@@ -207,11 +208,7 @@ class Console:
             )
         except (OSError, TimeoutError):
             return ""
-        return (
-            msgspec.json.decode(response.body, type=_AdminTokenResponse).right
-            if response.status == 200
-            else ""
-        )
+        return decode_json(response.body, type=_AdminTokenResponse).right if response.status == 200 else ""
 
     def _session_response(self, session: Token) -> Response:
         _log.info("%s signed in as %s", session.user, session.role)
@@ -374,7 +371,7 @@ async def fetch_settings(agent: Upstream) -> ConsoleReport | None:
     """Fetch the console's settings from the agent. Return None if the agent gives no valid response."""
     try:
         response = await agent.request("GET", "/v1/console")
-        return msgspec.json.decode(response.body, type=ConsoleReport) if response.status == 200 else None
+        return decode_json(response.body, type=ConsoleReport) if response.status == 200 else None
     except (OSError, TimeoutError, msgspec.DecodeError):
         return None
 

@@ -22,6 +22,7 @@ from agent.config.load import parse
 from agent.config.model import Config
 from agent.config.resolve.workers import config_for_node
 from agent.core.ids import NodeId, Tag
+from agent.decoding import decode_json
 from agent.executor.factory import KitCreationError, KitFactory
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
@@ -64,7 +65,7 @@ class StandbyRecords:
         removed = {}
         for path in sorted(set(self._directory.glob("*.json")) - configured):
             try:
-                record = msgspec.json.decode(path.read_bytes(), type=_Record)
+                record = decode_json(path.read_bytes(), type=_Record)
                 config = parse(record.config, self._active_config().source, kits(), None)
                 removed[record.tag] = factory.build(config_for_node(me, config))[record.tag]
             except (

@@ -18,6 +18,8 @@ from typing import Any
 
 import msgspec
 
+from agent.decoding import decode_json
+
 LANGUAGES = ("en", "ja")
 # Maps a placeholder name to the id of the separator between its list items. The default is a comma.
 _SEPARATORS = {"clauses": "semicolon", "turns": "then"}
@@ -112,8 +114,7 @@ def _languages() -> dict[str, Texts]:
     the files.
     """
     return {
-        language: msgspec.json.decode(catalogue_path(language).read_bytes(), type=Texts)
-        for language in LANGUAGES
+        language: decode_json(catalogue_path(language).read_bytes(), type=Texts) for language in LANGUAGES
     }
 
 

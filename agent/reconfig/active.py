@@ -18,6 +18,7 @@ import msgspec
 
 from agent.config.model import Config
 from agent.core.ids import HierarchyId
+from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
 
 SAVED_CONFIG_FILE = "accepted.json"  # the saved configuration, in the state directory
@@ -49,7 +50,7 @@ def read_saved_config(state_dir: Path) -> SavedConfig | None:
     """
     path = state_dir / SAVED_CONFIG_FILE
     try:
-        return msgspec.json.decode(path.read_bytes(), type=SavedConfig)
+        return decode_json(path.read_bytes(), type=SavedConfig)
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -25,6 +25,7 @@ from agent.config.load import digest_of
 from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.core.phrases import Text, message
+from agent.decoding import decode_json
 from agent.i18n import in_english
 from agent.reconfig.protocol import Lineage, has_same_text, merge_ancestors, version_id
 from agent.runtime.result import Rejection
@@ -76,7 +77,7 @@ class Versions:
     def load(self) -> None:
         """Read the version history from disk. If the file is damaged, rename it and start empty."""
         try:
-            self._all = msgspec.json.decode(self.path.read_bytes(), type=list[Version])
+            self._all = decode_json(self.path.read_bytes(), type=list[Version])
         except FileNotFoundError:
             pass
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -146,7 +147,7 @@ def clear_pending_restart(state_dir: Path) -> None:
 def read_pending_restart(state_dir: Path, text: str) -> PendingVersion | None:
     """Return the persisted version that awaits a rolling restart if its text is `text`, otherwise None."""
     try:
-        expected = msgspec.json.decode((state_dir / PENDING_RESTART_FILE).read_bytes(), type=PendingVersion)
+        expected = decode_json((state_dir / PENDING_RESTART_FILE).read_bytes(), type=PendingVersion)
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
         # Without the record, the reload rejects the file and reports that it needs a restart.
         return None

@@ -31,6 +31,7 @@ from agent.core.phrases import message
 from agent.core.policy import reachability
 from agent.core.policy.vote_count import arbiter_errors
 from agent.core.protocol_version import TAKEOVER_NEEDS_VERSION
+from agent.decoding import convert
 from agent.executor.preflight import CHECK_TIMEOUT_S, unavailable_parts, unproved_access, validation_findings
 from agent.executor.probe import Probe
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
@@ -91,7 +92,7 @@ class _Fingerprint(msgspec.Struct, frozen=True):
 
     def item(self) -> Same:
         """Return the item that this fingerprint describes, so that the standby can compute its own."""
-        return msgspec.convert({"kind": self.kind, "name": self.name}, Same)
+        return convert({"kind": self.kind, "name": self.name}, Same)
 
 
 class _OwnerNeeds(msgspec.Struct, frozen=True):

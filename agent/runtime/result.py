@@ -13,6 +13,7 @@ import msgspec
 
 from agent.comm.rpc import Codec
 from agent.core.phrases import Text, message
+from agent.decoding import decode_json
 from agent.i18n import in_english
 from agent.runtime.request_status import Status as Status  # noqa: PLC0414 (re-exported)
 
@@ -88,7 +89,7 @@ class _WireResult(msgspec.Struct, frozen=True):
 
 
 def _decode_result(body: bytes) -> Result:
-    wire = msgspec.json.decode(body, type=_WireResult)
+    wire = decode_json(body, type=_WireResult)
     return Result.from_answer(wire.accepted, wire.text)
 
 

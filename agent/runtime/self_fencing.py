@@ -30,6 +30,7 @@ from agent.core.ids import FOREVER, Instant, later
 from agent.core.messages import Register
 from agent.core.phrases import Text, message
 from agent.core.policy.shutdown import unattended_registers
+from agent.decoding import decode_json
 from agent.fencing import reset_scope
 from agent.fencing.guardian_supervisor import GuardianError, GuardianSupervisor
 from agent.fencing.reset_scope import ResetScope
@@ -242,7 +243,7 @@ class LeftRunningFile:
     def read(self) -> tuple[Register, ...]:
         """Return the registers of the hierarchies left running, or () if the file is missing or damaged."""
         try:
-            return msgspec.json.decode(self._path.read_bytes(), type=tuple[Register, ...])
+            return decode_json(self._path.read_bytes(), type=tuple[Register, ...])
         except (OSError, ValueError, msgspec.DecodeError):
             return ()
 

@@ -27,6 +27,7 @@ from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import BringInService, Recover
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import DRILL_UNDO_VERSION
+from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_targets import RETRY_INTERVAL_S
 from agent.runtime.result import REJECTION, Rejection
@@ -188,7 +189,7 @@ class DrillCleanup:
         """Resume the records of the agent's previous run."""
         path, clock = self._context.state_dir / UNDO_FILE, self._context.clock
         try:
-            records = msgspec.json.decode(await self._disk.run(path.read_bytes), type=list[Undo])
+            records = decode_json(await self._disk.run(path.read_bytes), type=list[Undo])
         except FileNotFoundError:
             return
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:

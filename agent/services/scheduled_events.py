@@ -23,6 +23,7 @@ from agent.aws.scheduled_events import Announcement, read_announcements
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
 from agent.core.phrases import Phrase, message
+from agent.decoding import decode_json
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
@@ -83,7 +84,7 @@ class ScheduledEventMonitor:
         """Load the decisions on scheduled events that a previous run of the agent saved."""
         try:
             content = await self._disk.run(self._file.read_bytes)
-            self._decisions = msgspec.json.decode(content, type=dict[str, bool | None])
+            self._decisions = decode_json(content, type=dict[str, bool | None])
         except (OSError, msgspec.MsgspecError):
             self._decisions = {}  # Approval is requested again.
 

@@ -16,6 +16,7 @@ import msgspec
 from agent.comm.rpc import DECODE_ERRORS, EMPTY, Method, compressed, json_of
 from agent.core.ids import Instant, NodeId
 from agent.core.state import NodeState
+from agent.decoding import decode_json
 from agent.plan.durations import DurationEstimator
 from agent.plan.incidents import Incident
 from agent.plan.outcome import HierarchyOutcome, simulate_incident
@@ -92,7 +93,7 @@ class IncidentSimulator:
 def _decode_snapshot(node: NodeId, response: _StateResponse) -> Snapshot:
     """Decode a node's state into an independent snapshot. Raise LookupError if it cannot be decoded."""
     try:
-        state = msgspec.json.decode(response.state, type=NodeState)
+        state = decode_json(response.state, type=NodeState)
     except DECODE_ERRORS:
         raise LookupError(f"cannot decode the state of {node}: it runs a different agent version") from None
     return Snapshot(state=state, at=response.at, incarnation=response.incarnation)

@@ -25,6 +25,7 @@ from agent.core.effects import Effect
 from agent.core.events import Event
 from agent.core.messages import Command, Message, Register
 from agent.core.state import Candidacy, NodeState
+from agent.decoding import convert, decode_json
 
 FORMAT = 2  # The line format. A header without the key `format` is in format 1.
 CHECKSUM_VERSION = 2  # Increment this when `_project` changes. Version 1 was a checksum of Python's `repr`.
@@ -130,7 +131,7 @@ def decode_entry(line: bytes) -> tuple[Event, int]:
     Raise BadRecordError if the line is malformed.
     """
     try:
-        entry = msgspec.json.decode(line, type=Entry)
+        entry = decode_json(line, type=Entry)
         event: Event = _untagged(entry.event)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BadRecordError(str(error)) from error
@@ -147,7 +148,7 @@ def encode_header(version: str, state: NodeState) -> bytes:
 def decode_header(line: bytes) -> Header:
     """Decode a journal's header line in this or an earlier format. Raise BadRecordError if it is invalid."""
     try:
-        content = msgspec.json.decode(line)
+        content = decode_json(line)
         match content:
             case {"format": int(number)} if number > FORMAT:
                 raise BadRecordError(
@@ -155,7 +156,7 @@ def decode_header(line: bytes) -> Header:
                 )
             case {"state": _}:
                 _upgrade_format_1(content)
-        return msgspec.convert(content, Header)
+        return convert(content, Header)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BadRecordError(str(error)) from error
 
@@ -183,7 +184,7 @@ def _upgrade_format_1(header: Any) -> None:
 def read_agent_version(line: bytes) -> str:
     """Return the agent version in a journal header, ignoring all other fields, or "" if it has none."""
     try:
-        return msgspec.json.decode(line, type=_VersionHeader).kagemusha
+        return decode_json(line, type=_VersionHeader).kagemusha
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return ""
 
@@ -283,7 +284,7 @@ def _untagged(content: dict[str, Any]) -> Any:
     hints = _HINTS[content["kind"]]
     return _CLASSES[content["kind"]](
         **{
-            name: _untagged(inner) if name in _NESTED else msgspec.convert(inner, hints[name])
+            name: _untagged(inner) if name in _NESTED else convert(inner, hints[name])
             for name, inner in content.items()
             if name != "kind"
         }

@@ -25,6 +25,7 @@ import msgspec
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import NodeId
+from agent.decoding import convert, decode_json
 from agent.i18n import texts
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
@@ -195,7 +196,7 @@ class NoticeLog:
         newest, lines, notices = 0, content.splitlines(), deque[LoggedNotice](maxlen=MAX_NOTICES)
         for line in lines:
             try:
-                decoded = msgspec.json.decode(line, type=_Line)
+                decoded = decode_json(line, type=_Line)
                 newest = max(newest, decoded.id)
                 notices.append(_to_notice(decoded))
             except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -235,7 +236,7 @@ def _to_notice(line: _Line) -> LoggedNotice:
         if isinstance(value, str) and all(value != member.value for member in enum_type):
             fields[name] = fallback and fallback.value
             later_kind = value if name == "kind" else later_kind
-    return LoggedNotice(line.id, line.time, line.node, msgspec.convert(fields, Notice), later_kind)
+    return LoggedNotice(line.id, line.time, line.node, convert(fields, Notice), later_kind)
 
 
 def decode_notice(line: bytes | msgspec.Raw) -> LoggedNotice:
@@ -243,7 +244,7 @@ def decode_notice(line: bytes | msgspec.Raw) -> LoggedNotice:
 
     Raise msgspec.MsgspecError or UnicodeDecodeError if the line is malformed.
     """
-    return _to_notice(msgspec.json.decode(line, type=_Line))
+    return _to_notice(decode_json(line, type=_Line))
 
 
 def encode_notice(logged: LoggedNotice) -> bytes:

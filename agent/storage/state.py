@@ -27,6 +27,7 @@ import msgspec
 from agent.core.effects import DurableState, Persist
 from agent.core.events import Event, Persisted, PersistFailed
 from agent.core.ids import Instant
+from agent.decoding import decode_json
 from agent.system.blocking import DiskRunner
 from agent.system.realtime import raise_thread_priority
 
@@ -112,9 +113,9 @@ class Store:
                 f"({self._version}) reads only format {FORMAT}. The file was not modified. "
                 f"Reinstall {writer}."
             )
-        durable = msgspec.json.decode(content, type=DurableState)
+        durable = decode_json(content, type=DurableState)
         known = {member.name for member in fields(DurableState)}
-        raw_fields = msgspec.json.decode(content, type=dict[str, msgspec.Raw])
+        raw_fields = decode_json(content, type=dict[str, msgspec.Raw])
         self._unknown_fields = {name: value for name, value in raw_fields.items() if name not in known}
         return LoadedState(durable, boot_id, version or "")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from agent.decoding import decode_json
 from recovery_kits.container.main_process import MainProcess
 from recovery_kits.contract import CommandFailed, Run
 
@@ -65,4 +66,4 @@ async def inspect_container(run: Run, engine: str, name: str) -> ContainerState 
         if not (await run(engine, "ps", "--all", "--quiet", "--filter", f"name=^{pattern}$")).strip():
             return None
         raise
-    return msgspec.json.decode(output, type=ContainerState)
+    return decode_json(output, type=ContainerState)

@@ -23,6 +23,7 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
+from agent.decoding import decode_json
 from agent.system.programs import find_program
 from recovery_kits.container.engine import ENGINE_ERROR_CODE, ContainerState, inspect_container
 from recovery_kits.container.images import running_image, stored_image
@@ -324,7 +325,7 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
     def _main_process(self) -> MainProcess | None:
         """Return the main process that the container had when it was last seen running, if that is known."""
         try:
-            return msgspec.json.decode(self._record.read(), type=MainProcess)
+            return decode_json(self._record.read(), type=MainProcess)
         except msgspec.DecodeError:
             return None
 

@@ -22,6 +22,7 @@ import msgspec
 from agent.aws import AwsError
 from agent.config.schema.balancer_pools import Pool, PoolMember
 from agent.config.toml.host_port import HostPort
+from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Finding, Tools
 
@@ -235,6 +236,6 @@ def _instances(response: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 def _read(file: Path) -> dict[str, DiscoveredBackend]:
     try:
-        return msgspec.json.decode(file.read_bytes(), type=dict[str, DiscoveredBackend])
+        return decode_json(file.read_bytes(), type=dict[str, DiscoveredBackend])
     except (FileNotFoundError, msgspec.DecodeError):  # A file in an unknown format counts as empty.
         return {}

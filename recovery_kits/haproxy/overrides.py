@@ -15,6 +15,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
 
 
@@ -62,7 +63,7 @@ class OverrideStore(Generic[OverrideT]):
     def _read(self) -> dict[str, OverrideT]:
         with self._file_lock:
             try:
-                self._cache = msgspec.json.decode(self._file.read_bytes(), type=dict[str, self._kind])  # type: ignore[name-defined]
+                self._cache = decode_json(self._file.read_bytes(), type=dict[str, self._kind])  # type: ignore[name-defined]
             except (FileNotFoundError, msgspec.DecodeError):  # A file in an unknown format counts as empty.
                 self._cache = {}
             return self._cache

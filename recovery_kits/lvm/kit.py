@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
-import msgspec
 from msgspec import Meta
 
 from agent.core.model import Thing
+from agent.decoding import decode_json
 from agent.system.programs import find_program
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit
 from recovery_kits.linux.exhaustion import is_resource_exhaustion, list_matching
@@ -136,7 +136,7 @@ class LvmKit(Kit[LvmParameters]):
         report.
         """
         argv = (program, *_NO_DEVICES_FILE, "--reportformat", "json", "--options", columns)
-        output = msgspec.json.decode(await self.tools.run(*argv, self.parameters.group))
+        output = decode_json(await self.tools.run(*argv, self.parameters.group))
         try:
             ((rows,),) = (report.values() for report in output["report"])
         except (KeyError, TypeError, AttributeError) as error:

@@ -20,6 +20,7 @@ from pathlib import Path
 import msgspec
 
 from agent.core.enums import Holds
+from agent.decoding import convert
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Tools
@@ -106,7 +107,7 @@ class LocalReplica:
         if self._saved is None:
             try:
                 fields = parse_state_file(await self._blocking.run(self._path.read_text))
-                self._record = msgspec.convert(fields, _ReplicaRecord)
+                self._record = convert(fields, _ReplicaRecord)
             except FileNotFoundError:
                 pass
             except (OSError, ValueError, msgspec.ValidationError) as error:

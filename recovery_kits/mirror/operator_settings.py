@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from agent.decoding import convert
 from agent.system.atomic_file import replace_file
 
 FORMAT = 1  # the format version of the mirror's state files, and the default for a file without one
@@ -58,7 +59,7 @@ class OperatorSettings:
         self.current, self._loaded_fields, self._format_error = Settings(), {}, ""
         try:
             fields = parse_state_file(await asyncio.to_thread(self._path.read_text))
-            self.current, self._loaded_fields = msgspec.convert(fields, Settings), fields
+            self.current, self._loaded_fields = convert(fields, Settings), fields
         except FileNotFoundError:
             return
         except (OSError, ValueError, msgspec.ValidationError) as error:

@@ -13,8 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
-
+from agent.decoding import decode_json
 from recovery_kits.contract import DataPath, NeededFile, Run, Same, TakeoverNeeds
 from recovery_kits.databases.kit import DatabaseParameters
 from recovery_kits.databases.takeover import Include, identity, listeners, read_config_tree, with_links
@@ -131,7 +130,7 @@ async def _query(
     output = await run(*as_user(installed.user), *client, *options, env=environment)
     values = dict[str, list[str]]()
     for line in sorted(set(output.split("\n")) - {""}):
-        kind, value = msgspec.json.decode(line, type=tuple[str, str])
+        kind, value = decode_json(line, type=tuple[str, str])
         values.setdefault(kind, []).append(value)
     return values
 

@@ -19,6 +19,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import BlockingRunner
 from recovery_kits.route.tables import TableId
@@ -72,7 +73,7 @@ class SearchCache:
     async def _read(self) -> SearchResult:
         try:
             data = await self._disk.run(lambda: _read_bounded(self._path))
-            cached = msgspec.json.decode(data, type=SearchResult)
+            cached = decode_json(data, type=SearchResult)
         except FileNotFoundError:
             return SearchResult(self._query)
         except (OSError, msgspec.DecodeError) as error:

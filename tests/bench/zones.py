@@ -10,14 +10,12 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from agent.api.reports import StatusReport
 from tests.aws_server.faults import Rule, latency
 from tests.bench.figures import Figure
 from tests.machines import cloud, name_server
@@ -35,8 +33,6 @@ DEAD_AFTER_S = 10.0
 # A lease that is not renewed expires within `dead_after`, so a reset would happen within this time.
 OBSERVATION_S = 1.5 * DEAD_AFTER_S
 TIMEOUT_S = 180.0
-# msgspec can crash the process if several threads decode a type for the first time at once.
-_DECODING = threading.Lock()
 # If /etc/resolv.conf is a link into /run, its target is missing from the node's own /run.
 _USE_NAME_SERVERS = """
 target=$(readlink -m /etc/resolv.conf)
@@ -80,11 +76,6 @@ class ZoneLab(ClusterLab):
 
     def _create_agent(self, name: str, **env: str) -> SupervisedAgent:
         return super()._create_agent(name, AWS_ENDPOINT_URL=ENDPOINT, **env)
-
-    def status(self, node: str) -> StatusReport:
-        """Return the cluster status as the node reports it, in one thread at a time."""
-        with _DECODING:
-            return super().status(node)
 
     def start_fresh(self) -> None:
         """Discard the cluster of an earlier measurement, and start the name servers and the agents."""

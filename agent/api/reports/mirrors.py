@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import msgspec
 
+from agent.decoding import decode_json
+
 
 class ResyncDetails(msgspec.Struct, frozen=True, kw_only=True):
     """Statistics of the last completed resync of a replica."""
@@ -136,7 +138,7 @@ class MirrorReport(msgspec.Struct, frozen=True, kw_only=True):
 def read_details(text: str) -> MirrorDetails:
     """Parse the JSON details that a mirror's kit reported. Raise `ValueError` if they are malformed."""
     try:
-        return msgspec.json.decode(text, type=MirrorDetails)
+        return decode_json(text, type=MirrorDetails)
     except msgspec.DecodeError as error:
         raise ValueError(
             f"the recovery kit returned details that this version cannot parse: {error}"

@@ -23,6 +23,7 @@ from agent.api.transport.responses import HttpError, command_response, decode, r
 from agent.api.views.facade import Facade
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
+from agent.decoding import decode_json
 
 MAX_DURATION_S = 366 * 86_400.0
 
@@ -232,7 +233,7 @@ def _parse_details(answer: AnswerReport) -> list[PoolDetails] | str:
     if not answer.accepted:
         return answer.text
     try:
-        others = msgspec.json.decode(answer.text, type=_OtherPools).others
-        return [msgspec.json.decode(answer.text, type=PoolDetails), *others]
+        others = decode_json(answer.text, type=_OtherPools).others
+        return [decode_json(answer.text, type=PoolDetails), *others]
     except msgspec.DecodeError as error:
         return f"the recovery kit returned details that this version cannot parse: {error}"

@@ -51,6 +51,7 @@ from agent.api.transport.responses import (
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
 from agent.core.resources.manual_stop import START, STOP
+from agent.decoding import decode_json
 from agent.pools.reports import Order
 
 T = TypeVar("T")
@@ -101,7 +102,7 @@ def _stops_with_all(body: bytes) -> bool:
     An invalid body counts as False rather than as an error, because the first release ignored the body.
     """
     try:
-        return msgspec.json.decode(body, type=StoppedBody).with_all
+        return decode_json(body, type=StoppedBody).with_all
     except (msgspec.DecodeError, UnicodeDecodeError):
         return False
 

@@ -26,6 +26,7 @@ from agent.api.transport.responses import (
 )
 from agent.api.views.facade import Facade
 from agent.core.ids import NodeId
+from agent.decoding import convert
 from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.progress import ChangeResult
 from agent.reconfig.reload import Reloader
@@ -186,7 +187,7 @@ class ConfigEndpoints:
     async def versions(self, _request: Request) -> Response:
         """Respond with this node's configuration history, oldest first."""
         versions = self._coordinator.versions.all()
-        return to_json(msgspec.convert(versions, list[VersionView], from_attributes=True))
+        return to_json(convert(versions, list[VersionView], from_attributes=True))
 
     async def node_config(self, request: Request) -> Response:
         """Respond with the active configuration of the node named in the request path."""

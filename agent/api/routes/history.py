@@ -24,6 +24,7 @@ from agent.api.routes.backend import Backend
 from agent.api.routes.evidence import current_health
 from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get
 from agent.api.transport.responses import HttpError, to_json
+from agent.decoding import convert
 from agent.system.timeslice import run_in_slices
 
 
@@ -131,7 +132,7 @@ def _filter_events(
 
 def _parse_query(request: Request) -> tuple[HistoryQuery, dict[str, int]]:
     try:
-        query = msgspec.convert(dict(request.query_params), HistoryQuery, strict=False)
+        query = convert(dict(request.query_params), HistoryQuery, strict=False)
     except msgspec.ValidationError as error:
         raise HttpError(
             400, f"invalid query parameters: {error}", "GET /v1/openapi.json lists the API"

@@ -13,6 +13,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
 from agent.api.reports import AnswerReport
+from agent.decoding import decode_json
 
 T = TypeVar("T")
 
@@ -48,7 +49,7 @@ def decode(body: bytes, body_type: type[T], hint: str) -> T:
     Raise `HttpError` (400) with `hint` if the body is invalid.
     """
     try:
-        return msgspec.json.decode(body or b"{}", type=body_type)
+        return decode_json(body or b"{}", type=body_type)
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
         raise HttpError(400, f"invalid request body: {exc}", hint) from exc
 

@@ -20,6 +20,8 @@ from typing import Literal, get_args
 
 import msgspec
 
+from agent.decoding import decode_json
+
 # Lifetime of a sign-in link from `kage console`. A link works once, and only on the node that printed it.
 LINK_LIFETIME_S = 300
 SESSION_LIFETIME_S = 12 * 3_600
@@ -91,5 +93,5 @@ def verify_token(text: str, accepted: Sequence[bytes]) -> Token | None:
     signature, body = signed[:32], signed[32:]
     if not any(hmac.compare_digest(signature, hmac.digest(secret, body, "sha256")) for secret in accepted):
         return None
-    token = msgspec.json.decode(body, type=Token)
+    token = decode_json(body, type=Token)
     return token if time.time() < token.until else None

@@ -14,6 +14,7 @@ from agent.api.reports import DrilledHierarchy, DrillReport, DrillsReport, Drill
 from agent.api.views.events import drill_notices, format_seconds
 from agent.core.effects import Notice
 from agent.core.ids import NodeId
+from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 from agent.services.drill_store import DrillStore
@@ -80,7 +81,7 @@ class Drills:
 
 def _decode_report(report: bytes) -> DrillReport | None:
     try:
-        return msgspec.json.decode(report, type=DrillReport)
+        return decode_json(report, type=DrillReport)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None  # The report is truncated, or was written by an incompatible version.
 

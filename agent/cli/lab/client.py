@@ -16,6 +16,7 @@ from agent.cli.lab.outputs import CLIENT
 from agent.cli.lab.report import Measurement
 from agent.cli.operate import outage_probe
 from agent.config.toml import host_port
+from agent.decoding import decode_json
 
 MARKER_PREFIX = "/run/kage-lab-check."
 START_TIMEOUT_S = 30.0
@@ -65,7 +66,7 @@ class RunningProbe:
         self._account.run(CLIENT, f"rm -f {self._marker}")
         output = self._account.collect(CLIENT, self._command_id, self._grace_s + COMMAND_TIMEOUT_S)
         try:
-            return msgspec.json.decode(output, type=Measurement)
+            return decode_json(output, type=Measurement)
         except msgspec.DecodeError as error:
             raise LabError(f"the client returned no measurement: {error}") from error
 

@@ -12,6 +12,7 @@ from agent.api.analysis.lookup import find_hierarchy
 from agent.api.reports import HierarchyView, ReadyView, StatusReport
 from agent.cli.lab.account import Account
 from agent.cli.lab.errors import LabError, retry
+from agent.decoding import decode_json
 
 T = TypeVar("T")
 
@@ -90,7 +91,7 @@ class Cluster:
 
     def _query(self, node: str, script: str, kind: type[T]) -> T:
         try:
-            return msgspec.json.decode(self._account.run(node, script), type=kind)
+            return decode_json(self._account.run(node, script), type=kind)
         except msgspec.DecodeError as error:
             text = f"cannot read the output of `{script}` on {node}: {error}"
             raise LabError(text, "use the same version of kage as the nodes") from error

@@ -9,6 +9,7 @@ from typing import Annotated
 import msgspec
 
 from agent.cli.lab.errors import LabError
+from agent.decoding import convert, decode_json
 
 TERRAFORM_TIMEOUT_S = 120.0
 CLIENT = "client"  # The key of the client instance in the output `instances`.
@@ -64,8 +65,8 @@ def read_lab(directory: Path) -> Lab:
         raise LabError(f"`terraform output` failed in {directory}: {reason}", "run `terraform init` there")
     hint = "name the directory terraform/lab, and run `terraform apply` there to update its outputs"
     try:
-        outputs = msgspec.json.decode(done.stdout, type=dict[str, _Output])
-        lab = msgspec.convert({name: output.value for name, output in outputs.items()}, Lab)
+        outputs = decode_json(done.stdout, type=dict[str, _Output])
+        lab = convert({name: output.value for name, output in outputs.items()}, Lab)
     except msgspec.DecodeError as error:
         raise LabError(f"the outputs of {directory} do not describe the lab: {error}", hint) from error
     if missing := sorted({CLIENT, *lab.nodes} - lab.instances.keys()):

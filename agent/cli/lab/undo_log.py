@@ -18,6 +18,7 @@ import msgspec
 
 from agent.cli.lab.errors import LabError
 from agent.cli.lab.outputs import Lab
+from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
 
 FILE_NAME = "lab-check.undo.json"
@@ -43,7 +44,7 @@ class UndoLog:
             return
         hint = "undo its changes manually, as docs/how-to/check-the-lab.md describes, and delete the file"
         try:
-            changes = msgspec.json.decode(self.path.read_bytes(), type=Changes)
+            changes = decode_json(self.path.read_bytes(), type=Changes)
         except msgspec.DecodeError as error:
             raise LabError(f"cannot read {self.path}: {error}", hint) from error
         if (

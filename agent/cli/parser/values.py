@@ -8,6 +8,8 @@ import re
 from argparse import ArgumentTypeError
 from typing import TYPE_CHECKING
 
+from agent.decoding import convert
+
 if TYPE_CHECKING:
     from agent.cli.ui.times import Moment
     from agent.config.toml.host_port import HostPort
@@ -100,7 +102,7 @@ def region(text: str) -> str:
     if text == "*":
         return text
     try:
-        return msgspec.convert(text, Region)
+        return convert(text, Region)
     except msgspec.ValidationError:
         raise ArgumentTypeError(
             f'invalid AWS region "{text}": expected a name such as ap-northeast-1'

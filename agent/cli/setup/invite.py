@@ -28,6 +28,7 @@ from agent.config.errors import ConfigError
 from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.resolve.quorum import even_votes_notes
+from agent.decoding import decode_json
 from agent.reconfig.history import HISTORY_FILE
 
 CONNECT_TIMEOUT_S, RETRY_INTERVAL_S = 3.0, 1.0
@@ -122,7 +123,7 @@ def _send_bundle(invitation: Invitation, address: str, options: Namespace) -> An
         send(connection, options.node.encode())
         send(connection, bundle)
         try:
-            return msgspec.json.decode(receive(connection, MAX_RESPONSE_BYTES), type=AnswerReport)
+            return decode_json(receive(connection, MAX_RESPONSE_BYTES), type=AnswerReport)
         except msgspec.MsgspecError as error:
             raise JoinProtocolError(f"cannot decode the response of the new host: {error}") from error
 

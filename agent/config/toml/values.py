@@ -24,9 +24,9 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NewType, Union, get_args, get_origin
 
-import msgspec
 from msgspec import Meta
 
+from agent import decoding
 from agent.config.errors import Problem
 from agent.config.toml.durations import format_duration, parse_duration
 from agent.config.toml.host_port import HostPort, parse_host_port
@@ -223,11 +223,11 @@ def _check(hint: Any, metas: tuple[Meta, ...], value: Any) -> Any:
         raise ValueError(value)
     if isinstance(value, str) and "\0" in value:  # No path, argument or name can contain a NUL.
         raise ValueError(value)
-    return msgspec.convert(value, annotated(hint, metas))
+    return decoding.convert(value, annotated(hint, metas))
 
 
 def _string(value: Any) -> str:
-    return msgspec.convert(value, str)
+    return decoding.convert(value, str)
 
 
 def _absolute(text: str) -> Path:

@@ -21,6 +21,7 @@ import msgspec
 
 from agent.comm.rpc import Codec, Method, PeerUnavailableError, json_of
 from agent.core.ids import NodeId, Tag
+from agent.decoding import decode_msgpack
 from agent.runtime.context import ServiceContext
 from recovery_kits.linux.connections import Connection
 
@@ -45,7 +46,7 @@ class Update(msgspec.Struct, frozen=True):
 # The response is false if the receiver has no such resource, for example during a configuration change.
 CONNECTIONS = Method(
     "connections",
-    Codec(msgspec.msgpack.encode, msgspec.msgpack.Decoder(Update).decode),
+    Codec(msgspec.msgpack.encode, lambda body: decode_msgpack(body, type=Update)),
     json_of(bool),
     timeout_s=1.5,
 )

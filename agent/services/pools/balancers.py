@@ -30,6 +30,7 @@ from agent.core.admin.routing import PLACED
 from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
+from agent.decoding import decode_json
 from agent.pools.health import HealthMetrics
 from agent.pools.model import InstanceState, Worker
 from agent.pools.state import PoolState
@@ -377,4 +378,4 @@ class Balancers:
                 arguments=arguments,
             )
         )
-        return msgspec.json.decode(response.text, type=_Details) if response.accepted else None
+        return decode_json(response.text, type=_Details) if response.accepted else None

@@ -17,6 +17,7 @@ from typing import Protocol
 
 import msgspec
 
+from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
 from agent.services.pools.messages import HookResult, UpdateHook
 from agent.system.atomic_file import replace_file
@@ -101,6 +102,6 @@ class HookRunner:
 
 def _read(path: Path) -> HookRecord | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=HookRecord)
+        return decode_json(path.read_bytes(), type=HookRecord)
     except FileNotFoundError:
         return None

@@ -17,6 +17,7 @@ from agent.comm.rpc import DECODE_ERRORS, PeerUnavailableError
 from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import message
+from agent.decoding import decode_json
 from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result
@@ -45,7 +46,7 @@ class StateReplicator:
     async def load(self) -> None:
         """Load the desired state from disk. If the file is unreadable, the peers supply it later."""
         try:
-            stored = msgspec.json.decode(await self._disk.run(self._path.read_bytes), type=DesiredState)
+            stored = decode_json(await self._disk.run(self._path.read_bytes), type=DesiredState)
             if stored.is_newer(self.state):  # After a restart of the coordinator task, memory may be newer.
                 self.state = stored
         except FileNotFoundError:
