@@ -12,6 +12,7 @@ module "cluster" {
   nodes           = { for name, subnet_ids in var.subnet_ids : name => { subnet_ids = subnet_ids } }
   route_table_ids = var.route_table_ids
   virtual_ip      = var.virtual_ip
+  device          = var.device
   client_ranges   = var.client_ranges
   client_ports    = [8080]
   package         = var.package

@@ -24,6 +24,12 @@ variable "virtual_ip" {
   default     = "10.1.0.30/32"
 }
 
+variable "device" {
+  description = "The name of the first network interface on the nodes: ens5 on Nitro types up to the sixth generation. Check it with `ip link` if you change the instance type or image."
+  type        = string
+  default     = "ens5"
+}
+
 variable "client_ranges" {
   description = "The CIDR ranges of the clients, such as [\"10.0.0.0/16\"]."
   type        = list(string)
