@@ -22,6 +22,9 @@ class AwsFault(Enum):
     NO_AUTHORITY = "not sent"
 
 
+NETWORK_HINT = (
+    "check that this host can reach the AWS API (route, security group, VPC endpoint), then try again"
+)
 INCONCLUSIVE_FAULTS = frozenset(
     {AwsFault.THROTTLED, AwsFault.NETWORK, AwsFault.SERVER, AwsFault.NO_AUTHORITY}
 )

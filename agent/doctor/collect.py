@@ -9,6 +9,7 @@ from ipaddress import ip_network
 from typing import Any, TypeVar
 
 from agent.aws import AwsError
+from agent.aws.errors import NETWORK_HINT
 from agent.config.model import Address
 from agent.doctor import topology
 from agent.doctor.cloud import (
@@ -39,9 +40,6 @@ PERMISSION = Permission(
         "ec2:DescribeVpcEndpoints",
         "ec2:DescribeVpcs",
     ),
-)
-_DEFAULT_REMEDY = (
-    "check that this host can reach the AWS API (route, security group, VPC endpoint), then try again"
 )
 
 
@@ -206,9 +204,7 @@ async def _describe(
 
 
 def _to_unavailable(error: AwsError) -> FactUnavailableError:
-    return FactUnavailableError(
-        f"{error.operation}: {error.code}: {error.text}", error.step or _DEFAULT_REMEDY
-    )
+    return FactUnavailableError(f"{error.operation}: {error.code}: {error.text}", error.step or NETWORK_HINT)
 
 
 async def _find_interfaces(

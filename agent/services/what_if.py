@@ -15,10 +15,11 @@ import msgspec
 
 from agent.comm.rpc import DECODE_ERRORS, EMPTY, Method, compressed, json_of
 from agent.core.ids import Instant, NodeId
+from agent.core.messages import BringInService
 from agent.core.state import NodeState
 from agent.decoding import decode_json
 from agent.plan.durations import DurationEstimator
-from agent.plan.incidents import Incident
+from agent.plan.incidents import Incident, NodeLeaves, NodeLost
 from agent.plan.outcome import HierarchyOutcome, simulate_incident
 from agent.plan.simulation import ClusterSimulation, Snapshot
 from agent.runtime.context import ServiceContext
@@ -76,6 +77,14 @@ class IncidentSimulator:
             simulation = ClusterSimulation(await self._snapshots(), durations)
             courses = await run_in_slices(simulate_incident(simulation, incident, self._context.me))
             return SimulationResult(simulation, courses, durations)
+
+    async def check_targets(self, incident: Incident) -> str:
+        """Return why a node that would take over has no access to AWS, or "", as a real move would."""
+        if isinstance(incident, NodeLost | NodeLeaves):
+            return await self._context.check_successors(incident.node)
+        if isinstance(incident, BringInService) and incident.node is not None:
+            return await self._context.check_target(incident.hierarchy, incident.node)
+        return ""
 
     async def _snapshots(self) -> dict[NodeId, Snapshot]:
         peers = self._context.cluster.alive_peers()

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from agent.aws import AwsError, AwsFault
+from agent.aws.errors import NETWORK_HINT
 from agent.core.enums import Health
 from recovery_kits.contract import Check, Finding, Kit, KitError
 
@@ -43,6 +44,8 @@ def to_finding(error: AwsError, keys: str) -> Finding:
     used.
     """
     default_remedy = "retry when AWS responds" if error.unanswered else f"correct {keys}"
+    if error.kind is AwsFault.NETWORK:
+        default_remedy = NETWORK_HINT
     return Finding(
         str(error), error.step or default_remedy, certain=not error.unanswered, access=lacks_access(error)
     )

@@ -111,6 +111,12 @@ CASES = {
         "ok",
         [verdict_message("in-service", node="db-01"), verdict_message("awaits-check", nodes=["db-02"])],
     ),
+    "the standby failed its readiness check": Case(
+        with_standby(shortfalls=["ReplaceRoute: UnauthorizedOperation"]),
+        "warning",
+        [verdict_message("in-service", node="db-01"), verdict_message("unready", node="db-02")],
+        ("kage ready groupware",),
+    ),
     "an operator stopped a resource alone": Case(
         status(hierarchy(tree=resources(VIP_STOPPED))),
         "warning",

@@ -96,7 +96,7 @@ FAMILIES = {
     "outcome-": [each.value for each in Outcome],
     "was-": [each.value for each in PeerStanding if each is not PeerStanding.ALIVE],
     "reason-": TAKEOVER_REASONS,
-    "cause-": ["failover", "switchover", "start"],
+    "cause-": ["failover", "rollback", "switchover", "start"],
     "pool-for-": [each.value for each in ChangeReason],
     "pool-mode-": [each.value for each in Mode],
     "aws-": [*MESSAGE_SUFFIXES.values()],

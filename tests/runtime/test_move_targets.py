@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
-from agent.api.reports import DrillWanted
+from agent.api.reports import DrillWanted, PlannedHierarchy, PlanReport, PlanWanted
+from agent.api.views.facade import Facade
+from agent.api.views.plan import with_readiness
+from agent.cli.operate import plan
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService
 from agent.runtime import move_targets, readiness
 from recovery_kits.contract import Finding, Permission
 from recovery_kits.generic import GenericKit
+from tests.api.verdict_cases import with_standby
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
 from tests.support.in_process_pair import DEAD_AFTER, WEB, InProcessNode, running_pair, until_b_stands_by
 from tests.support.waiting import on_loop, until
@@ -88,6 +93,33 @@ async def test_standby_without_response_is_not_ready_and_warns(
         assert "no dry run for route53:ChangeResourceRecordSets" in check.unproved[0]
         assert notices_of_kind(b.agent, "standby-not-ready")
         await move_to_b(a, b)  # The core does not depend on the result.
+
+
+@on_loop
+async def test_plan_warns_of_unready_target(
+    tmp_path: Path, text: str, findings: Findings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Facade, "status", lambda _self: with_standby())
+    async with running_pair(tmp_path, text) as (a, _):
+        await until_b_stands_by(a)
+        facade, move = (
+            Facade(cast("Any", a.agent), a.services),
+            PlanWanted(event="in-service", name=NAME, node=PEER),
+        )
+        assert not plan._needs_force(await facade.plan(move))
+        findings["b"] = [NO_RESPONSE]
+        for request in (move, PlanWanted(event="leave", name=ME), PlanWanted(event="node-lost", name=ME)):
+            report = await facade.plan(request)
+            assert "warning: b is not ready" in repr(plan.plan_page(report, width=100, bar="-"))
+            assert plan._needs_force(report) is (request.event != "node-lost")
+
+
+def test_plan_names_known_shortfalls_of_target_once() -> None:
+    planned = PlannedHierarchy(hierarchy="groupware", before="db-01", after="db-02", out_ms=1)
+    report = PlanReport(event="node-lost", name="db-01", hierarchies=[planned])
+    status = with_standby(shortfalls=["nginx is missing", "denied"])
+    (remark,) = with_readiness(report, status, "db-02 is not ready: denied").remarks
+    assert "nginx is missing" in remark
 
 
 @on_loop

@@ -39,6 +39,7 @@ class _Release(NamedTuple):
     time: float
     node: str
     failure: str  # The text of the alarm that led to the release, or "" for a planned move.
+    is_rollback: bool = False  # Whether the node handed the hierarchy back after a failed planned move.
 
 
 class Releases:
@@ -51,25 +52,28 @@ class Releases:
     def __init__(self, events: Iterable[EventView] = ()) -> None:
         """Index the given events, which must be in chronological order for each node."""
         self._by_hierarchy = defaultdict[str | None, list[_Release]](list)
-        failures = dict[tuple[str, str | None], str]()
+        failures = dict[tuple[str, str | None], tuple[str, bool]]()
         for event in events:
             key = event.node, event.hierarchy
             if event.kind == _RELEASED:
-                release = _Release(event.time, event.node, failures.pop(key, ""))
+                release = _Release(event.time, event.node, *failures.pop(key, ("", False)))
                 self._by_hierarchy[event.hierarchy].append(release)
             elif event.kind in RELEASE_KINDS:
-                failures[key] = event.text if event.kind in _FAILURE_KINDS else ""
+                is_rollback = event.phrase is not None and event.phrase.get("id") == "rolling-back"
+                failures[key] = event.text if event.kind in _FAILURE_KINDS else "", is_rollback
         for releases in self._by_hierarchy.values():
             releases.sort()
 
-    def failure_before(self, sought: EventView) -> str:
+    def failure_before(self, sought: EventView) -> tuple[str, bool]:
         """Return the failure that made the previous owner release a hierarchy, or "" if none is known.
+
+        The second value tells whether the release rolled back a planned move.
 
         `sought` is the `ownership-sought` event of the new owner. The nearest release by another node counts,
         because clock skew may date it after that event.
         """
         if sought.reason not in {"handed-over", "released"}:
-            return ""
+            return "", False
         releases = self._by_hierarchy.get(sought.hierarchy, [])
         index = bisect_right(releases, sought.time, key=lambda release: release.time)
         nearby = (
@@ -78,7 +82,7 @@ class Releases:
             if release.node != sought.node and release.time <= sought.time + MAX_CLOCK_SKEW_S
         )
         nearest = min(nearby, key=lambda release: abs(release.time - sought.time), default=None)
-        return nearest.failure if nearest is not None else ""
+        return (nearest.failure, nearest.is_rollback) if nearest is not None else ("", False)
 
 
 _NO_RELEASES = Releases()
@@ -179,7 +183,7 @@ def _takeover_events(
 
 def _timeline(events: Sequence[EventView], sought: int, releases: Releases) -> TimelineReport:
     first = events[sought]
-    failure = releases.failure_before(first)
+    failure, is_rollback = releases.failure_before(first)
     before, after = _takeover_events(events, sought)
     steps = [*_steps_until_owned(before, after), *action_steps(after)]
     steps.sort(key=lambda step: step.start_ms)
@@ -190,6 +194,7 @@ def _timeline(events: Sequence[EventView], sought: int, releases: Releases) -> T
         cause="failover" if failure else _CAUSES.get(first.reason or "", "start"),
         why=failure or _REASON_TEXTS.get(first.reason or "", first.text),
         reason=first.reason,
+        rollback=is_rollback,
         start_time=first.time - (first.at_ms - start_ms) / 1_000,
         total_ms=end_ms - start_ms,
         complete=after[-1].kind == "in-service",

@@ -217,7 +217,7 @@ def _obstacle(status: StatusReport, hierarchy: HierarchyView, node: str) -> _Obs
     if node_view is not None and node_view.maintenance is not None:
         values["until"] = f"{node_view.maintenance.until_time:.0f}"
         return _Obstacle(Saying(id="node-maintenance", values=values), _end_maintenance_advice(node))
-    if tags := _failed_on(hierarchy, node):
+    if tags := failed_on(hierarchy, node):
         return _Obstacle(
             Saying(id="failed-there", values={**values, "tags": tags}), _recover_advice(node, tags)
         )
@@ -250,7 +250,7 @@ def _needs_first_replica(status: StatusReport, hierarchy: HierarchyView) -> bool
     return mirrored and not hierarchy.in_sync and reachable.issuperset(hierarchy.nodes)
 
 
-def _failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
+def failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
     """Return the tags of the hierarchy's resources that have failed on `node`, dependencies first."""
     states = ((resource.tag, resource.nodes.get(node)) for resource in reversed(hierarchy.resources))
     return [tag for tag, status in states if status is not None and status.state == "OSF"]
@@ -328,23 +328,35 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
         eligible = [name for name in eligible if name not in without_arbiter]
     obstacles += [_no_quorum(name, owner) for name in eligible if hierarchy.nodes[name].lacks_quorum]
     eligible = [name for name in eligible if not hierarchy.nodes[name].lacks_quorum]
+    # A failed readiness check does not stop a standby from trying, but its takeover may fail.
+    unready = [name for name in eligible if hierarchy.nodes[name].shortfalls]
+    eligible = [name for name in eligible if name not in unready]
     passing = [name for name in eligible if hierarchy.nodes[name].eligible]
-    takeover = (
-        Saying(id="standby" if passing else "awaits-check", values={"nodes": passing or eligible})
-        if eligible
-        else _last_resort(status, hierarchy, owner, obstacles)
-    )
+    takeover = list[Saying]()
+    if eligible:
+        takeover = [
+            Saying(id="standby" if passing else "awaits-check", values={"nodes": passing or eligible})
+        ]
+    elif not unready:
+        takeover = [_last_resort(status, hierarchy, owner, obstacles)]
+    obstacles = [*(_not_ready(name, hierarchy) for name in unready), *obstacles]
     remedies = [obstacle.remedy for obstacle in (*obstacles, *cut_off)]
     return Verdict(
         id="in-service",
         tone="warning" if impaired or cut_off or not eligible else "ok",
         values={"node": owner},
-        why=[*reasons, takeover, *(obstacle.reason for obstacle in (*obstacles, *cut_off))],
+        why=[*reasons, *takeover, *(obstacle.reason for obstacle in (*obstacles, *cut_off))],
         advice=[
             *resource_advice,
             *(remedy for i, remedy in enumerate(remedies) if remedy not in remedies[:i]),
         ],
     )
+
+
+def _not_ready(node: str, hierarchy: HierarchyView) -> _Obstacle:
+    values: Values = {"node": node}
+    remedy = Advice(id="check-ready", values=values, command=f"kage ready {hierarchy.name}")
+    return _Obstacle(Saying(id="unready", values=values), remedy)
 
 
 def _no_arbiter(node: str) -> _Obstacle:
@@ -427,7 +439,7 @@ def _failed_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str, 
 
 
 def _stuck_verdict(hierarchy: HierarchyView, owner: str) -> Verdict:
-    tags = _failed_on(hierarchy, owner) or [resource.tag for resource in hierarchy.resources[:1]]
+    tags = failed_on(hierarchy, owner) or [resource.tag for resource in hierarchy.resources[:1]]
     values: Values = {"node": owner, "tags": tags}
     stop = Advice(id="stop-it", values=values, command=f"kage recover {tags[0]}")
     return Verdict(id="stuck", tone="down", values=values, advice=[stop])

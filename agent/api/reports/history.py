@@ -51,6 +51,7 @@ class TimelineReport(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool  # The hierarchy came into service.
     steps: list[TimelineStep]
     reason: str | None = None  # Machine-readable form of `why`, such as "owner-lost".
+    rollback: bool = False  # The failover returned the hierarchy after a failed planned move.
 
 
 class SourceView(msgspec.Struct, frozen=True, kw_only=True):

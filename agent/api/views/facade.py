@@ -27,7 +27,7 @@ from agent.api.reports.balancers import BALANCERS
 from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
-from agent.api.views.plan import plan_report, to_incident
+from agent.api.views.plan import plan_report, to_incident, with_readiness
 from agent.api.views.quorum import VoteForecast, arbiter_view, forecast_change, forecast_departure
 from agent.api.views.readiness import ready_view
 from agent.api.views.services import Services
@@ -190,14 +190,16 @@ class Facade:
         forecast = VoteForecast()
         if plan_request.event in {"node-lost", "leave"}:
             forecast = forecast_departure(self._agent.node, NodeId(plan_request.name), boottime_ms())
-        simulation = await self._services.planner.simulate(to_incident(plan_request))
-        return plan_report(
+        planner, incident = self._services.planner, to_incident(plan_request)
+        simulation = await planner.simulate(incident)
+        report = plan_report(
             plan_request.event,
             plan_request.name,
             simulation,
             forecast.remarks,
             quorum_loss=forecast.quorum_loss,
         )
+        return with_readiness(report, self.status(), await planner.check_targets(incident))
 
     async def forecast_votes(self, text: str, name: str) -> VoteForecast:
         """Return the effect on the votes of applying the configuration `text`, from the file `name`."""

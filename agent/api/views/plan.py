@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from msgspec import structs
+
 from agent.api.analysis.timeline import TimedStep, action_steps, steps_until_owned
-from agent.api.reports import EventView, PlannedHierarchy, PlanReport, PlanStep, PlanWanted
+from agent.api.reports import EventView, PlannedHierarchy, PlanReport, PlanStep, PlanWanted, StatusReport
 from agent.api.views.events import event_view
 from agent.core.effects import Notice
 from agent.core.enums import Action
@@ -56,6 +58,23 @@ def plan_report(
         quorum_loss=quorum_loss,
         hierarchies=[_planned_hierarchy(course, events, simulation) for course in simulation.courses],
     )
+
+
+def with_readiness(report: PlanReport, status: StatusReport, unready_target: str) -> PlanReport:
+    """Add to a plan what is known against the nodes that would take over, which the simulation ignores.
+
+    `unready_target` is the result of a fresh check of their access to AWS.
+    """
+    targets = {(item.hierarchy, item.after) for item in report.hierarchies if item.after != item.before}
+    remarks = [
+        f"{node} was not ready for {hierarchy.name} at its last check, so its takeover may fail: {problem}. "
+        f"See `kage ready {hierarchy.name}`."
+        for hierarchy in status.hierarchies
+        for node, view in hierarchy.nodes.items()
+        for problem in view.shortfalls
+        if (hierarchy.name, node) in targets and problem not in unready_target
+    ]
+    return structs.replace(report, unready_target=unready_target, remarks=[*remarks, *report.remarks])
 
 
 def _assumptions(simulation: SimulationResult) -> list[str]:

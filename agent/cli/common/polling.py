@@ -10,7 +10,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from agent.api.analysis.lookup import find_hierarchy
-from agent.api.analysis.verdict import reason_text, recommended_steps, verdict_headline, verdict_sentence
+from agent.api.analysis.verdict import (
+    failed_on,
+    reason_text,
+    recommended_steps,
+    verdict_headline,
+    verdict_sentence,
+)
 from agent.api.client import AgentClient
 from agent.api.errors import Unreachable
 from agent.api.reports import HierarchyView
@@ -82,13 +88,17 @@ def moved_to(node: str, before: HierarchyView) -> Goal:
         if observation.reached or hierarchy.term <= before.term or node not in hierarchy.nodes:
             return observation
         failed, phase = f"the switchover to {node} failed", _phase(hierarchy, origin)
+        cause = hierarchy.nodes[node].why_not or f"{node} did not take over"
         if hierarchy.owner == origin and phase == "running":
-            cause = hierarchy.nodes[node].why_not or f"{node} did not take over"
             text = f"{failed} and was rolled back; {hierarchy.name} is in service on {origin} again"
-            return Observation(text=f"{text}. Cause: {cause}", rolled_back=True)
+            return Observation(text=f"{text}. Cause: {cause}{_recovery(hierarchy, node)}", rolled_back=True)
         is_returning = phase == "starting" or _phase(hierarchy, node) == "stopping"
         if not observation.blocker or (is_returning and is_making_progress(hierarchy)):
             return Observation()
+        if hierarchy.owner == origin and describe_failure(hierarchy):
+            text = f"{failed}, and so did the rollback to {origin}; {hierarchy.name} is down"
+            causes = f"{cause}; {observation.blocker}"
+            return Observation(blocker=f"{text}. Causes: {causes}{_recovery(hierarchy, origin)}")
         return Observation(blocker=f"{failed}: {observation.blocker}")
 
     return evaluate
@@ -205,6 +215,12 @@ def _describe_delay(hierarchy: HierarchyView, seen_from: str) -> str:
 
 def _phase(hierarchy: HierarchyView, node: str) -> str:
     return hierarchy.nodes[node].phase if node in hierarchy.nodes else "unknown"
+
+
+def _recovery(hierarchy: HierarchyView, node: str) -> str:
+    """Return a sentence to append that tells how to clear a failure on `node`, or "" if there is none."""
+    tags = failed_on(hierarchy, node)
+    return f". After you fix the problem, run: kage recover {tags[0]}" if tags else ""
 
 
 def _stop_failure(hierarchy: HierarchyView) -> str:

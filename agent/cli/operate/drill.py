@@ -38,7 +38,7 @@ from agent.api.reports import (
 )
 from agent.api.reports.drills import DRILL_HOLD_MS
 from agent.cli import exits
-from agent.cli.common.polling import POLL_INTERVAL_S, Observation, in_service_on, wait
+from agent.cli.common.polling import POLL_INTERVAL_S, Goal, Observation, in_service_on, moved_to, wait
 from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, OutageProbe
 from agent.cli.operate.plan import plan_page
 from agent.cli.show.timeline import bar_chart
@@ -77,13 +77,14 @@ def drill(options: Namespace) -> int:
         screen.show(plan_page(plan, width=screen.width, bar="░" if screen.terminal else "-"))
     if not options.yes and not _confirm(client, plan):
         return exits.REFUSED
-    start_time = client.status().time
+    before = client.status()
+    start_time = before.time
     with probe or nullcontext():
         response = client.drill(_drill_request(options, node))
         if not response.accepted:
             print_error(f"refused: {response.text}", "`kage status` shows the current state")
             return exits.REFUSED
-        results = _await_results(client, options, plan, start_time)
+        results = _await_results(client, options, plan, before)
         if probe is not None:
             probe.wait_until_reachable(options.timeout / 1_000)
     if options.back:
@@ -147,6 +148,8 @@ def _refusal_reason(plan: PlanReport, probe: OutageProbe | None, *, force: bool)
         return plan.refused
     if plan.quorum_loss and not force:
         return f"{plan.quorum_loss}. Bring the missing voters back first, or add --force to continue anyway"
+    if plan.unready_target and not force:
+        return f"{plan.unready_target}. Fix the problem first, or add --force to continue anyway"
     for planned in plan.hierarchies:
         if planned.after is None and planned.before is not None and not plan.quorum_loss:
             return f"{planned.hierarchy} would stay out of service: {planned.why_not}"
@@ -181,10 +184,19 @@ def _confirm(client: AgentClient, plan: PlanReport) -> bool:
     return False
 
 
+def _goal(event: str, planned: PlannedHierarchy, before: StatusReport) -> Goal:
+    """Return the goal of a drill for one hierarchy. Only a switchover can end in a rollback."""
+    hierarchy = find_hierarchy(before, planned.hierarchy)
+    if event == "in-service" and planned.after is not None and hierarchy is not None:
+        return moved_to(planned.after, hierarchy)
+    return in_service_on(planned.after)
+
+
 def _await_results(
-    client: AgentClient, options: Namespace, plan: PlanReport, start_time: float
+    client: AgentClient, options: Namespace, plan: PlanReport, before: StatusReport
 ) -> list[DrilledHierarchy]:
     """Wait until each hierarchy affected by a drill runs on its planned node, and return the results."""
+    start_time = before.time
     affected, timeout_s = _affected_hierarchies(plan), options.timeout / 1_000
     with ProgressLine(
         enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
@@ -194,7 +206,7 @@ def _await_results(
             wait(
                 client,
                 item.hierarchy,
-                in_service_on(item.after),
+                _goal(plan.event, item, before),
                 timeout_s=timeout_s,
                 on_progress=progress.update,
             )

@@ -49,7 +49,7 @@ def _show(options: Namespace, report: PlanReport) -> int:
 
 def _needs_force(report: PlanReport) -> bool:
     """Return whether the plan is for a command that is refused without `--force`."""
-    return bool(report.quorum_loss) and report.event != "node-lost"
+    return bool(report.quorum_loss or report.unready_target) and report.event != "node-lost"
 
 
 def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
@@ -68,9 +68,11 @@ def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
             f"measured: {', '.join(dict.fromkeys(estimated))}."
         )
         page += [Row(), Row((Cell(text, "dim"),))]
-    if report.quorum_loss:
+    for warning in filter(None, (report.quorum_loss, report.unready_target)):
         advice = " The command is refused without --force." if _needs_force(report) else ""
-        page += [Row(), Row((Cell(f"warning: {report.quorum_loss}.{advice}", "bold red"),))]
+        if warning == report.unready_target and not advice:
+            advice = " The takeover may fail, and the outage would then last longer than predicted."
+        page += [Row(), Row((Cell(f"warning: {warning}.{advice}", "bold red"),))]
     if report.remarks:
         page += [Row(), *(Row((Cell(remark),)) for remark in report.remarks)]
     return page[1:] or [Row((Cell("No hierarchies are configured.", "dim"),))]

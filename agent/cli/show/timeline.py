@@ -54,7 +54,8 @@ def timelines_page(timelines: Sequence[TimelineReport], *, width: int, bar: str)
 def _heading(timeline: TimelineReport) -> list[Row]:
     started = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timeline.start_time))
     style, catalogue = "green" if timeline.complete else "bold red", texts(language())
-    cause = message(f"cause-{timeline.cause}", hierarchy=timeline.hierarchy, node=timeline.node)
+    kind = "rollback" if timeline.rollback else timeline.cause
+    cause = message(f"cause-{kind}", hierarchy=timeline.hierarchy, node=timeline.node)
     total = catalogue.render(
         message("timeline-complete" if timeline.complete else "timeline-open", ms=timeline.total_ms)
     )

@@ -17,7 +17,7 @@ export function Bars({ steps, total, totalLabel, expected, minScaleMs = 1 }) {
 }
 
 export function Timeline({ timeline, level = 2 }) {
-  const heading = t(`cause-${timeline.cause}`, { node: timeline.node, name: timeline.hierarchy });
+  const heading = t(`cause-${timeline.rollback ? "rollback" : timeline.cause}`, { node: timeline.node, name: timeline.hierarchy });
   return html`<section class="move"><div class="bar-head">${level === 2 ? html`<h2>${heading}</h2>` : html`<h3>${heading}</h3>`}<p class="soft">${day(timeline.start_time)} ${clock(timeline.start_time)}</p></div>
     <${Bars} steps=${timeline.steps} total=${timeline.total_ms} totalLabel=${timeline.complete ? "total" : "so-far"} /></section>`;
 }

@@ -57,6 +57,7 @@ export function Predictions({ plan }) {
   if (plan.unknown) return html`<${Prediction} plan=${plan} />`;
   return html`${plan.hierarchies.map((prediction) => html`<section key=${prediction.hierarchy}><h3>${prediction.hierarchy}</h3>
     ${prediction.out_ms || (prediction.before && !prediction.after) ? html`<${Prediction} plan=${prediction} />` : html`<p class="lead">${t("plan-no-outage")}</p>${prediction.steps.length > 0 && html`<${Bars} steps=${prediction.steps} total=${Math.max(...prediction.steps.map((step) => step.start_ms + step.length_ms))} totalLabel="in-all" expected /><${EstimatedSteps} steps=${prediction.steps} />`}`}</section>`)}
+    ${plan.unready_target && html`<p class="remark" lang="en">${plan.unready_target}</p>`}
     ${plan.remarks.length > 0 && html`<ul class="remarks" lang="en">${plan.remarks.map((remark) => html`<li key=${remark}>${remark}</li>`)}</ul>`}`;
 }
 

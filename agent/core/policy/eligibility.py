@@ -37,7 +37,7 @@ def ineligibility_reason(context: NodeContext, name: HierarchyId, at: Instant) -
     if replica_trust(context, name, at) is Trust.IN_SYNC and (reason := out_of_sync_reason(context, name)):
         return reason
     if (failed := active_failure(context, name, at)) is not None and _has_live_peer(context, name):
-        return f"{failed.tag} failed on the node: {failed.why}"
+        return f"{failed.tag} failed on {context.state.me}: {failed.why}"
     return _self_fence_reason(context, name, at) or tracking.ineligibility_reason(machine)
 
 

@@ -136,7 +136,11 @@ def _hand_over(
     name = machine.spec.name
     record_failure(context, failure)
     machine.state.leaving = PendingRelease(successor=to)
-    text = message("failing-over", to=str(to), why=reason)
+    text = (
+        message("rolling-back", to=str(to), why=reason)
+        if to is not None and to == rollback.target(context, machine, at)
+        else message("failing-over", to=str(to), why=reason)
+    )
     notice = notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text, hierarchy=name)
     return [context.authority.persist(), notice, *machine.set_goal(Goal.DOWN, at)]
 
@@ -340,7 +344,7 @@ def _roll_back(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
     cause = machine.state.resources[tag].unknown_why
     why = f"restore: no result within {overdue.limits.restore_ms / 1_000:g} s: {cause}"
     failure = Failure(hierarchy=machine.spec.name, tag=tag, until=until, why=why)
-    reason = message("move-rolled-back", what=tag, why=why)
+    reason = message("about", what=tag, why=why)
     return _hand_over(context, machine, failure, at, to=origin, reason=reason)
 
 

@@ -129,7 +129,7 @@ def test_running_action_and_failure_are_reported_on_both_nodes(cluster: Loopback
     for agent in (a, b):
         wait_until(partial(is_ineligible, agent, "b"))
         on_b = status(agent).hierarchies[0].nodes["b"]
-        assert on_b.why_not.startswith("web failed on the node: restore: ")
+        assert on_b.why_not.startswith("web failed on b: restore: ")
 
 
 def test_lost_peer_is_reported_dead_with_unknown_resource_states(cluster: Loopback) -> None:

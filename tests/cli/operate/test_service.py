@@ -10,9 +10,10 @@ import re
 import pytest
 from msgspec import structs
 
-from agent.api.reports import AnswerReport, HierarchyView, ResourceOnNode, WaitView
+from agent.api.reports import AnswerReport, HierarchyView, PlannedHierarchy, ResourceOnNode, WaitView
 from agent.cli.common import polling
 from agent.cli.common.polling import Goal, Observation, in_service_on, out_of_service, recovered
+from agent.cli.operate import drill
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
 from tests.api.example_reports import hierarchy, resources, status
@@ -322,6 +323,13 @@ def test_failed_switchover_waits_for_rollback_and_reports_it() -> None:
     assert outcome.rolled_back
     assert "the switchover to db-02 failed and was rolled back" in outcome.text
     assert "Cause: cyde_5_0 failed" in outcome.text
+    failed_there = hierarchy("db-01", why_not=why_not, tree=resources("ISP", OSF))
+    assert "run: kage recover " in goal(later(failed_there, 2)).text
+    failed_twice = hierarchy("db-01", ("starting", "stopped"), why_not=why_not, tree=resources(OSF, OSF))
+    blocker = goal(later(failed_twice, 2)).blocker
+    assert "and so did the rollback to db-01; groupware is down. Causes: cyde_5_0 failed; " in blocker
+    planned = PlannedHierarchy(hierarchy="groupware", before="db-01", after="db-02", out_ms=1)
+    assert drill._goal("in-service", planned, status(ON_DB_01))(later(failed_there, 2)).rolled_back
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ def test_failed_takeover_is_rolled_back_and_not_retried_until_cleared(
     assert "/mnt/DIR1" not in cluster.machines["db-02"].run("cat", "/proc/self/mounts").split()
     refused = cluster.api("db-01").bring_in_service(HIERARCHY, "db-02")
     assert not refused.accepted
-    assert "cyde_5_0 failed on the node" in refused.text
+    assert "cyde_5_0 failed on db-02" in refused.text
 
     cluster.clear_faults()
     cluster.kage("db-01", "recover", "cyde_5_0")

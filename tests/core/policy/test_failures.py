@@ -132,7 +132,7 @@ def test_failure_record_survives_agent_restart() -> None:
     world.crash(A)
     world.start(A)
     world.run(2_000)
-    assert "cyss_cbgrn failed on the node" in ineligibility(world, A)
+    assert "cyss_cbgrn failed on db-01" in ineligibility(world, A)
 
 
 def test_recover_command_clears_failures_immediately() -> None:

@@ -75,7 +75,7 @@ def test_switchover_to_ineligible_node_is_rejected_with_reason() -> None:
     request = world.command(B, bring_in_service(A))
     world.run(100)
     assert not world.answers[request].accepted
-    assert "db-01 cannot take over groupware: cyde_5_0 failed on the node" in world.answers[request].text
+    assert "db-01 cannot take over groupware: cyde_5_0 failed on db-01" in world.answers[request].text
     assert "kage recover cyde_5_0" in world.answers[request].text
 
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from agent.api.analysis.timeline import Releases, timelines
+from agent.api.views.events import event_view
+from agent.cli.show.timeline import timelines_page
 from agent.core.enums import Action, Switchback
 from agent.core.events import SwitchbackCleared
 from agent.core.ids import NodeId
 from agent.core.model import Hierarchy, Limits
+from agent.storage.notice_log import LoggedNotice
 from tests.core.reference import CYDE, GROUPWARE, IP, A, B, bring_in_service, groupware, running
 from tests.simulated.script import FAILS, UNANSWERED, ScriptedResult
 from tests.simulated.world import World
@@ -32,7 +36,19 @@ def test_switchover_rolls_back_after_restore_timeout_without_result() -> None:
     assert world.in_service(GROUPWARE) == []
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
     assert world.occupied(GROUPWARE) == [A]
-    assert any("is rolled back" in notice.text for _, _, notice in world.notices)
+    assert any("Rolling back" in notice.text for _, _, notice in world.notices)
+
+
+def test_timeline_shows_return_after_failed_start_as_rollback() -> None:
+    world = running(groupware())
+    world.script.always(B, IP, Action.RESTORE, FAILS)
+    world.command(A, bring_in_service(B))
+    world.run(10_000)
+    events = [event_view(LoggedNotice(0, at / 1_000, node, notice)) for at, node, notice in world.notices]
+    back, first = timelines([event for event in events if event.node == A], 2, Releases(events))
+    assert (back.rollback, first.rollback) == (True, False)
+    heading = timelines_page([back], width=100, bar="#")[0]
+    assert "Rollback of groupware to db-01" in repr(heading)
 
 
 def test_rollback_is_not_rolled_back() -> None:

@@ -6,7 +6,9 @@ from ipaddress import ip_network
 
 import pytest
 
+from agent.aws import AwsError, AwsFault
 from recovery_kits.aws import dry_run
+from recovery_kits.aws.errors import to_finding
 from tests.aws_server import AwsServer, World, throttle
 from tests.kits.fault_rules import unauthorized
 from tests.kits.route.harness import Node, operations, targets
@@ -53,3 +55,8 @@ def test_validate_limits_dry_runs_and_notes_the_rest(
     assert "only the first 1 of 2 replace_route calls" in finding.problem
     dry_runs = [call.operation for call in aws_server.control.journal()[seen:] if call.dry_run]
     assert sorted(dry_runs) == ["ec2:CreateRoute", "ec2:ReplaceRoute"]
+
+
+def test_network_error_remedy_names_what_to_check() -> None:
+    error = AwsError(AwsFault.NETWORK, "DescribeRouteTables", "ConnectTimeoutError", text="timed out")
+    assert "route, security group, VPC endpoint" in to_finding(error, "`route_tables`").remedy
