@@ -226,13 +226,16 @@ class AgentClient:
         """Return the text of the active configuration on `node`."""
         return self._get(f"/v1/config/nodes/{_path_segment(node)}", ConfigText)
 
-    def depart(self, *, keep_quorum: bool = False, check_targets: bool = False) -> AnswerReport:
+    def depart(
+        self, *, keep_quorum: bool = False, check_targets: bool = False, keep_services: bool = False
+    ) -> AnswerReport:
         """Make the agent hand over or stop all its services, because its host is about to stop.
 
         With `keep_quorum`, the agent refuses if the cluster would lose quorum without this node.
-        With `check_targets`, it refuses if no node would take over, or if that node has no access to AWS.
+        With `check_targets`, it refuses if a node that would take over has no access to AWS.
+        With `keep_services`, it refuses if no node would take over a running hierarchy.
         """
-        flags = {"keep_quorum": keep_quorum, "check_targets": check_targets}
+        flags = {"keep_quorum": keep_quorum, "check_targets": check_targets, "keep_services": keep_services}
         body = {key: True for key, is_set in flags.items() if is_set}
         return self._command("/v1/depart", msgspec.json.encode(body) if body else None)
 

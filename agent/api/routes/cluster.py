@@ -69,8 +69,8 @@ class DepartureBody(msgspec.Struct, forbid_unknown_fields=True):
     """The optional request body to make this node leave the cluster."""
 
     keep_quorum: bool = False  # Reject the request if the cluster would lose quorum without this node.
-    # Reject the request if no node would take over a running hierarchy, or that node has no access to AWS.
-    check_targets: bool = False
+    check_targets: bool = False  # Reject the request if a node that would take over has no access to AWS.
+    keep_services: bool = False  # Reject the request if no node would take over a running hierarchy.
 
 
 class InServiceBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -235,7 +235,7 @@ class ClusterEndpoints:
         if body.check_targets and (reason := await self._await_with_timeout(self._core.check_successors())):
             return command_response(_unready_target(reason))
         return command_response(
-            self._core.depart(keep_quorum=body.keep_quorum, keep_services=body.check_targets)
+            self._core.depart(keep_quorum=body.keep_quorum, keep_services=body.keep_services)
         )
 
     async def in_service(self, request: Request) -> Response:

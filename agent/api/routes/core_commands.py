@@ -45,7 +45,10 @@ class CoreCommands:
         if loss and keep_quorum:
             return AnswerReport(accepted=False, text=loss)
         if keep_services and (outages := self._describe_outages()):
-            text = f"{outages}. Nothing was stopped. Fix that first, or add --force to accept the outage"
+            text = (
+                f"{outages}. Nothing was stopped. Fix that first, or omit "
+                "--require-handover to accept the outage"
+            )
             return AnswerReport(accepted=False, text=text)
         if loss:
             context.emit(Kind.DEPARTING, Severity.WARNING, message("leaves-without-quorum", why=loss))

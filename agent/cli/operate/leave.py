@@ -2,7 +2,8 @@
 
 kagemusha-shutdown.service runs the command when systemd shuts the host down. The node does not take over any
 hierarchy until its agent is restarted. Without `--force`, the command refuses to cost the cluster its quorum,
-to leave a hierarchy down that should switch over, or to hand one to a node that has no access to AWS.
+or to hand a hierarchy to a node that has no access to AWS. With `--require-handover`, it also refuses to stop
+a hierarchy that no other node would take over.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ def leave(options: Namespace) -> int:
     before = client.status()
     owned = [hierarchy.name for hierarchy in before.hierarchies if hierarchy.owner == before.node]
     is_forced = options.force or _is_stop_command()
-    response = client.depart(keep_quorum=True, check_targets=not is_forced)
+    response = client.depart(
+        keep_quorum=True, check_targets=not is_forced, keep_services=options.require_handover
+    )
     if not response.accepted:
         if not is_forced:
             return _report_refusal(response.text, json=options.json)

@@ -7,6 +7,7 @@ from argparse import ArgumentParser
 from agent.cli.parser.builder import (
     CommandGroup,
     add_force_move,
+    add_force_quorum,
     add_hierarchy,
     add_hierarchy_or_all,
     add_timeout,
@@ -109,13 +110,16 @@ def _leave(commands: CommandGroup) -> None:
         "operate.leave:leave",
         "move everything that runs on this node to other nodes, before the host is shut down",
     )
-    parser.add_argument(
-        "--force",
-        action="store_true",
-        help="continue even if the cluster would lose quorum, a running hierarchy would stay down, or a node "
-        "that takes over has no access to AWS",
-    )
+    add_force_quorum(parser, moves=True)
     add_timeout(parser, "5min")
+    parser.add_argument(
+        "--require-handover",
+        action="store_true",
+        help=(
+            "stop nothing if a running hierarchy that should switch over "
+            "would stay down, unless --force is given"
+        ),
+    )
 
 
 def _maintenance(commands: CommandGroup) -> None:

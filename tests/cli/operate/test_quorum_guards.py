@@ -67,28 +67,28 @@ def test_adding_a_node_reports_fault_tolerance_and_needs_force_to_lose_quorum() 
 @pytest.mark.parametrize(
     ("target", "reason"), [("app", "kage maintenance off app"), ("b", "no other node is eligible")]
 )
-def test_leave_needs_force_if_a_running_hierarchy_would_stay_down(target: str, reason: str) -> None:
+def test_require_handover_refuses_if_a_running_hierarchy_would_stay_down(target: str, reason: str) -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(cluster_toml("abc", hierarchies={"app": "ab"}))
         owner = cluster["a"]
         assert (await cluster["b"].kage("maintenance", "on", target, "--for", "2h")).code == 0
         await asyncio.sleep(3)
-        result = await owner.kage("leave")
+        result = await owner.kage("leave", "--require-handover")
         assert (result.code, reason in " ".join(result.stderr.split())) == (1, True)
         await asyncio.sleep(3)
         assert cluster.hosts_running("app-db") == ["a"]
-        assert (await owner.kage("leave", "--force")).code == 0
+        assert (await owner.kage("leave")).code == 0
         assert not cluster.hosts_running("app-db")
 
     simulate(scenario)
 
 
-def test_leave_needs_no_force_for_a_hierarchy_that_is_configured_to_stop() -> None:
+def test_require_handover_accepts_a_hierarchy_that_is_configured_to_stop() -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         text = cluster_toml("abc", hierarchies={"app": "a"})
         await cluster.start(text.replace("[hierarchy.app]", '[hierarchy.app]\non_shutdown = "stop"'))
         await asyncio.sleep(3)
-        assert (await cluster["a"].kage("leave")).code == 0
+        assert (await cluster["a"].kage("leave", "--require-handover")).code == 0
         assert not cluster.hosts_running("app-db")
 
     simulate(scenario)
