@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from agent.arbiters.conditional import PROBE_DOCUMENT, WRITE_SHARE, ConditionalArbiter
+from agent.arbiters.conditional import MAX_REQUESTS, PROBE_DOCUMENT, WRITE_SHARE, ConditionalArbiter
 from agent.arbiters.dynamodb import DynamoDbStore
 from agent.arbiters.s3 import S3Store
 from agent.aws import AwsSession
@@ -12,6 +12,10 @@ from agent.config.schema.arbiter import ArbiterParameters, DynamoDbParameters, S
 from recovery_kits.contract import Permission
 
 MIN_TIMEOUT_S, MAX_TIMEOUT_S = 0.2, 5.0  # The bounds of a call's timeout, regardless of `dead_after`.
+MAX_HIERARCHIES = 50  # With up to this many hierarchies, no request waits for a thread during an outage.
+# A hierarchy sends up to `MAX_REQUESTS` requests per call timeout. An abandoned request holds its thread
+# while it connects and while it waits for the response, which is for up to two such timeouts.
+MAX_THREADS = MAX_HIERARCHIES * MAX_REQUESTS * 2
 
 
 def call_timeout_s(dead_after_ms: int) -> float:
@@ -55,6 +59,7 @@ def open_arbiter(
         read_timeout_ms=max_ms,
         precede=thread_setup,
         keep_connected=keep_connected,
+        threads=MAX_THREADS,
     )
     match parameters:
         case DynamoDbParameters():

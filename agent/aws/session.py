@@ -6,7 +6,7 @@ Invariants:
 - No call keeps its caller waiting beyond its timeout, even if the worker thread hangs (on a response
   that arrives very slowly, for example). A hung thread holds its slot until it finishes.
 - The timeouts of a service grow after one has expired (see `agent.aws.timeouts`).
-- At most `THREADS` calls are in flight. A caller that gets no free slot before its timeout receives an error.
+- At most `threads` calls are in flight. A caller that gets no free slot before its timeout receives an error.
 - Each client is created once. Concurrent callers wait for the same worker thread to create it.
 - The session does not retry failed calls, except for one throttled page of a list, because only the caller
   knows whether it is still allowed to act.
@@ -88,6 +88,7 @@ class AwsSession:
         precede: Callable[[], None] | None = None,
         lease_ms: int = 0,
         keep_connected: bool = False,
+        threads: int = THREADS,
     ) -> None:
         """Create a session for `region`, or for this instance's region if that is None.
 
@@ -105,6 +106,8 @@ class AwsSession:
 
         The read timeout can grow to `lease_ms`, and at least to four times its configured value. With
         `keep_connected`, each client reopens its connection when the endpoint closes it.
+
+        `threads` limits the concurrent calls. Threads and connections are created only as calls need them.
         """
         self._name = INVALID_SESSION_NAME_CHARS.sub("-", name)[:MAX_SESSION_NAME_LENGTH]
         self._buckets = {
@@ -118,13 +121,13 @@ class AwsSession:
         self._connect_s, self._read_s = connect_timeout_ms / 1_000, read_timeout_ms / 1_000
         max_factor = max(lease_ms / read_timeout_ms, MIN_GROWTH_LIMIT)
         self._scales = defaultdict[str, TimeoutScale](lambda: TimeoutScale(max_factor))  # by API
-        self._keep_connected = keep_connected
-        self._threads = self._call_threads = ThreadPoolExecutor(THREADS, thread_name_prefix="aws")
+        self._keep_connected, self._max_calls = keep_connected, threads
+        self._threads = self._call_threads = ThreadPoolExecutor(threads, thread_name_prefix="aws")
         if precede is not None:
             self._call_threads = ThreadPoolExecutor(
-                THREADS, thread_name_prefix="aws-first", initializer=precede
+                threads, thread_name_prefix="aws-first", initializer=precede
             )
-        self._slots = asyncio.Semaphore(THREADS)
+        self._slots = asyncio.Semaphore(threads)
         self._in_flight: set[asyncio.Future[Any]] = set()
         self._identity_lock = asyncio.Lock()
         self._clients: dict[ClientKey, Client] = {}
@@ -342,7 +345,7 @@ class AwsSession:
 
         service, role = key
         limits = CallLimits(
-            connect_timeout_s=self._connect_s, read_timeout_s=self._read_s, connections=THREADS
+            connect_timeout_s=self._connect_s, read_timeout_s=self._read_s, connections=self._max_calls
         )
         client = Client(service, region, self._credentials(role, region, limits), limits)
         if self._keep_connected:
@@ -427,7 +430,8 @@ class AwsSession:
             text = (
                 f"no response within {timeout_s or 0:g} s"
                 if sent
-                else f"the request was not sent because {THREADS} earlier AWS calls are still in progress"
+                else f"the request was not sent because {self._max_calls} earlier AWS calls "
+                "are still in progress"
             )
             raise AwsError(AwsFault.NETWORK, operation, "TimedOut", text=text, role=role) from error
 
