@@ -60,7 +60,7 @@ async def blocking_findings(
 ) -> list[tuple[Tag, Finding]]:
     """Validate the resources `tags` and their `probes`, and return the findings that block an action."""
     found = await validation_findings(cluster, kits, tags, active, probes=probes)
-    return [(tag, finding) for tag, finding in found if finding.certain]
+    return [(tag, finding) for tag, finding in found if finding.certain and not finding.note]
 
 
 async def validation_findings(
@@ -74,7 +74,8 @@ async def validation_findings(
     """Validate the resources `tags` and their `probes`, and return the certain and the uncertain findings.
 
     Omit findings about anything that an inactive dependency provides, such as a script on a filesystem that
-    is not mounted on this node. No dependency provides access to AWS.
+    is not mounted on this node. No dependency provides access to AWS. The only notes in the result are
+    those about access that remains unproved.
     """
     local_tags = [tag for tag in tags if tag in kits]
     found = await asyncio.gather(*(_validate(tag, kits[tag], probes.get(tag)) for tag in local_tags))
@@ -170,7 +171,7 @@ async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None) -> list[Findin
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):
             findings = [*await kit.validate(), *(await probe.validate() if probe else ())]
-            return [finding for finding in findings if not finding.note]
+            return [finding for finding in findings if finding.access or not finding.note]
     except (KitError, TimeoutError) as error:
         reason = str(error) or "the check timed out"
         _log.info("Cannot validate the resource %s on this host: %s", tag, reason)

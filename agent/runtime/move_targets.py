@@ -139,4 +139,4 @@ class MoveTargets:
         cluster = self._node.state.cluster
         tags = [tag for spec in cluster.hierarchies if spec.name == name for tag in self._aws_tags(spec)]
         found = await validation_findings(cluster, self._kits(), tags, active=())
-        return [f"{tag}: {finding.problem}" for tag, finding in found if finding.access]
+        return [f"{tag}: {finding.problem}" for tag, finding in found if finding.access and not finding.note]

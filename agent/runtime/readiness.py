@@ -78,7 +78,7 @@ class StandbyCheck(msgspec.Struct, frozen=True, omit_defaults=True):
     shortfalls: list[Shortfall]
     compared_with: str = ""  # the owner, or "" if the check was inconclusive
     why_not: str = ""  # the reason why the check was inconclusive
-    unproved: list[str] = msgspec.field(default_factory=list)  # the permissions that no dry run can prove
+    unproved: list[str] = msgspec.field(default_factory=list)  # the permissions that no dry run has proved
 
 
 class _Fingerprint(msgspec.Struct, frozen=True):
@@ -225,7 +225,9 @@ class Readiness:
             validation_findings(cluster, kits, tags, active, probes=self._probes()),
             self._compare(owner, spec.name, arriving),
         )
-        found: list[tuple[str, Finding]] = [*validated, *compared]
+        unproved = [(tag, note) for tag in tags for note in unproved_access(kits[tag])]
+        unproved += [(tag, finding) for tag, finding in validated if finding.note]
+        found: list[tuple[str, Finding]] = [*(pair for pair in validated if not pair[1].note), *compared]
         if owner is not None:
             found += self._check_addresses(tags, owner)
         shortfalls = [
@@ -250,7 +252,7 @@ class Readiness:
             shortfalls,
             compared_with="" if doubts else owner or "",
             why_not="; ".join(doubts),
-            unproved=[_describe_doubt(tag, note) for tag in tags for note in unproved_access(kits[tag])],
+            unproved=list(starmap(_describe_doubt, unproved)),
         )
 
     async def _compare(
@@ -353,6 +355,8 @@ class Readiness:
             return
         self._reported[name] = current
         kind, severity, text = Kind.STANDBY_READY, Severity.INFO, message("ready")
+        if result.unproved:
+            text = message("ready-unproved", hierarchy=name, why="; ".join(result.unproved))
         if current:
             kind, severity = Kind.STANDBY_NOT_READY, Severity.WARNING
             first, *others = shortfalls

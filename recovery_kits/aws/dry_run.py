@@ -31,6 +31,7 @@ async def denied_changes(aws: Aws, changes: Iterable[Change]) -> list[Finding]:
             "because more could exhaust EC2's rate limit",
             "prove the other permissions with a switchover",
             note=True,
+            access=True,
         )
         for operation, group in by_operation.items()
         if len(group) > MAX_DRY_RUNS_PER_OPERATION

@@ -139,4 +139,5 @@ class Finding:
     # The category of the faulty or missing object. None means any category in the kit's `looks_at`.
     of: Part | None = None
     # True if AWS denied a request or did not respond. This prevents a planned move to the node.
+    # Together with `note`, it names access that remains unproved, which `kage ready` shows.
     access: bool = False

@@ -14,6 +14,7 @@ from agent.cli.operate import plan
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService
+from agent.executor.preflight import blocking_findings
 from agent.runtime import move_targets, readiness
 from recovery_kits.contract import Finding, Permission
 from recovery_kits.generic import GenericKit
@@ -164,3 +165,24 @@ async def test_switchback_is_postponed_until_target_has_access(
         assert runs(b)
         findings.clear()
         await until(lambda: runs(a))
+
+
+@on_loop
+async def test_unproved_access_is_named_and_blocks_nothing(
+    tmp_path: Path, text: str, findings: Findings
+) -> None:
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        findings["b"] = [NO_RESPONSE]
+        await b.agent.readiness.check()
+        findings["b"] = [
+            Finding("5 tables are not dry-run", "switch over", note=True, access=True),
+            Finding("another note", "ignore it", note=True),
+        ]
+        (check,) = await b.agent.readiness.check()
+        assert check.unproved == ["web: 5 tables are not dry-run (switch over)"]
+        assert "web" not in [shortfall.about for shortfall in check.shortfalls]
+        assert check.unproved[0] in notices_of_kind(b.agent, "standby-ready")[-1].text
+        assert await a.agent.context.check_target(NAME, PEER) == ""
+        kits = b.agent._kits.kits
+        assert await blocking_findings(b.node_context.state.cluster, kits, kits, ()) == []

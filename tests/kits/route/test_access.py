@@ -51,7 +51,7 @@ def test_validate_limits_dry_runs_and_notes_the_rest(
     monkeypatch.setattr(dry_run, "MAX_DRY_RUNS_PER_OPERATION", 1)
     seen = len(operations(aws_server))
     finding, _ = db_02.validate(destination=ip_network("10.3.0.0/24"))
-    assert (finding.note, finding.access) == (True, False)
+    assert (finding.note, finding.access) == (True, True)
     assert "only the first 1 of 2 replace_route calls" in finding.problem
     dry_runs = [call.operation for call in aws_server.control.journal()[seen:] if call.dry_run]
     assert sorted(dry_runs) == ["ec2:CreateRoute", "ec2:ReplaceRoute"]
