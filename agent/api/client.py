@@ -7,6 +7,7 @@ A command that the agent declines raises nothing: it returns an `AnswerReport` w
 
 from __future__ import annotations
 
+import copy
 import http.client
 import os
 import socket
@@ -54,6 +55,7 @@ from agent.system.instance_lock import is_restarting
 T = TypeVar("T")
 
 TIMEOUT_S = 15.0  # Longer than the server's request timeout, so that the server's error arrives first.
+TARGET_CHECK_S = 60.0  # the additional time for a command that first checks the target of a planned move
 LARGEST_ANSWER_BYTES = 16 * 1024 * 1024
 
 
@@ -205,7 +207,7 @@ class AgentClient:
 
     def drill(self, wanted: PlanWanted) -> AnswerReport:
         """Start a drill, which causes the given event, such as the loss of a node, in the live cluster."""
-        return self._command("/v1/drills", msgspec.json.encode(wanted))
+        return self._command("/v1/drills", msgspec.json.encode(wanted), checks_target=True)
 
     def keep_drill(self, report: DrillReport) -> DrillReport:
         """Store a drill's report on the local node and record its results in the event log.
@@ -237,7 +239,9 @@ class AgentClient:
         """
         flags = {"keep_quorum": keep_quorum, "check_targets": check_targets, "keep_services": keep_services}
         body = {key: True for key, is_set in flags.items() if is_set}
-        return self._command("/v1/depart", msgspec.json.encode(body) if body else None)
+        return self._command(
+            "/v1/depart", msgspec.json.encode(body) if body else None, checks_target=check_targets
+        )
 
     def bring_in_service(
         self,
@@ -259,7 +263,11 @@ class AgentClient:
         flags = {"ignore_order": ignore_order, "use_local_config": use_local_config, "force": force}
         override = {key: True for key, is_set in flags.items() if is_set}  # An older agent rejects the keys.
         body = msgspec.json.encode({"node": node, "owner_is_off": owner_is_off, **override})
-        return self._command(f"/v1/hierarchies/{_path_segment(name)}/in-service", body)
+        return self._command(
+            f"/v1/hierarchies/{_path_segment(name)}/in-service",
+            body,
+            checks_target=node is not None and not force,
+        )
 
     def take_out_of_service(self, name: str, *, with_all: bool = False) -> AnswerReport:
         """Stop a hierarchy, given by its name or one of its resource tags, and keep it stopped on all nodes.
@@ -396,8 +404,14 @@ class AgentClient:
             raise self._response_error(status, data)
         return self._decode(data, report)
 
-    def _command(self, target: str, body: bytes | None = None) -> AnswerReport:
-        return self._post_command(target, body, AnswerReport)
+    def _command(
+        self, target: str, body: bytes | None = None, *, checks_target: bool = False
+    ) -> AnswerReport:
+        client = self
+        if checks_target:
+            client = copy.copy(self)
+            client._timeout_s += TARGET_CHECK_S  # noqa: SLF001 (a copy of this client)
+        return client._post_command(target, body, AnswerReport)  # noqa: SLF001
 
     def _post_command(self, target: str, body: bytes | None, report_type: type[T]) -> T:
         status, data = self._exchange("POST", target, body)

@@ -64,8 +64,9 @@ class Upstream:
         """
         headers = f"From: {quote(user, safe='')}\r\n"
         headers += f"Authorization: Bearer {admin_token}\r\n" if admin_token else ""
+        is_long = admin_token or target.endswith("/in-service")  # A planned move first checks its target.
         async with (
-            asyncio.timeout(ADMIN_REQUEST_TIMEOUT_S if admin_token else REQUEST_TIMEOUT_S),
+            asyncio.timeout(ADMIN_REQUEST_TIMEOUT_S if is_long else REQUEST_TIMEOUT_S),
             self._command_slots if method == "POST" else self._read_slots,
             self._send_request(method, target, body, headers) as reader,
         ):

@@ -70,6 +70,7 @@ async def validation_findings(
     active: Collection[Tag],
     *,
     probes: Mapping[Tag, Probe] = NO_PROBES,
+    timeout_s: float = CHECK_TIMEOUT_S,
 ) -> list[tuple[Tag, Finding]]:
     """Validate the resources `tags` and their `probes`, and return the certain and the uncertain findings.
 
@@ -78,7 +79,9 @@ async def validation_findings(
     those about access that remains unproved.
     """
     local_tags = [tag for tag in tags if tag in kits]
-    found = await asyncio.gather(*(_validate(tag, kits[tag], probes.get(tag)) for tag in local_tags))
+    found = await asyncio.gather(
+        *(_validate(tag, kits[tag], probes.get(tag), timeout_s) for tag in local_tags)
+    )
     return [
         (tag, finding)
         for tag, tag_findings in zip(local_tags, found, strict=True)
@@ -167,9 +170,9 @@ async def _managed_objects(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
         return ()
 
 
-async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None) -> list[Finding]:
+async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None, timeout_s: float) -> list[Finding]:
     try:
-        async with asyncio.timeout(CHECK_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             findings = [*await kit.validate(), *(await probe.validate() if probe else ())]
             return [finding for finding in findings if finding.access or not finding.note]
     except (KitError, TimeoutError) as error:

@@ -202,7 +202,12 @@ class Agent:
         )
         self.readiness = self._make_readiness()
         self._move_targets = MoveTargets(
-            self.node, lambda: self._kits.kits, rpc=self.rpc, feed=self.feed, emit=self.notices.add
+            self.node,
+            lambda: self._kits.kits,
+            aws=lambda: self.config.aws,
+            rpc=self.rpc,
+            feed=self.feed,
+            emit=self.notices.add,
         )
         self.context = self._make_context()
 

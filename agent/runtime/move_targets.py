@@ -2,6 +2,7 @@
 
 Invariants:
 - The target calls AWS for every check; no earlier result is used. No response counts as no access.
+- A slow API is not mistaken for an unavailable one: a check that times out is repeated with longer timeouts.
 - Only the move of a running hierarchy from a live owner is checked, so a failover never waits for a check.
 - Differences from the owner do not prevent a move, because they are normal while the nodes are patched.
 """
@@ -13,7 +14,9 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from agent.aws.timeouts import CALLS_PER_ACTION, GROWTH, time_budget
 from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
+from agent.config.model import AwsSetup
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.enums import PeerStanding, Phase, Switchback
 from agent.core.events import SwitchbackCleared
@@ -26,13 +29,21 @@ from agent.core.policy.eligibility import best_successor, placement_candidates
 from agent.core.protocol_version import TARGET_CHECK_VERSION
 from agent.executor.preflight import CHECK_TIMEOUT_S, validation_findings
 from agent.system.clock import boottime_ms
-from recovery_kits.contract import Kit
+from recovery_kits.contract import Finding, Kit
 
 POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 60.0  # the time between two checks for a switchback whose target has no access
+MAX_CHECK_S = 55.0  # The API's clients wait longer than this for a command that moves a hierarchy.
+CHECK_ATTEMPTS = 3  # The timeouts double after each attempt that times out.
 
 # The request is the name of a hierarchy, and the response lists the problems.
-CHECK_ACCESS = Method("check-access", json_of(str), json_of(list[str]), CHECK_TIMEOUT_S + 2.0)
+CHECK_ACCESS = Method("check-access", json_of(str), json_of(list[str]), MAX_CHECK_S + 2.0)
+
+
+def check_timeout_s(aws: AwsSetup) -> float:
+    """Return the time limit of a check, in which each of its calls may take twice the read timeout."""
+    call_s = (aws.connect_timeout_ms + GROWTH * aws.read_timeout_ms) / 1_000
+    return min(max(CALLS_PER_ACTION * call_s, CHECK_TIMEOUT_S), MAX_CHECK_S)
 
 
 class MoveTargets:
@@ -43,11 +54,13 @@ class MoveTargets:
         node: Node,
         kits: Callable[[], Mapping[Tag, Kit[Any]]],
         *,
+        aws: Callable[[], AwsSetup],
         rpc: PeerRpc,
         feed: Callable[[SwitchbackCleared], None],
         emit: Callable[[Notice], None],
     ) -> None:
         self._node, self._kits, self._rpc, self._feed, self._emit = node, kits, rpc, feed, emit
+        self._aws = aws
         self._retry_at = dict[HierarchyId, float]()  # for each postponed switchback
         rpc.register(CHECK_ACCESS, self._find_problems)
 
@@ -138,5 +151,16 @@ class MoveTargets:
         """Return the problems with this node's access to the AWS objects of the hierarchy `name`."""
         cluster = self._node.state.cluster
         tags = [tag for spec in cluster.hierarchies if spec.name == name for tag in self._aws_tags(spec)]
-        found = await validation_findings(cluster, self._kits(), tags, active=())
-        return [f"{tag}: {finding.problem}" for tag, finding in found if finding.access and not finding.note]
+        aws, kits, clock = self._aws(), self._kits(), asyncio.get_running_loop().time
+        limit_s, problems = check_timeout_s(aws), list[tuple[Tag, Finding]]()
+        deadline_s, timeout_s = clock() + limit_s, min(aws.connect_timeout_ms, aws.read_timeout_ms) / 1_000
+        with time_budget(limit_s, calls=2):
+            for _ in range(CHECK_ATTEMPTS):
+                started_s = clock()
+                found = await validation_findings(cluster, kits, tags, (), timeout_s=deadline_s - started_s)
+                problems = [(tag, finding) for tag, finding in found if finding.access and not finding.note]
+                # Longer timeouts change neither a denial nor an error that was returned promptly.
+                is_inconclusive = bool(problems) and not any(finding.certain for _, finding in problems)
+                if not (is_inconclusive and started_s + timeout_s <= clock() < deadline_s - timeout_s):
+                    break
+        return [f"{tag}: {finding.problem}" for tag, finding in problems]

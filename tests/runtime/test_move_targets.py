@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
+from agent.api import client
 from agent.api.reports import DrillWanted, PlannedHierarchy, PlanReport, PlanWanted
+from agent.api.routes import cluster
 from agent.api.views.facade import Facade
 from agent.api.views.plan import with_readiness
+from agent.aws.timeouts import budget_per_call_s
 from agent.cli.operate import plan
+from agent.config.model import AwsSetup
+from agent.console import upstream
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService
@@ -186,3 +192,35 @@ async def test_unproved_access_is_named_and_blocks_nothing(
         assert await a.agent.context.check_target(NAME, PEER) == ""
         kits = b.agent._kits.kits
         assert await blocking_findings(b.node_context.state.cluster, kits, kits, ()) == []
+
+
+@pytest.mark.parametrize(("read_ms", "limit_s"), [(100, 7.2), (2_000, 30), (4_000, 54), (60_000, 55)])
+def test_check_timeout_follows_configured_timeouts(read_ms: int, limit_s: float) -> None:
+    assert move_targets.check_timeout_s(AwsSetup(read_timeout_ms=read_ms)) == pytest.approx(limit_s)
+
+
+def test_clients_wait_longer_than_server_for_checked_move() -> None:
+    server_s = cluster.REQUEST_TIMEOUT_S + move_targets.CHECK_ACCESS.timeout_s
+    assert server_s < min(client.TIMEOUT_S + client.TARGET_CHECK_S, upstream.ADMIN_REQUEST_TIMEOUT_S)
+
+
+@on_loop
+async def test_check_that_times_out_is_repeated_with_growing_timeouts(
+    tmp_path: Path, text: str, findings: Findings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    budgets_s = list[float]()
+
+    async def validate(kit: GenericKit) -> list[Finding]:
+        if kit.tools.tag != "web":
+            return []
+        budgets_s.append(budget_per_call_s())
+        if len(budgets_s) > 1:
+            return []
+        await asyncio.sleep(1.1)  # the default connect timeout has expired
+        return [NO_RESPONSE]
+
+    async with running_pair(tmp_path, text) as (a, _):
+        await until_b_stands_by(a)
+        monkeypatch.setattr(GenericKit, "validate", validate)
+        assert await a.agent.context.check_target(NAME, PEER) == ""
+        assert [budget_s > 2 for budget_s in budgets_s] == [True, True]

@@ -53,6 +53,7 @@ from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOu
 from agent.core.resources.manual_stop import START, STOP
 from agent.decoding import decode_json
 from agent.pools.reports import Order
+from agent.runtime.move_targets import CHECK_ACCESS
 
 T = TypeVar("T")
 
@@ -232,7 +233,7 @@ class ClusterEndpoints:
             DepartureBody,
             'send {"keep_quorum": true} or no body',
         )
-        if body.check_targets and (reason := await self._await_with_timeout(self._core.check_successors())):
+        if body.check_targets and (reason := await self._await_check(self._core.check_successors())):
             return command_response(_unready_target(reason))
         return command_response(
             self._core.depart(keep_quorum=body.keep_quorum, keep_services=body.keep_services)
@@ -265,9 +266,7 @@ class ClusterEndpoints:
             )
         node = None if body.node is None else NodeId(body.node)
         if node is not None and not body.force:
-            if reason := await self._await_with_timeout(
-                self._core.check_target(HierarchyId(hierarchy.name), node)
-            ):
+            if reason := await self._await_check(self._core.check_target(HierarchyId(hierarchy.name), node)):
                 return command_response(_unready_target(reason))
             hierarchy = self._require_hierarchy(hierarchy.name)  # The term may have changed during the check.
         if body.term not in {None, hierarchy.term}:
@@ -356,8 +355,19 @@ class ClusterEndpoints:
 
         return wrapped
 
-    async def _await_with_timeout(self, awaitable: Awaitable[T]) -> T:
-        async with asyncio.timeout(REQUEST_TIMEOUT_S) as timeout:
+    def with_check_timeout(self, endpoint: Endpoint) -> Endpoint:
+        """Wrap an endpoint as `with_timeout` does, and allow for the check of a planned move's target."""
+
+        async def wrapped(request: Request) -> Response:
+            return await self._await_check(endpoint(request))
+
+        return wrapped
+
+    async def _await_check(self, awaitable: Awaitable[T]) -> T:
+        return await self._await_with_timeout(awaitable, extra_s=CHECK_ACCESS.timeout_s)
+
+    async def _await_with_timeout(self, awaitable: Awaitable[T], extra_s: float = 0.0) -> T:
+        async with asyncio.timeout(REQUEST_TIMEOUT_S + extra_s) as timeout:
             self._timeouts.add(timeout)
             try:
                 return await awaitable

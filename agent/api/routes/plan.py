@@ -40,7 +40,9 @@ class PlanEndpoints:
     def __init__(self, reports: Facade, drills: Drills) -> None:
         self._reports, self._drills = reports, drills
 
-    def operations(self, with_timeout: TimeoutWrapper, guard: Guard) -> tuple[Operation, ...]:
+    def operations(
+        self, with_timeout: TimeoutWrapper, guard: Guard, with_check_timeout: TimeoutWrapper | None = None
+    ) -> tuple[Operation, ...]:
         """Return the API operations for plans and drills."""
         return (
             console_post(
@@ -52,7 +54,7 @@ class PlanEndpoints:
             ),
             console_post(
                 "/v1/drills",
-                guard(with_timeout(self.drill)),
+                guard((with_check_timeout or with_timeout)(self.drill)),
                 "Start a drill in the live cluster",
                 body=DrillWanted,
             ),

@@ -31,7 +31,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *TaskEndpoints(services.tasks).operations(with_timeout),
         *HistoryEndpoints(backend).operations(with_timeout),
         *MaintenanceEndpoints(reports, core).operations(with_timeout),
-        *PlanEndpoints(reports, services.drills).operations(with_timeout, guard),
+        *PlanEndpoints(reports, services.drills).operations(with_timeout, guard, api.with_check_timeout),
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
         *BalancerEndpoints(reports, core).operations(with_timeout),
         *InstanceEndpoints(services.pools, privileged=api.privileged).operations(with_timeout),

@@ -5,6 +5,7 @@ import { Command, Dialog } from "./dialog.js";
 import { shape } from "./shapes.js";
 import { duration, t } from "./words.js";
 
+const MOVE_TIMEOUT_MS = 75000; // The agent first checks the target's access to AWS.
 const DRILL_TIMEOUT_MS = 600000; // A drill responds only after the services are back in service.
 
 export async function fetchPlan(model, target, body, timeoutMs) {
@@ -46,7 +47,7 @@ export function Switchover({ model, name, node }) {
   }
   // The switchover is over once the hierarchy is in service in a newer term, on the target or back on the original node.
   const done = (status) => status.hierarchies.some((current) => current.name === name && current.term > hierarchy.term && current.verdict.id === "in-service");
-  const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/in-service`, { node, term: hierarchy.term }, { done });
+  const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/in-service`, { node, term: hierarchy.term }, { done, timeoutMs: MOVE_TIMEOUT_MS });
   return html`<${Dialog} model=${model} heading=${t("plan", { name, node })} confirm=${{ text: t("go", { node }), submit, disabled: !plan }} cancelLabel=${t("leave", { owner: hierarchy.owner })}>
     ${plan ? html`<${Prediction} plan=${plan} />` : html`<p class="lead">${t("asking")}</p>`}
     <p class="soft">${t("back", { owner: hierarchy.owner, node })}</p><h3>${t("as-command")}</h3><${Command} text=${`kage in-service ${name} --node ${node}`} /><//>`;
