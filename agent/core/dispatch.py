@@ -37,6 +37,7 @@ from agent.core.events import (
     ReportHeard,
     RestartRequested,
     Retiring,
+    RollbackAssessed,
     SelfFenceTimersReady,
     Stopping,
     Suspected,
@@ -53,6 +54,7 @@ from agent.core.policy import (
     preconditions,
     reachability,
     removal,
+    rollback,
     shutdown,
     tracking,
 )
@@ -117,6 +119,8 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
         case SwitchbackCleared():
             if event.hierarchy in context.machines:
                 context.machines[event.hierarchy].state.switchback_cleared = event.nodes
+        case RollbackAssessed():
+            rollback.record_assessment(context, event)
         case ReachFound():
             reachability.handle_probe_result(context, event)
         case PeerConfigDiverged(peer=peer, unlike=diverged):

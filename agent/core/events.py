@@ -215,6 +215,16 @@ class SwitchbackCleared:
 
 
 @dataclass(frozen=True)
+class RollbackAssessed:
+    """The result of comparing two nodes' access to AWS while a planned move to this node is stalled."""
+
+    at: Instant
+    hierarchy: HierarchyId
+    # True if only the previous owner has access, False if it has not proved its access, and None otherwise.
+    helps: bool | None
+
+
+@dataclass(frozen=True)
 class Tracked:
     """The health check of a `track` resource has a new result on this node."""
 
@@ -329,6 +339,7 @@ Event = (
     | Suspected
     | Tracked
     | SwitchbackCleared
+    | RollbackAssessed
     | Retiring
     | RestartRequested
     | ConfigLoaded

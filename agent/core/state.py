@@ -255,6 +255,7 @@ class PlannedArrival:
 
     origin: NodeId  # the previous owner
     retried_since: dict[Tag, Instant] = field(default_factory=dict)  # each restore's first unknown result
+    helps: bool | None = None  # whether a rollback would help; see `RollbackAssessed`
 
 
 @dataclass

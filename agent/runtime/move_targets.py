@@ -1,5 +1,7 @@
 """Checks that the target of a planned move has access to AWS, before the owner stops anything.
 
+If the move then stalls, the same check on both nodes shows whether a rollback would help.
+
 Invariants:
 - The target calls AWS for every check; no earlier result is used. No response counts as no access.
 - A slow API is not mistaken for an unavailable one: a check that times out is repeated with longer timeouts.
@@ -19,7 +21,7 @@ from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
 from agent.config.model import AwsSetup
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.enums import PeerStanding, Phase, Switchback
-from agent.core.events import SwitchbackCleared
+from agent.core.events import RollbackAssessed, SwitchbackCleared
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
 from agent.core.node import Node
@@ -27,12 +29,14 @@ from agent.core.phrases import message
 from agent.core.policy import switchback
 from agent.core.policy.eligibility import best_successor, placement_candidates
 from agent.core.protocol_version import TARGET_CHECK_VERSION
+from agent.core.state import Activity, PlannedArrival
 from agent.executor.preflight import CHECK_TIMEOUT_S, validation_findings
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Finding, Kit
 
 POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 60.0  # the time between two checks for a switchback whose target has no access
+ASSESS_INTERVAL_S = 10.0  # the time between two assessments of a stalled move's rollback
 MAX_CHECK_S = 55.0  # The API's clients wait longer than this for a command that moves a hierarchy.
 CHECK_ATTEMPTS = 3  # The timeouts double after each attempt that times out.
 
@@ -56,7 +60,7 @@ class MoveTargets:
         *,
         aws: Callable[[], AwsSetup],
         rpc: PeerRpc,
-        feed: Callable[[SwitchbackCleared], None],
+        feed: Callable[[SwitchbackCleared | RollbackAssessed], None],
         emit: Callable[[Notice], None],
     ) -> None:
         self._node, self._kits, self._rpc, self._feed, self._emit = node, kits, rpc, feed, emit
@@ -75,22 +79,58 @@ class MoveTargets:
             return ""
         if target != state.me and state.peers[target].vocabulary < TARGET_CHECK_VERSION:
             return ""
-        try:
-            problems = await (
-                self._find_problems(name)
-                if target == state.me
-                else self._rpc.call(target, CHECK_ACCESS, name)
-            )
-        except PeerUnavailableError as error:
-            problems = [str(error)]
+        problems = await self._check(target, name)
         return f"{target} is not ready to take over {name}: {'; '.join(problems)}" if problems else ""
 
     async def run(self) -> None:
-        """Clear each automatic switchback that is due once its target has access, until cancelled."""
-        while True:
-            for name in list(self._node.context.machines):
-                await self._clear_switchback(name)
-            await asyncio.sleep(POLL_INTERVAL_S)
+        """Check the targets of due switchbacks and of possible rollbacks, until cancelled."""
+        assessments = dict[HierarchyId, asyncio.Task[None]]()
+        async with asyncio.TaskGroup() as group:
+            while True:
+                assessments = {name: task for name, task in assessments.items() if not task.done()}
+                for name in list(self._node.context.machines):
+                    if name not in assessments and (arrival := self._stalled_move(name)) is not None:
+                        assessments[name] = group.create_task(self._assess_rollback(name, arrival))
+                    await self._clear_switchback(name)
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _check(self, node: NodeId, name: HierarchyId) -> list[str]:
+        """Return the problems with the access of `node` to the AWS objects of a hierarchy."""
+        if node == self._node.state.me:
+            return await self._find_problems(name)
+        try:
+            return await self._rpc.call(node, CHECK_ACCESS, name)
+        except PeerUnavailableError as error:
+            return [str(error)]
+
+    def _stalled_move(self, name: HierarchyId) -> PlannedArrival | None:
+        """Return the planned move to this node if it is retrying an AWS resource and can be assessed."""
+        machine = self._node.context.machines.get(name)
+        if machine is None or (arrival := machine.state.arrival) is None or machine.state.arrived:
+            return None
+        origin = self._node.state.peers.get(arrival.origin)
+        if origin is None or origin.vocabulary < TARGET_CHECK_VERSION:
+            return None
+        records = (machine.state.resources[tag] for tag in self._aws_tags(machine.spec))
+        is_stalled = any(record.retries and record.activity is not Activity.ACTIVE for record in records)
+        return arrival if is_stalled else None
+
+    async def _assess_rollback(self, name: HierarchyId, arrival: PlannedArrival) -> None:
+        """Report to the core whether a rollback would help, for as long as the move is stalled.
+
+        This node is checked last, so that the end of a general outage is not mistaken for its own fault.
+        """
+        helps: bool | None = False  # The previous owner has not proved its access yet.
+        self._feed(RollbackAssessed(boottime_ms(), name, helps))
+        while self._stalled_move(name) is arrival:
+            if await self._check(arrival.origin, name):
+                helps = False
+            else:
+                helps = True if await self._find_problems(name) else None
+            if self._stalled_move(name) is arrival:
+                self._feed(RollbackAssessed(boottime_ms(), name, helps))
+                await asyncio.sleep(ASSESS_INTERVAL_S)
+        self._feed(RollbackAssessed(boottime_ms(), name, helps=None))
 
     async def _clear_switchback(self, name: HierarchyId) -> None:
         context, at = self._node.context, boottime_ms()

@@ -53,6 +53,7 @@ _CLASSES: dict[str, type[Any]] = {
     "Suspected": events.Suspected,
     "Tracked": events.Tracked,
     "SwitchbackCleared": events.SwitchbackCleared,
+    "RollbackAssessed": events.RollbackAssessed,
     "Retiring": events.Retiring,
     "BeginningAnew": events.RestartRequested,
     "ConfigLoaded": events.ConfigLoaded,

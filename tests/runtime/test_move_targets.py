@@ -224,3 +224,28 @@ async def test_check_that_times_out_is_repeated_with_growing_timeouts(
         monkeypatch.setattr(GenericKit, "validate", validate)
         assert await a.agent.context.check_target(NAME, PEER) == ""
         assert [budget_s > 2 for budget_s in budgets_s] == [True, True]
+
+
+@on_loop
+async def test_stalled_move_is_rolled_back_only_once_previous_owner_has_access(
+    tmp_path: Path, text: str, findings: Findings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restore, attempts = GenericKit.restore, list[str]()
+
+    async def restore_without_response(kit: GenericKit) -> None:
+        if (kit.tools.node, kit.tools.tag) == ("b", "web"):
+            attempts.append("b")
+            raise kit.unanswered("restore", "EC2 did not respond")
+        await restore(kit)
+
+    monkeypatch.setattr(GenericKit, "restore", restore_without_response)
+    monkeypatch.setattr(move_targets, "ASSESS_INTERVAL_S", 0.05)
+    monkeypatch.setattr("agent.core.policy.rollback.EARLY_TIMEOUT_MS", 1)
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        findings["a"] = findings["b"] = [NO_RESPONSE]
+        assert (await a.agent.command(BringInService(hierarchy=NAME, node=PEER))).accepted
+        state = b.node_context.machines[NAME].state
+        await until(lambda: len(attempts) > 1 and state.arrival is not None and state.arrival.helps is False)
+        del findings["a"]
+        await until(lambda: runs(a))

@@ -8,16 +8,21 @@ Invariants:
   node. A failover is therefore never rolled back, and neither is a rollback, which records a failure.
 - Nothing is rolled back once the hierarchy has been in service on this node.
 - A restore that is in progress is not interrupted, because its own timeout limits it.
+- If AWS does not respond to the previous owner either, the target keeps the hierarchy and retries. It may
+  already be serving clients, because AWS can apply a change without confirming it.
 """
 
 from __future__ import annotations
 
 from agent.core.context import NodeContext
+from agent.core.events import RollbackAssessed
 from agent.core.ids import Instant, NodeId, later
 from agent.core.model import Resource
 from agent.core.policy.eligibility import eligible_peers
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, PlannedArrival
+
+EARLY_TIMEOUT_MS = 30_000  # how long a restore is retried if only the previous owner has access to AWS
 
 
 def record_origin(context: NodeContext, machine: HierarchyMachine) -> None:
@@ -32,6 +37,19 @@ def record_origin(context: NodeContext, machine: HierarchyMachine) -> None:
         machine.state.arrival = PlannedArrival(register.previous)
 
 
+def record_assessment(context: NodeContext, event: RollbackAssessed) -> None:
+    """Record whether the rollback of a planned move to this node would help."""
+    machine = context.machines.get(event.hierarchy)
+    if machine is not None and machine.state.arrival is not None:
+        machine.state.arrival.helps = event.helps
+
+
+def timeout_ms(machine: HierarchyMachine, spec: Resource) -> int:
+    """Return how long a restore with an unknown result is retried before the move is rolled back."""
+    arrival, restore_ms = machine.state.arrival, spec.limits.restore_ms
+    return min(restore_ms, EARLY_TIMEOUT_MS) if arrival is not None and arrival.helps else restore_ms
+
+
 def target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
     """Return the previous owner if a planned move to this node is unfinished and that node is eligible."""
     arrival = machine.state.arrival
@@ -41,7 +59,7 @@ def target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> Node
 
 
 def overdue_resource(context: NodeContext, machine: HierarchyMachine, at: Instant) -> Resource | None:
-    """Return a resource whose restore has been retried for its restore timeout since a planned move.
+    """Return a resource whose restore has been retried for `timeout_ms` since a planned move.
 
     As a side effect, start the timer of each resource that is being retried.
     """
@@ -50,7 +68,11 @@ def overdue_resource(context: NodeContext, machine: HierarchyMachine, at: Instan
         return None
     for spec, record in machine.resources():
         if record.retries and record.activity is not Activity.ACTIVE:
-            deadline = later(arrival.retried_since.setdefault(spec.tag, at), spec.limits.restore_ms)
-            if context.deadlines.passed(deadline, at) and record.running is None:
+            deadline = later(arrival.retried_since.setdefault(spec.tag, at), timeout_ms(machine, spec))
+            if (
+                context.deadlines.passed(deadline, at)
+                and record.running is None
+                and arrival.helps is not False
+            ):
                 return spec
     return None

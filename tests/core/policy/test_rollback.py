@@ -8,9 +8,10 @@ from agent.api.analysis.timeline import Releases, timelines
 from agent.api.views.events import event_view
 from agent.cli.show.timeline import timelines_page
 from agent.core.enums import Action, Switchback
-from agent.core.events import SwitchbackCleared
+from agent.core.events import RollbackAssessed, SwitchbackCleared
 from agent.core.ids import NodeId
 from agent.core.model import Hierarchy, Limits
+from agent.core.policy.rollback import EARLY_TIMEOUT_MS
 from agent.storage.notice_log import LoggedNotice
 from tests.core.reference import CYDE, GROUPWARE, IP, A, B, bring_in_service, groupware, running
 from tests.simulated.script import FAILS, UNANSWERED, ScriptedResult
@@ -49,6 +50,37 @@ def test_timeline_shows_return_after_failed_start_as_rollback() -> None:
     assert (back.rollback, first.rollback) == (True, False)
     heading = timelines_page([back], width=100, bar="#")[0]
     assert "Rollback of groupware to db-01" in repr(heading)
+
+
+def stalled_move(spec: Hierarchy) -> World:
+    world = running(spec)
+    world.script.always(B, IP, Action.RESTORE, UNANSWERED)
+    world.command(A, bring_in_service(B))
+    assert world.run_until(lambda: restores_on(world, B) > 0, within_ms=10_000)
+    return world
+
+
+def assess(world: World, helps: bool | None) -> None:
+    host = world.machines[B]
+    assert host.agent is not None
+    world.step(host, host.agent, RollbackAssessed(host.clock(world.now), GROUPWARE, helps))
+
+
+def test_switchover_rolls_back_early_if_only_previous_owner_has_access() -> None:
+    world = stalled_move(groupware())
+    assess(world, helps=True)
+    world.run(EARLY_TIMEOUT_MS - 1_000)
+    assert world.occupied(GROUPWARE) == [B]
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=10_000)
+
+
+def test_switchover_is_not_rolled_back_while_previous_owner_has_no_access() -> None:
+    world = stalled_move(with_short_timeout(groupware()))
+    assess(world, helps=False)
+    world.run(3 * RESTORE_MS)
+    assert world.occupied(GROUPWARE) == [B]
+    assess(world, helps=None)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=10_000)
 
 
 def test_rollback_is_not_rolled_back() -> None:
