@@ -188,7 +188,7 @@ async def test_unproved_access_is_named_and_blocks_nothing(
         (check,) = await b.agent.readiness.check()
         assert check.unproved == ["web: 5 tables are not dry-run (switch over)"]
         assert "web" not in [shortfall.about for shortfall in check.shortfalls]
-        assert check.unproved[0] in notices_of_kind(b.agent, "standby-ready")[-1].text
+        assert check.unproved[0] in notices_of_kind(b.agent, "standby-ready")[-1].notice.text
         assert await a.agent.context.check_target(NAME, PEER) == ""
         kits = b.agent._kits.kits
         assert await blocking_findings(b.node_context.state.cluster, kits, kits, ()) == []
