@@ -23,6 +23,7 @@ COPIED_PATHS = (  # The simulator may import nothing else.
     "agent/__init__.py",
     "agent/_moved.py",
     "agent/core",
+    "agent/decoding.py",
     "agent/i18n",
     "agent/reconfig/__init__.py",
     "agent/reconfig/protocol.py",
