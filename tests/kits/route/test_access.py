@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing
+from dataclasses import replace
 from ipaddress import ip_network
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from agent.aws import AwsError, AwsFault
+from agent.aws import AwsError, AwsFault, AwsSession
+from agent.config.model import AwsSetup
+from agent.core.ids import Tag
+from agent.runtime.move_targets import MoveTargets
 from recovery_kits.aws import dry_run
 from recovery_kits.aws.errors import to_finding
-from tests.aws_server import AwsServer, World, throttle
+from recovery_kits.route.kit import RouteKit
+from tests.aws_server import REGION, AwsServer, Rule, World, throttle
 from tests.kits.fault_rules import unauthorized
 from tests.kits.route.harness import Node, operations, targets
 
@@ -60,3 +69,22 @@ def test_validate_limits_dry_runs_and_notes_the_rest(
 def test_network_error_remedy_names_what_to_check() -> None:
     error = AwsError(AwsFault.NETWORK, "DescribeRouteTables", "ConnectTimeoutError", text="timed out")
     assert "route, security group, VPC endpoint" in to_finding(error, "`route_tables`").remedy
+
+
+def test_target_check_passes_if_ec2_is_slower_than_read_timeout(db_02: Node, aws_server: AwsServer) -> None:
+    settings = AwsSetup(connect_timeout_ms=5_000, read_timeout_ms=500)
+    resource = SimpleNamespace(tag="route-vip", depends_on=())
+    cluster = SimpleNamespace(hierarchies=[SimpleNamespace(name="app", resources=[resource])])
+    node = Mock(state=Mock(cluster=cluster))
+
+    async def check() -> list[str]:
+        with closing(AwsSession(REGION, connect_timeout_ms=5_000, read_timeout_ms=500)) as aws:
+            await aws.load("ec2")
+            kits = {Tag("route-vip"): RouteKit(db_02.kit().parameters, replace(db_02._tools, aws=aws))}
+            mover = MoveTargets(
+                node, lambda: kits, aws=lambda: settings, rpc=Mock(), feed=Mock(), emit=Mock()
+            )
+            return await mover._find_problems("app")
+
+    aws_server.control.set_faults(Rule(operation="ec2:ReplaceRoute", delay_after_s=0.6))
+    assert asyncio.run(check()) == []
