@@ -195,7 +195,8 @@ class AgentClient:
 
     def plan(self, wanted: PlanWanted) -> PlanReport:
         """Simulate an event, such as a node loss, and return its predicted effect on each hierarchy."""
-        return self._request("POST", "/v1/plan", msgspec.json.encode(wanted), PlanReport)
+        body = msgspec.json.encode(wanted)
+        return self._with_check_time()._request("POST", "/v1/plan", body, PlanReport)  # noqa: SLF001
 
     def plan_config(self, text: str, name: str) -> PlanReport:
         """Predict how applying the configuration `text` would affect the running services.
@@ -407,11 +408,14 @@ class AgentClient:
     def _command(
         self, target: str, body: bytes | None = None, *, checks_target: bool = False
     ) -> AnswerReport:
-        client = self
-        if checks_target:
-            client = copy.copy(self)
-            client._timeout_s += TARGET_CHECK_S  # noqa: SLF001 (a copy of this client)
+        client = self._with_check_time() if checks_target else self
         return client._post_command(target, body, AnswerReport)  # noqa: SLF001
+
+    def _with_check_time(self) -> AgentClient:
+        """Return a copy of this client that also waits for the check of a planned move's target."""
+        client = copy.copy(self)
+        client._timeout_s += TARGET_CHECK_S  # noqa: SLF001
+        return client
 
     def _post_command(self, target: str, body: bytes | None, report_type: type[T]) -> T:
         status, data = self._exchange("POST", target, body)

@@ -44,17 +44,18 @@ class PlanEndpoints:
         self, with_timeout: TimeoutWrapper, guard: Guard, with_check_timeout: TimeoutWrapper | None = None
     ) -> tuple[Operation, ...]:
         """Return the API operations for plans and drills."""
+        with_check_timeout = with_check_timeout or with_timeout
         return (
             console_post(
                 "/v1/plan",
-                with_timeout(self.plan),
+                with_check_timeout(self.plan),
                 "Simulate an event and predict its effect",
                 answer=PlanReport,
                 body=PlanWanted,
             ),
             console_post(
                 "/v1/drills",
-                guard((with_check_timeout or with_timeout)(self.drill)),
+                guard(with_check_timeout(self.drill)),
                 "Start a drill in the live cluster",
                 body=DrillWanted,
             ),

@@ -19,7 +19,7 @@ export async function fetchPlan(model, target, body, timeoutMs) {
 }
 
 async function planSwitchover(model, name, node) {
-  const report = await fetchPlan(model, "/v1/plan", { event: "in-service", name, node });
+  const report = await fetchPlan(model, "/v1/plan", { event: "in-service", name, node }, MOVE_TIMEOUT_MS);
   return { ...report, ...report.hierarchies?.find((prediction) => prediction.hierarchy === name) };
 }
 
@@ -76,7 +76,7 @@ export function NodeLoss({ model, node }) {
   const [ready, setReady] = useState(null);
   const drill = { event: "node-lost", name: node };
   useEffect(() => {
-    fetchPlan(model, "/v1/plan", drill).then(setPlan);
+    fetchPlan(model, "/v1/plan", drill, MOVE_TIMEOUT_MS).then(setPlan);
     if (model.isAdmin) model.live.request("/v1/ready").then((response) => response.json()).then(setReady, () => setReady([]));
   }, []);
   const moving = plan?.hierarchies?.filter((prediction) => prediction.before && (prediction.out_ms || prediction.before !== prediction.after)) ?? [];
