@@ -55,7 +55,7 @@ from agent.system.instance_lock import is_restarting
 T = TypeVar("T")
 
 TIMEOUT_S = 15.0  # Longer than the server's request timeout, so that the server's error arrives first.
-TARGET_CHECK_S = 60.0  # the additional time for a command that first checks the target of a planned move
+TARGET_CHECK_S = 60.0  # the additional time for a request that checks a node's access to AWS
 LARGEST_ANSWER_BYTES = 16 * 1024 * 1024
 
 
@@ -127,7 +127,7 @@ class AgentClient:
 
         Raise `NotOffered` if the agent is too old.
         """
-        return self._get("/v1/ready", list[ReadyView])
+        return self._with_check_time()._get("/v1/ready", list[ReadyView])  # noqa: SLF001
 
     def config(self) -> ConfigReport:
         """Return the agent's active configuration."""
@@ -412,7 +412,7 @@ class AgentClient:
         return client._post_command(target, body, AnswerReport)  # noqa: SLF001
 
     def _with_check_time(self) -> AgentClient:
-        """Return a copy of this client that also waits for the check of a planned move's target."""
+        """Return a copy of this client that also waits for a check of a node's access to AWS."""
         client = copy.copy(self)
         client._timeout_s += TARGET_CHECK_S  # noqa: SLF001
         return client

@@ -64,8 +64,8 @@ class Upstream:
         """
         headers = f"From: {quote(user, safe='')}\r\n"
         headers += f"Authorization: Bearer {admin_token}\r\n" if admin_token else ""
-        # A planned move and its plan first check the target.
-        is_long = admin_token or target.endswith(("/in-service", "/v1/plan"))
+        # These requests check a node's access to AWS.
+        is_long = admin_token or target.endswith(("/in-service", "/v1/plan", "/v1/ready"))
         async with (
             asyncio.timeout(ADMIN_REQUEST_TIMEOUT_S if is_long else REQUEST_TIMEOUT_S),
             self._command_slots if method == "POST" else self._read_slots,

@@ -254,7 +254,7 @@ class PlannedArrival:
     """A planned move to this node that has not reached service yet. See `policy.rollback`."""
 
     origin: NodeId  # the previous owner
-    retried_since: dict[Tag, Instant] = field(default_factory=dict)  # each restore's first unknown result
+    first_attempts: dict[Tag, Instant] = field(default_factory=dict)  # when each restore was first started
     helps: bool | None = None  # whether a rollback would help; see `RollbackAssessed`
 
 

@@ -9,15 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any
 
+from agent.aws.timeouts import CALLS_PER_ACTION, GROWTH, time_budget
+from agent.config.model import AwsSetup
 from agent.core.ids import Tag
 from agent.core.model import Cluster, Thing
 from agent.executor.probe import NO_PROBES, Probe
 from recovery_kits.contract import Finding, Kit, KitError, Part
 
 CHECK_TIMEOUT_S = 5.0  # The timeout per resource. It is short because an operator waits for the result.
+MAX_CHECK_S = 55.0  # The API's clients wait longer than this for a request that checks access to AWS.
+CHECK_ATTEMPTS = 3  # The timeouts double after each attempt that times out.
 # The changes that AWS offers no dry run for. Their kits can only show that they may read the same objects.
 ACTIONS_WITHOUT_DRY_RUN = frozenset(
     {
@@ -29,6 +33,34 @@ ACTIONS_WITHOUT_DRY_RUN = frozenset(
 )
 
 _log = logging.getLogger(__name__)
+
+
+def check_timeout_s(aws: AwsSetup) -> float:
+    """Return the time limit of an access check, in which each call may take twice the read timeout."""
+    call_s = (aws.connect_timeout_ms + GROWTH * aws.read_timeout_ms) / 1_000
+    return min(max(CALLS_PER_ACTION * call_s, CHECK_TIMEOUT_S), MAX_CHECK_S)
+
+
+async def check_access(
+    check: Callable[[], Awaitable[list[Finding]]], aws: AwsSetup, limit_s: float | None = None
+) -> list[Finding]:
+    """Run a check that may call AWS, and repeat it with longer timeouts while its calls time out.
+
+    Raise TimeoutError if the attempts take longer than `limit_s`, which defaults to `check_timeout_s`.
+    """
+    limit_s, clock = limit_s or check_timeout_s(aws), asyncio.get_running_loop().time
+    deadline_s, call_s = clock() + limit_s, min(aws.connect_timeout_ms, aws.read_timeout_ms) / 1_000
+    async with asyncio.timeout_at(deadline_s):
+        with time_budget(limit_s, calls=2):
+            for _ in range(CHECK_ATTEMPTS - 1):
+                started_s = clock()
+                findings = await check()
+                problems = [finding for finding in findings if finding.access and not finding.note]
+                # Longer timeouts change neither a denial nor an error that was returned promptly.
+                is_inconclusive = bool(problems) and not any(finding.certain for finding in problems)
+                if not (is_inconclusive and started_s + call_s <= clock() < deadline_s - call_s):
+                    return findings
+            return await check()
 
 
 async def preflight_errors(
@@ -70,18 +102,16 @@ async def validation_findings(
     active: Collection[Tag],
     *,
     probes: Mapping[Tag, Probe] = NO_PROBES,
-    timeout_s: float = CHECK_TIMEOUT_S,
+    aws: AwsSetup | None = None,
 ) -> list[tuple[Tag, Finding]]:
     """Validate the resources `tags` and their `probes`, and return the certain and the uncertain findings.
 
     Omit findings about anything that an inactive dependency provides, such as a script on a filesystem that
     is not mounted on this node. No dependency provides access to AWS. The only notes in the result are
-    those about access that remains unproved.
+    those about access that remains unproved. With `aws`, the checks that call AWS use `check_access`.
     """
     local_tags = [tag for tag in tags if tag in kits]
-    found = await asyncio.gather(
-        *(_validate(tag, kits[tag], probes.get(tag), timeout_s) for tag in local_tags)
-    )
+    found = await asyncio.gather(*(_validate(tag, kits[tag], probes.get(tag), aws) for tag in local_tags))
     return [
         (tag, finding)
         for tag, tag_findings in zip(local_tags, found, strict=True)
@@ -170,11 +200,16 @@ async def _managed_objects(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
         return ()
 
 
-async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None, timeout_s: float) -> list[Finding]:
+async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None, aws: AwsSetup | None) -> list[Finding]:
+    async def check() -> list[Finding]:
+        findings = [*await kit.validate(), *(await probe.validate() if probe else ())]
+        return [finding for finding in findings if finding.access or not finding.note]
+
     try:
-        async with asyncio.timeout(timeout_s):
-            findings = [*await kit.validate(), *(await probe.validate() if probe else ())]
-            return [finding for finding in findings if finding.access or not finding.note]
+        if aws is not None and kit.aws_services:
+            return await check_access(check, aws)
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
+            return await check()
     except (KitError, TimeoutError) as error:
         reason = str(error) or "the check timed out"
         _log.info("Cannot validate the resource %s on this host: %s", tag, reason)

@@ -252,7 +252,7 @@ class Ec2Fence:
 
 
 def _finding(node: NodeId, failure: FenceFailedError, *, certain: bool = True) -> Finding:
-    return Finding(f"{node}: {failure}", failure.remedy, certain=certain)
+    return Finding(f"{node}: {failure}", failure.remedy, certain=certain, access=not certain)
 
 
 def _state(response: Mapping[str, Any], instance: str) -> str | None:

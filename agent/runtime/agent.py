@@ -269,6 +269,7 @@ class Agent:
             probes=lambda: build_probes(self.config, self._kits.kits),
             check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),
             fence_checks=lambda: ec2_checks(self.config.fencing_levels, self.me, self._kits.aws.ec2),
+            aws=lambda: self.config.aws,
         )
 
     async def run(self) -> None:

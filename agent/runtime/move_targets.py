@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from agent.aws.timeouts import CALLS_PER_ACTION, GROWTH, time_budget
 from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
 from agent.config.model import AwsSetup
 from agent.core.effects import Kind, Notice, Severity, notify
@@ -30,24 +29,16 @@ from agent.core.policy import switchback
 from agent.core.policy.eligibility import best_successor, placement_candidates
 from agent.core.protocol_version import TARGET_CHECK_VERSION
 from agent.core.state import Activity, PlannedArrival
-from agent.executor.preflight import CHECK_TIMEOUT_S, validation_findings
+from agent.executor.preflight import MAX_CHECK_S, validation_findings
 from agent.system.clock import boottime_ms
-from recovery_kits.contract import Finding, Kit
+from recovery_kits.contract import Kit
 
 POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 60.0  # the time between two checks for a switchback whose target has no access
 ASSESS_INTERVAL_S = 10.0  # the time between two assessments of a stalled move's rollback
-MAX_CHECK_S = 55.0  # The API's clients wait longer than this for a command that moves a hierarchy.
-CHECK_ATTEMPTS = 3  # The timeouts double after each attempt that times out.
 
 # The request is the name of a hierarchy, and the response lists the problems.
 CHECK_ACCESS = Method("check-access", json_of(str), json_of(list[str]), MAX_CHECK_S + 2.0)
-
-
-def check_timeout_s(aws: AwsSetup) -> float:
-    """Return the time limit of a check, in which each of its calls may take twice the read timeout."""
-    call_s = (aws.connect_timeout_ms + GROWTH * aws.read_timeout_ms) / 1_000
-    return min(max(CALLS_PER_ACTION * call_s, CHECK_TIMEOUT_S), MAX_CHECK_S)
 
 
 class MoveTargets:
@@ -191,16 +182,5 @@ class MoveTargets:
         """Return the problems with this node's access to the AWS objects of the hierarchy `name`."""
         cluster = self._node.state.cluster
         tags = [tag for spec in cluster.hierarchies if spec.name == name for tag in self._aws_tags(spec)]
-        aws, kits, clock = self._aws(), self._kits(), asyncio.get_running_loop().time
-        limit_s, problems = check_timeout_s(aws), list[tuple[Tag, Finding]]()
-        deadline_s, timeout_s = clock() + limit_s, min(aws.connect_timeout_ms, aws.read_timeout_ms) / 1_000
-        with time_budget(limit_s, calls=2):
-            for _ in range(CHECK_ATTEMPTS):
-                started_s = clock()
-                found = await validation_findings(cluster, kits, tags, (), timeout_s=deadline_s - started_s)
-                problems = [(tag, finding) for tag, finding in found if finding.access and not finding.note]
-                # Longer timeouts change neither a denial nor an error that was returned promptly.
-                is_inconclusive = bool(problems) and not any(finding.certain for _, finding in problems)
-                if not (is_inconclusive and started_s + timeout_s <= clock() < deadline_s - timeout_s):
-                    break
-        return [f"{tag}: {finding.problem}" for tag, finding in problems]
+        found = await validation_findings(cluster, self._kits(), tags, (), aws=self._aws())
+        return [f"{tag}: {finding.problem}" for tag, finding in found if finding.access and not finding.note]

@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 
 from agent.comm.rpc import EMPTY, Method, PeerRpc, PeerUnavailableError, json_of
+from agent.config.model import AwsSetup
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
@@ -32,7 +33,14 @@ from agent.core.policy import reachability
 from agent.core.policy.vote_count import arbiter_errors
 from agent.core.protocol_version import TAKEOVER_NEEDS_VERSION
 from agent.decoding import convert
-from agent.executor.preflight import CHECK_TIMEOUT_S, unavailable_parts, unproved_access, validation_findings
+from agent.executor.preflight import (
+    MAX_CHECK_S,
+    check_access,
+    check_timeout_s,
+    unavailable_parts,
+    unproved_access,
+    validation_findings,
+)
 from agent.executor.probe import Probe
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
@@ -46,7 +54,7 @@ CACHE_TTL_S = 1.0  # A request within this time of the last check gets the cache
 CERTIFICATE_WARNING_DAYS = 14  # A certificate that expires within this many days is reported.
 OWNER_TIMEOUT_S = 4.0  # the time for the owner to return the fingerprints of its kits' dependencies
 NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 2.0  # the time for the owner to return all that a standby needs
-PEER_CHECK_TIMEOUT_S = 9.0  # the time for a peer to run its checks at an operator's request
+PEER_CHECK_TIMEOUT_S = MAX_CHECK_S + 4.0  # the time for a peer to run its checks at an operator's request
 MIN_FREE_FRACTION = 0.05  # A disk is nearly full if less than this fraction and less than 1 GiB are free.
 SUFFICIENT_FREE_BYTES = 1 << 30
 COMPARE = "compare"  # the configuration key that lists additional files to compare
@@ -127,10 +135,11 @@ class Readiness:
         # Given a hierarchy's tags and its owner, returns the problems with the health checks' addresses.
         check_addresses: Callable[[list[Tag], NodeId], list[tuple[Tag, Finding]]] = lambda _tags, _owner: [],
         fence_checks: Callable[[], Sequence[Awaitable[list[Finding]]]] = tuple,  # one per EC2 fencing level
+        aws: Callable[[], AwsSetup] = AwsSetup,
     ) -> None:
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
         self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
-        self._fence_checks = fence_checks
+        self._fence_checks, self._aws = fence_checks, aws
         self._facts, self._lock = HostFacts(run), asyncio.Lock()
         self._results, self._checked_at = dict[HierarchyId, StandbyCheck](), float("-inf")
         self._reported = dict[HierarchyId, frozenset[str]]()
@@ -162,7 +171,7 @@ class Readiness:
                     if node.state.me in spec.nodes and owner != node.state.me
                 ]
                 fencing, results = await asyncio.gather(
-                    self._fencing_shortfalls(self._fence_checks() if standby else ()),
+                    self._fencing_shortfalls(self._fence_checks if standby else tuple),
                     asyncio.gather(*(self._check_hierarchy(node, *pair) for pair in standby)),
                 )
                 for result in results:
@@ -186,14 +195,18 @@ class Readiness:
             for result in results
         ]
 
-    @staticmethod
-    async def _fencing_shortfalls(checks: Sequence[Awaitable[list[Finding]]]) -> list[Shortfall]:
+    async def _fencing_shortfalls(
+        self, checks: Callable[[], Sequence[Awaitable[list[Finding]]]]
+    ) -> list[Shortfall]:
         """Return the problems that could keep this node from fencing a lost owner through EC2."""
+
+        async def check_levels() -> list[Finding]:
+            return list(chain(*await asyncio.gather(*checks())))
+
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
-                found = list(chain(*await asyncio.gather(*checks)))
+            found = await check_access(check_levels, self._aws())
         except TimeoutError:
-            found = [_doubt(f"EC2 did not respond within {CHECK_TIMEOUT_S:g} s")]
+            found = [_doubt(f"EC2 did not respond within {check_timeout_s(self._aws()):g} s")]
         remedy = "check this node's connection to the EC2 API"
         return [Shortfall("fencing", finding.problem, finding.remedy or remedy) for finding in found]
 
@@ -222,7 +235,7 @@ class Readiness:
 
         arriving = {str(tag): unavailable_parts(cluster, kits, tag, active) for tag in tags}
         validated, compared = await asyncio.gather(
-            validation_findings(cluster, kits, tags, active, probes=self._probes()),
+            validation_findings(cluster, kits, tags, active, probes=self._probes(), aws=self._aws()),
             self._compare(owner, spec.name, arriving),
         )
         unproved = [(tag, note) for tag in tags for note in unproved_access(kits[tag])]

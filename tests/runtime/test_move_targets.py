@@ -14,13 +14,14 @@ from agent.api.routes import cluster
 from agent.api.views.facade import Facade
 from agent.api.views.plan import with_readiness
 from agent.aws.timeouts import budget_per_call_s
+from agent.cli.common import host_checks
 from agent.cli.operate import plan
 from agent.config.model import AwsSetup
 from agent.console import upstream
 from agent.core.enums import Phase
-from agent.core.ids import NodeId
+from agent.core.ids import NodeId, Tag
 from agent.core.messages import BringInService
-from agent.executor.preflight import blocking_findings
+from agent.executor.preflight import blocking_findings, check_timeout_s
 from agent.runtime import move_targets, readiness
 from recovery_kits.contract import Finding, Permission
 from recovery_kits.generic import GenericKit
@@ -196,7 +197,7 @@ async def test_unproved_access_is_named_and_blocks_nothing(
 
 @pytest.mark.parametrize(("read_ms", "limit_s"), [(100, 7.2), (2_000, 30), (4_000, 54), (60_000, 55)])
 def test_check_timeout_follows_configured_timeouts(read_ms: int, limit_s: float) -> None:
-    assert move_targets.check_timeout_s(AwsSetup(read_timeout_ms=read_ms)) == pytest.approx(limit_s)
+    assert check_timeout_s(AwsSetup(read_timeout_ms=read_ms)) == pytest.approx(limit_s)
 
 
 def test_clients_wait_longer_than_server_for_checked_move() -> None:
@@ -249,3 +250,29 @@ async def test_stalled_move_is_rolled_back_only_once_previous_owner_has_access(
         await until(lambda: len(attempts) > 1 and state.arrival is not None and state.arrival.helps is False)
         del findings["a"]
         await until(lambda: runs(a))
+
+
+@on_loop
+async def test_standby_is_ready_if_slow_api_responds_to_repeated_check(
+    tmp_path: Path, text: str, findings: Findings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    budgets_s = list[float]()
+
+    async def validate(kit: GenericKit) -> list[Finding]:
+        if kit.tools.tag != "web":
+            return []
+        budgets_s.append(budget_per_call_s())
+        if len(budgets_s) > 1:
+            return []
+        await asyncio.sleep(1.1)  # the default connect timeout has expired
+        return [NO_RESPONSE]
+
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        monkeypatch.setattr(GenericKit, "validate", validate)
+        (check,) = await b.agent.readiness.check()
+        assert NO_RESPONSE.problem not in [shortfall.problem for shortfall in check.shortfalls]
+        budgets_s.clear()
+        web = ("web", b.agent._kits.kits[Tag("web")].validate)
+        assert await host_checks._run_check(web, AwsSetup()) == []
+        assert [budget_s > 2 for budget_s in budgets_s] == [True, True]

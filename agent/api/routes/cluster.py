@@ -150,7 +150,7 @@ class ClusterEndpoints:
             ),
             get(
                 "/v1/ready",
-                with_timeout(self.ready),
+                self.with_check_timeout(self.ready),
                 "Check whether the standbys are ready to take over",
                 list[ReadyView],
             ),

@@ -21,12 +21,12 @@ from agent.arbiters.contract import Arbiter, ArbiterRefusedError, ArbiterUnavail
 from agent.arbiters.factory import open_arbiter
 from agent.aws import AwsSession
 from agent.comm import keys
-from agent.config.model import Config
+from agent.config.model import AwsSetup, Config
 from agent.config.toml.host_port import HostPort
 from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import dependencies_of, find_alias_conflicts, unproved_access
+from agent.executor.preflight import check_access, dependencies_of, find_alias_conflicts, unproved_access
 from agent.executor.probe import build_probes
 from agent.executor.takeover import TakeoverVerifier
 from agent.fencing import watchdog
@@ -56,18 +56,18 @@ async def run_host_checks(config: Config, node: NodeId) -> tuple[list[FindingVie
             *_isolation_checks(config),
             *_notification_checks(config),
         ]
-        for (tag, _), findings in zip(checks, await asyncio.gather(*map(_run_check, checks)), strict=True):
+        results = await asyncio.gather(*(_run_check(check, config.aws) for check in checks))
+        for (tag, _), findings in zip(checks, results, strict=True):
             problems += [_to_view(tag, finding) for finding in findings if not finding.note]
             notes += [f"{tag}: {finding.problem}: {finding.remedy}" for finding in findings if finding.note]
     return problems, notes
 
 
-async def _run_check(check: HostCheck) -> list[Finding]:
+async def _run_check(check: HostCheck, aws: AwsSetup) -> list[Finding]:
     """Run one host check, and convert a kit error or a timeout into a finding."""
     _, find = check
     try:
-        async with asyncio.timeout(CHECK_TIMEOUT_S):
-            return await find()
+        return await check_access(find, aws, CHECK_TIMEOUT_S)
     except KitError as exc:
         certain = not isinstance(exc, Unanswered)
         return [

@@ -94,7 +94,7 @@ def moved_to(node: str, before: HierarchyView) -> Goal:
             return Observation(text=f"{text}. Cause: {cause}{_recovery(hierarchy, node)}", rolled_back=True)
         is_returning = phase == "starting" or _phase(hierarchy, node) == "stopping"
         if not observation.blocker or (is_returning and is_making_progress(hierarchy)):
-            return Observation()
+            return Observation(text=_describe_stall(hierarchy, node, origin))
         if hierarchy.owner == origin and describe_failure(hierarchy):
             text = f"{failed}, and so did the rollback to {origin}; {hierarchy.name} is down"
             causes = f"{cause}; {observation.blocker}"
@@ -189,7 +189,7 @@ def wait(
             last_activity_at = time.monotonic()
         progress = describe_actions(hierarchy) or _describe_delay(hierarchy, status.node)
         if has_timed_out(timeout_s, started_at, last_activity_at):
-            text = f"timed out; current state: {progress}"
+            text = f"timed out; current state: {observation.text or progress}"
             return WaitResult(reached=False, text=text, took_s=time.monotonic() - started_at, timed_out=True)
         on_progress(progress)
         time.sleep(POLL_INTERVAL_S)
@@ -215,6 +215,24 @@ def _describe_delay(hierarchy: HierarchyView, seen_from: str) -> str:
 
 def _phase(hierarchy: HierarchyView, node: str) -> str:
     return hierarchy.nodes[node].phase if node in hierarchy.nodes else "unknown"
+
+
+def _describe_stall(hierarchy: HierarchyView, node: str, origin: str) -> str:
+    """Describe a switchover whose target is retrying a start, and its rollback. Return "" if it is not."""
+    if hierarchy.owner != node or _phase(hierarchy, node) != "starting":
+        return ""
+    for resource in reversed(hierarchy.resources):
+        state = resource.nodes.get(node)
+        if state is None or not state.why or state.state not in {"OSU", "unknown"}:
+            continue
+        text = f"{hierarchy.name} is down, and {node} is retrying the start of {resource.tag}: {state.why}."
+        if hierarchy.maintenance is not None or not hierarchy.nodes[origin].eligible:
+            return f"{text} The switchover cannot be rolled back to {origin} at present"
+        return (
+            f"{text} The switchover is rolled back to {origin} when the restore timeout of {resource.tag} "
+            f"has passed (5 minutes by default), unless {origin} has no access to AWS either"
+        )
+    return ""
 
 
 def _recovery(hierarchy: HierarchyView, node: str) -> str:

@@ -84,7 +84,7 @@ def add_wait_options(parser: ArgumentParser) -> None:
         type=duration_ms,
         metavar="TIME",
         help="how long to wait for the operation to complete (default: until no resource action has "
-        "run for 60s)",
+        "run for 60s, not counting retries)",
     )
     parser.add_argument(
         "--no-wait", action="store_true", help="return as soon as the agent has started the operation"

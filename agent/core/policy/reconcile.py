@@ -342,7 +342,7 @@ def _roll_back(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
         return None
     tag, until = overdue.tag, later(at, machine.spec.failure_timeout_ms)
     cause = machine.state.resources[tag].unknown_why
-    why = f"restore: no result within {rollback.timeout_ms(machine, overdue) / 1_000:g} s: {cause}"
+    why = f"restore: no result within {rollback.waited_ms(machine, overdue, at) // 1_000} s: {cause}"
     failure = Failure(hierarchy=machine.spec.name, tag=tag, until=until, why=why)
     reason = message("about", what=tag, why=why)
     return _hand_over(context, machine, failure, at, to=origin, reason=reason)

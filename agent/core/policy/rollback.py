@@ -7,7 +7,8 @@ Invariants:
 - A move counts as planned only if the previous owner was eligible when it released the hierarchy to this
   node. A failover is therefore never rolled back, and neither is a rollback, which records a failure.
 - Nothing is rolled back once the hierarchy has been in service on this node.
-- A restore that is in progress is not interrupted, because its own timeout limits it.
+- A restore that is in progress may be advancing, and its own timeout limits it. It is therefore interrupted
+  only if it is a retry and this node is known to have no access to AWS.
 - If AWS does not respond to the previous owner either, the target keeps the hierarchy and retries. It may
   already be serving clients, because AWS can apply a change without confirming it.
 """
@@ -22,7 +23,7 @@ from agent.core.policy.eligibility import eligible_peers
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, PlannedArrival
 
-EARLY_TIMEOUT_MS = 30_000  # how long a restore is retried if only the previous owner has access to AWS
+EARLY_TIMEOUT_MS = 30_000  # the limit for a restore if only the previous owner has access to AWS
 
 
 def record_origin(context: NodeContext, machine: HierarchyMachine) -> None:
@@ -45,7 +46,7 @@ def record_assessment(context: NodeContext, event: RollbackAssessed) -> None:
 
 
 def timeout_ms(machine: HierarchyMachine, spec: Resource) -> int:
-    """Return how long a restore with an unknown result is retried before the move is rolled back."""
+    """Return how long a restore may remain without a result before the move is rolled back."""
     arrival, restore_ms = machine.state.arrival, spec.limits.restore_ms
     return min(restore_ms, EARLY_TIMEOUT_MS) if arrival is not None and arrival.helps else restore_ms
 
@@ -59,20 +60,20 @@ def target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> Node
 
 
 def overdue_resource(context: NodeContext, machine: HierarchyMachine, at: Instant) -> Resource | None:
-    """Return a resource whose restore has been retried for `timeout_ms` since a planned move.
-
-    As a side effect, start the timer of each resource that is being retried.
-    """
+    """Return a resource that is being retried, and whose first restore started `timeout_ms` ago."""
     arrival = machine.state.arrival
-    if arrival is None:
+    if arrival is None or arrival.helps is False:
         return None
     for spec, record in machine.resources():
-        if record.retries and record.activity is not Activity.ACTIVE:
-            deadline = later(arrival.retried_since.setdefault(spec.tag, at), timeout_ms(machine, spec))
-            if (
-                context.deadlines.passed(deadline, at)
-                and record.running is None
-                and arrival.helps is not False
-            ):
+        since = arrival.first_attempts.get(spec.tag)
+        if since is not None and record.retries and record.activity is not Activity.ACTIVE:
+            is_due = context.deadlines.passed(later(since, timeout_ms(machine, spec)), at)
+            if is_due and (record.running is None or arrival.helps):
                 return spec
     return None
+
+
+def waited_ms(machine: HierarchyMachine, spec: Resource, at: Instant) -> int:
+    """Return the time since the first restore of an overdue resource started."""
+    assert machine.state.arrival is not None
+    return at - machine.state.arrival.first_attempts[spec.tag]

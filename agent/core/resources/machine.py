@@ -422,6 +422,8 @@ class HierarchyMachine:
             self._new_action(), action, since=at, started_before=record.started, on_standby=on_standby
         )
         self.running_actions[record.running.id] = spec.tag
+        if action is Action.RESTORE and self.state.arrival is not None:
+            self.state.arrival.first_attempts.setdefault(spec.tag, at)
         record.started = record.started if action in {Action.CHECK, *REMOVALS} else True
         if action in REMOVALS and not on_standby:
             # No resource may rely on it from now on, even if the goal changes.

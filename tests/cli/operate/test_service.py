@@ -332,6 +332,20 @@ def test_failed_switchover_waits_for_rollback_and_reports_it() -> None:
     assert drill._goal("in-service", planned, status(ON_DB_01))(later(failed_there, 2)).rolled_back
 
 
+def test_timeout_of_stalled_switchover_gives_cause_outage_and_rollback(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    retrying = ResourceOnNode(state="unknown", action="restore", why="ConnectTimeoutError")
+    stalled = hierarchy("db-02", ("stopped", "starting"), tree=resources("OSU", {"cyde_5_0": retrying}))
+    agent.statuses = [status(ON_DB_01), status(structs.replace(stalled, term=ON_DB_01.term + 1))]
+    goal = polling.moved_to("db-02", ON_DB_01)
+    assert "groupware is down" in goal(agent.statuses[1].hierarchies[0]).text
+    agent.statuses[:1] *= 2
+    assert kage("in-service", "groupware", "--node", "db-02", "--timeout", "500ms") == 4
+    error = capsys.readouterr().err
+    assert "ConnectTimeoutError. The switchover is rolled back to db-01 when the restore timeout" in error
+
+
 @pytest.mark.parametrize(
     "argv", [("in-service", "groupware", "--node", "db-02", "--no-wait"), ("leave", "--timeout", "1ms")]
 )

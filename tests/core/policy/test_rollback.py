@@ -74,6 +74,16 @@ def test_switchover_rolls_back_early_if_only_previous_owner_has_access() -> None
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=10_000)
 
 
+def test_rollback_is_not_delayed_by_slow_attempts() -> None:
+    world = running(with_short_timeout(groupware()))
+    world.script.always(B, IP, Action.RESTORE, replace(UNANSWERED, takes_ms=17_000))
+    world.command(A, bring_in_service(B))
+    world.run(18_500)
+    assess(world, helps=True)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
+    assert any("no result within 20 s" in notice.text for _, _, notice in world.notices)
+
+
 def test_switchover_is_not_rolled_back_while_previous_owner_has_no_access() -> None:
     world = stalled_move(with_short_timeout(groupware()))
     assess(world, helps=False)
