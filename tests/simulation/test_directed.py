@@ -88,6 +88,8 @@ EXPECTED_VIOLATIONS = {
     "strays_are_never_stopped": r"\(s3\) ",
     "forced_survivor_trusts_its_replica": rf"on {CANDIDATE}: \((3|4)\) ",
     "removal_notice_ignored": rf"\(1\) {SERVICE} is owned by .*'{CANDIDATE}'",
+    "missed_version_is_ignored": "started after its replacement had run",
+    "new_version_starts_before_commit": "started after its replacement had run",
     "owner_may_be_removed": rf"{SERVICE} runs on \[\]",
     "handover_without_stable_lead": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
     "interrupted_lead_not_reset": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
