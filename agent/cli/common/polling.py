@@ -237,7 +237,11 @@ def _describe_stall(hierarchy: HierarchyView, node: str, origin: str) -> str:
 
 def _recovery(hierarchy: HierarchyView, node: str) -> str:
     """Return a sentence to append that tells how to clear a failure on `node`, or "" if there is none."""
-    tags = failed_on(hierarchy, node)
+    # A start that was abandoned without a result leaves no failed resource, only the node's failure record.
+    why_not = hierarchy.nodes[node].why_not
+    tags = failed_on(hierarchy, node) or [
+        resource.tag for resource in hierarchy.resources if why_not.startswith(f"{resource.tag} failed")
+    ]
     return f". After you fix the problem, run: kage recover {tags[0]}" if tags else ""
 
 
