@@ -21,7 +21,7 @@ import msgspec
 
 from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.analysis.verdict import with_verdicts
-from agent.api.errors import ApiError, NotOffered, Unreachable
+from agent.api.errors import AgentTimeoutError, ApiError, NotOffered, Unreachable
 from agent.api.reports import (
     AnswerReport,
     AvailabilityReport,
@@ -496,7 +496,7 @@ class AgentClient:
                 "to load the installed version, restart the agent with `systemctl "
                 "restart kagemusha`; applications keep running",
             )
-        return ApiError(body.error, body.hint)
+        return (AgentTimeoutError if status == 504 else ApiError)(body.error, body.hint)
 
     def _decode(self, data: bytes, report: type[T]) -> T:
         try:

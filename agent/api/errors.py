@@ -24,3 +24,7 @@ class NotOffered(ApiError):  # noqa: N818
 
 class Unreachable(ApiError):  # noqa: N818
     """No valid response was received from the agent. A command may or may not have been executed."""
+
+
+class AgentTimeoutError(ApiError):
+    """The agent abandoned the request, because it took too long or because the agent is stopping."""

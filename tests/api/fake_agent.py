@@ -85,9 +85,8 @@ class FakeAgent:
         self.status_error: Exception | None = None
         self.hangs = False  # If true, asynchronous calls never return.
         self.call_started = threading.Event()  # Set when an asynchronous call has started.
-        self.change_results = list[
-            ChangeResult
-        ]()  # The successive results of a change; the last one repeats.
+        # The successive results of a change, or errors to raise instead. The last one repeats.
+        self.change_results = list[ChangeResult | Exception]()
         self.reports = self.core = self
         self.services = Services(
             reloader=_Reloader(self),
@@ -255,7 +254,10 @@ class _ConfigCoordinator(_Service):
 
     async def progress(self, change: str) -> ChangeResult | None:
         results = self._agent.change_results
-        return results.pop(0) if len(results) > 1 else next(iter(results), None)
+        result = results.pop(0) if len(results) > 1 else next(iter(results), None)
+        if isinstance(result, Exception):
+            raise result
+        return result
 
     async def fetch_text(self, node: str) -> str | Rejection:
         return TEXT.replace("a", "b") if node == "db-02" else Rejection(f"no node is named {node}")

@@ -15,7 +15,7 @@ import msgspec
 
 from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.client import AgentClient
-from agent.api.errors import Unreachable
+from agent.api.errors import AgentTimeoutError, Unreachable
 from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
@@ -86,7 +86,7 @@ def _follow(options: Namespace, first: ChangeReport, started_at: float) -> Chang
             states = ", ".join(f"{node}: {state}" for node, state in report.nodes.items())
             progress.update(f"waiting for the change ({states})" if states else "waiting for the change")
             time.sleep(POLL_INTERVAL_S)
-            with suppress(Unreachable):  # The change may restart this node's agent.
+            with suppress(Unreachable, AgentTimeoutError):  # The change may restart this node's agent.
                 report = client.config_change(change or "latest")
                 change = change or report.change
     if report.outcome == "rejected":

@@ -45,6 +45,11 @@ def test_pending_change_is_followed_to_its_end(
     assert report["text"] == ("a: ended" if code else "a: ended\nwarning: risky")
 
 
+def test_poll_that_a_restarting_agent_abandons_is_repeated(agent: FakeAgent, kage: Kage) -> None:
+    agent.change_results = [PENDING, TimeoutError(), ChangeResult(Status.DONE, "a: ended", change=CHANGE)]
+    assert kage("config", "rollback", "1") == 0
+
+
 def test_change_that_stays_pending_exits_4(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
