@@ -101,6 +101,18 @@ def failing_once(name: str, run: Callable[..., Coroutine[Any, Any, None]], runs:
     return wrapped
 
 
+async def assert_no_heartbeat_lost(comm: Comm) -> None:
+    """Assert that `comm` has received every recent heartbeat of the agent under test.
+
+    An overdue heartbeat counts as lost until it arrives, for example after a pause of this process. A
+    heartbeat that is really lost counts for much longer than the 20 heartbeats that this function waits.
+    """
+    limit = comm.counters().heartbeats_heard + 20
+    while any(path.loss_percent for path in comm.path_stats()[ME]):
+        assert comm.counters().heartbeats_heard < limit, "a heartbeat was lost"
+        await asyncio.sleep(0.01)
+
+
 @pytest.mark.parametrize("name", RESTARTABLE)
 @on_loop
 async def test_failed_restartable_task_raises_alarm_and_misses_no_heartbeat(
@@ -135,7 +147,7 @@ async def test_failed_restartable_task_raises_alarm_and_misses_no_heartbeat(
             assert alarm.severity is Severity.ALARM
             assert alarm.phrase == {"id": "task-failed", "task": name, "why": "RuntimeError: injected"}
             await until(lambda: peer.context.cluster.peer_status(ME) is PeerStanding.ALIVE)
-            assert not any(path.loss_percent for path in peer.comm.path_stats()[ME])
+            await assert_no_heartbeat_lost(peer.comm)
             assert (
                 not notices_of_kind(peer, "path-down")
                 + notices_of_kind(peer, "peer-lost")
