@@ -16,3 +16,8 @@ def test_relations_hold_under_random_faults(seed: int) -> None:
 
 def test_avoid_decides_failover_despite_long_takeover_margin() -> None:
     relations.check_placements(relations.generate(93, 0))
+
+
+@pytest.mark.parametrize("seed", [2_200_386, 2_200_630, 2_200_860])
+def test_stopping_agent_keeps_the_stop_order(seed: int) -> None:
+    assert relations.find_violation(seed, 100) is None

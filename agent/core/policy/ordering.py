@@ -19,7 +19,7 @@ from agent.core.enums import PeerStanding, Phase, Reason, ResourceState
 from agent.core.ids import NEVER, HierarchyId, Instant, later
 from agent.core.messages import HierarchyReport
 from agent.core.phrases import message
-from agent.core.policy import adoption
+from agent.core.policy import adoption, shutdown
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal, PendingRelease
 
@@ -98,6 +98,17 @@ def stop_in_order(
     elif context.deadlines.passed(later(leaving.since, notice_ms), at):
         return machine.set_goal(Goal.DOWN, at)
     return machine.monitor(at)
+
+
+def awaits_local_stops(context: NodeContext, name: HierarchyId) -> bool:
+    """Return whether a stopping agent must first finish stopping dependents of this running hierarchy.
+
+    Such an agent does not wait for dependents on other nodes. The remove timeouts limit the wait.
+    """
+    return context.machines[name].state.goal is Goal.UP and any(
+        shutdown.finishes_move(context, other) and not context.machines[other].is_down
+        for other in _dependents(context, name)
+    )
 
 
 def _stop_timeout_ms(context: NodeContext, name: HierarchyId) -> int:

@@ -99,7 +99,8 @@ def reconcile_stopping(context: NodeContext, name: HierarchyId, at: Instant) -> 
     machine = context.machines[name]
     if not machine.is_down and _has_lost_authority(context, name, at):
         return [] if machine.state.ending else _stop_or_self_fence(context, machine, at)
-    effects = machine.set_goal(Goal.DOWN, at) if shutdown.finishes_move(context, name) else []
+    is_due = shutdown.finishes_move(context, name) and not ordering.awaits_local_stops(context, name)
+    effects = machine.set_goal(Goal.DOWN, at) if is_due else []
     if machine.is_down:
         effects += shutdown.release_if_stopped(context, name, at)
     return effects + shutdown.mark_unattended(context, name, at)
