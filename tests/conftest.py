@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.support import reset_guard, suites
+from tests.support import capabilities, reset_guard, suites
 from tests.support.logs import LOGS, failure_summary, host_pressure
 
 PR_SET_DUMPABLE = 4  # linux/prctl.h
@@ -28,6 +28,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONUNBUFFERED", None)  # Unbuffered output would hide a missing flush.
+os.environ["PATH"] = capabilities.search_path()
 
 reset_guard.cover()  # Runs before any test, so that even a faulty test cannot reset the host.
 
@@ -59,6 +60,16 @@ def pytest_collection_finish() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.hookimpl(tryfirst=True)  # Must run before the fixtures are set up.
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip the test if this host lacks a requirement that the marker `needs` or `cluster` declares."""
+    requirements = [requirement for marker in item.iter_markers("needs") for requirement in marker.args]
+    if item.get_closest_marker("cluster"):
+        requirements.append(capabilities.NAMESPACES)
+    if reason := capabilities.missing(*requirements):
+        item.add_marker(pytest.mark.skip(reason=reason))  # Unlike pytest.skip, this reports the test's file.
 
 
 def pytest_runtest_call() -> None:
