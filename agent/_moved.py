@@ -1867,7 +1867,7 @@ NAMES = {
         "UNCLASSED": "UNCLASSIFIED",
         "admit": "admission_directives",
         "counts_of": "counter_table_name",
-        "route": "routing_directives",
+        "route": "recovery_kits.haproxy.configuration.rules:routing_directives",
         "table": "counter_section",
     },
     "recovery_kits.haproxy.runtime_state": {"Switch": "RuleOverride"},

@@ -1,4 +1,4 @@
-"""Generates the HAProxy directives that apply rules, request classes and queueing to HTTP requests.
+"""Generates the HAProxy directives that apply request classes and queueing to HTTP requests.
 
 Invariant: the request counter of a class includes every request of that class, even one that gets no
 response.
@@ -7,17 +7,15 @@ response.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 from agent.config.schema.balancer_pools import Pool
-from agent.config.schema.rules import Rule
 from recovery_kits.haproxy.quoting import quoted
 
 UNCLASSIFIED = "-"  # The class of requests that match no class. No configured class can have this name.
 _LOWEST_PRIORITY = 8  # The priority of requests that match no class.
 _MAX_DEADLINE_MS = 260_000  # HAProxy orders queued requests correctly only within about twice this time span.
-_SORRY = "return status 503 default-errorfiles"
-_REFUSE = f"http-request {_SORRY}"
+SORRY = "return status 503 default-errorfiles"
+_REFUSE = f"http-request {SORRY}"
 
 
 def counter_section(pool: Pool) -> Iterator[str]:
@@ -32,19 +30,6 @@ def counter_table_name(pool: Pool) -> str:
     return f"{pool.name}:classes"
 
 
-def routing_directives(pool: Pool, rules_map: Path) -> Iterator[str]:
-    """Yield the frontend directives for a pool's rules.
-
-    The first enabled rule that matches a request either responds to it or selects the pool that serves it.
-    """
-    unless_routed = ""
-    for rule in pool.rules:
-        *conditions, action = _rule(rule, pool, rules_map)
-        yield from (*conditions, action + unless_routed)
-        if rule.settings.pool:
-            unless_routed = " !{ var(txn.pool) -m found }"
-
-
 def admission_directives(pool: Pool) -> Iterator[str]:
     """Yield the directives for a pool's `backend` section that classify, queue and reject requests."""
     if pool.classes:
@@ -53,32 +38,8 @@ def admission_directives(pool: Pool) -> Iterator[str]:
         yield from _queue(pool)
 
 
-def _rule(rule: Rule, pool: Pool, rules_map: Path) -> Iterator[str]:
-    """Yield the ACLs for a rule's conditions, followed by the `http-request` directive for its response."""
-    settings = rule.settings
-    conditions = {
-        "paths": [_path_condition(path) for path in settings.paths],
-        "hosts": [f"req.hdr(host),host_only -i {host}" for host in settings.hosts],
-        "methods": [f"method {method}" for method in settings.methods],
-        "clients": [f"src {network}" for network in settings.clients],
-        "busy": [] if settings.busy_above is None else [f"be_conn({pool.name}) gt {settings.busy_above}"],
-    }
-    for key, tests in conditions.items():
-        for test in tests:
-            yield f"acl {rule.name}:{key} {test}"  # HAProxy combines ACLs of the same name with OR.
-    kind, _, value = settings.answer.partition(" ")
-    has_page = kind == "status" and int(value) in pool.settings.each_error_page()
-    action = {
-        "sorry": _SORRY,
-        "status": f"return status {value}{' default-errorfiles' if has_page else ''}",
-        "pool": f"set-var(txn.pool) str({value})",
-        "redirect": f"redirect location {quoted(value.replace('%', '%%'))}",
-    }[kind]
-    acl_names = " ".join(f"{rule.name}:{key}" for key, tests in conditions.items() if tests)
-    yield f"http-request {action} if {{ str({rule.name}),map({rules_map},off) on }} {acl_names}".rstrip()
-
-
-def _path_condition(pattern: str) -> str:
+def path_condition(pattern: str) -> str:
+    """Return the ACL test for a path pattern, which is a prefix if it ends in `*`."""
     return f"path -m beg {quoted(pattern[:-1])}" if pattern.endswith("*") else f"path {quoted(pattern)}"
 
 
@@ -95,7 +56,7 @@ def _classify(pool: Pool) -> Iterator[str]:
     # The last match overwrites the others, so the first class wins.
     for request_class in reversed(pool.classes):
         for path in request_class.settings.paths:
-            yield f"acl class:{request_class.name} {_path_condition(path)}"
+            yield f"acl class:{request_class.name} {path_condition(path)}"
         due_ms = min(request_class.settings.goal_ms or queue_timeout_ms, _MAX_DEADLINE_MS)
         for variable, value in (
             ("class", f"str({request_class.name})"),

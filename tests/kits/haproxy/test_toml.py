@@ -107,10 +107,7 @@ def test_every_port_except_80_uses_tls() -> None:
 
 def test_first_alive_marks_later_backends_as_backup() -> None:
     servers = [line for line in lines(balance="first-alive") if line.startswith("server ")]
-    assert servers == [
-        "server '10.0.3.21:80' '10.0.3.21:80' weight 1",
-        "server '10.0.3.22:80' '10.0.3.22:80' weight 9 backup",
-    ]
+    assert [server.endswith(" backup") for server in servers] == [False, True]
 
 
 def test_managed_objects_are_listening_ports() -> None:

@@ -1,0 +1,80 @@
+"""Generates haproxy.cfg from the settings in cluster.toml, without any I/O.
+
+A pool becomes a `backend` section in HAProxy, and each of the pool's backends becomes a `server` line.
+Each module of this package generates one part of the file.
+
+Invariants:
+- The same parameters produce the same text on every node, so an affinity cookie identifies the same backend
+  on all nodes.
+- A value from cluster.toml is always a single argument to HAProxy and cannot inject another directive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from agent.config.schema.balancer_pools import Pool
+from recovery_kits.haproxy import requests
+from recovery_kits.haproxy.configuration.backend import backend_directives, server_directives
+from recovery_kits.haproxy.configuration.frontend import frontend_directives
+from recovery_kits.haproxy.configuration.global_section import (
+    OLD_WORKER_TIMEOUT_S,
+    PEERS_SECTION,
+    USER,
+    default_directives,
+    global_directives,
+    peer_directives,
+)
+from recovery_kits.haproxy.configuration.instance import ProxyInstance
+from recovery_kits.haproxy.parameters import HaproxyParameters
+
+__all__ = ["OLD_WORKER_TIMEOUT_S", "USER", "ProxyInstance", "render_config"]
+
+_EMPTY_FILE = Path("/dev/null")
+
+
+def render_config(
+    parameters: HaproxyParameters, instance: ProxyInstance, *, fingerprint: str, with_files: bool = True
+) -> str:
+    """Return the complete text of haproxy.cfg.
+
+    `fingerprint` is written as the `description`, which the running HAProxy reports in `show info`. If
+    `with_files` is False, the text does not refer to the kit's generated files, so it can be validated before
+    they exist.
+    """
+    pool = parameters.pool.settings
+    return "\n".join(
+        [
+            "# Written by Kagemusha from cluster.toml, and again at each change.",
+            "global",
+            *_indented(global_directives(instance, fingerprint)),
+            "defaults",
+            *_indented(default_directives(pool)),
+            *(
+                [f"peers {PEERS_SECTION}", *_indented(peer_directives(parameters, instance, tls=with_files))]
+                if parameters.has_peers
+                else []
+            ),
+            f"frontend {instance.frontend}",
+            *_indented(frontend_directives(parameters, instance.rules if with_files else _EMPTY_FILE)),
+            *(
+                line
+                for served in parameters.pool.with_others
+                for line in _pool_sections(served, parameters, instance)
+            ),
+            "",
+        ]
+    )
+
+
+def _indented(lines: Iterator[str]) -> Iterator[str]:
+    return (f"    {line}" for line in lines)
+
+
+def _pool_sections(pool: Pool, parameters: HaproxyParameters, instance: ProxyInstance) -> Iterator[str]:
+    """Yield the HAProxy sections for one pool: its request class counters, if any, and its `backend`."""
+    yield from requests.counter_section(pool)
+    yield f"backend {pool.name}"
+    yield from _indented(backend_directives(pool, parameters.pool.cookie_of(pool), instance.cluster))
+    yield from _indented(server_directives(pool.settings))

@@ -1,0 +1,52 @@
+"""Generates the sections of haproxy.cfg that apply to the whole process: `global`, `defaults` and `peers`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from agent.config.schema.balancer_pools import PoolTable
+from agent.config.toml.host_port import HostPort
+from recovery_kits.haproxy.configuration.instance import ProxyInstance
+from recovery_kits.haproxy.parameters import HaproxyParameters
+from recovery_kits.haproxy.quoting import quoted
+
+USER = "haproxy"  # The user and group to which HAProxy drops privileges after it has bound its ports.
+OLD_WORKER_TIMEOUT_S = 60  # After a reload, an old worker process exits after this time at the latest.
+PEERS_SECTION = "kagemusha"  # The name of the `peers` section.
+
+
+def global_directives(instance: ProxyInstance, fingerprint: str) -> Iterator[str]:
+    """Yield the directives of the `global` section."""
+    yield f"description {quoted(fingerprint)}"
+    yield f"stats socket {quoted(instance.admin_socket)} mode 600 level admin expose-fd listeners"
+    yield f"server-state-file {quoted(instance.state)}"
+    yield f"user {USER}"
+    yield f"group {USER}"
+    yield f"hard-stop-after {OLD_WORKER_TIMEOUT_S}s"
+
+
+def default_directives(pool: PoolTable) -> Iterator[str]:
+    """Yield the directives of the `defaults` section."""
+    yield f"mode {pool.protocol}"
+    yield "timeout connect 1s"
+    yield "timeout check 1s"
+    yield "retries 2"
+    yield "option redispatch 1"
+    yield "load-server-state-from-file global"
+    if pool.protocol == "http":
+        yield "timeout http-request 10s"
+        # Otherwise a reload closes idle keep-alive connections just as their clients reuse them.
+        yield "option idle-close-on-response"
+        yield "retry-on conn-failure empty-response"
+
+
+def peer_directives(parameters: HaproxyParameters, instance: ProxyInstance, *, tls: bool) -> Iterator[str]:
+    """Yield the directives of the `peers` section, through which the nodes share their stick tables."""
+    if tls:
+        tls_options = (
+            f"ssl crt {quoted(instance.peer_key)} ca-file {quoted(instance.trusted_peers)} verify required"
+        )
+        yield f"default-bind {tls_options}"
+        yield f"default-server {tls_options}"
+    for node, address in instance.peers.items():
+        yield f"peer {quoted(node)} {HostPort(address, parameters.peer_port)}"
