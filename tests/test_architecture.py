@@ -58,6 +58,7 @@ LAYERS = {
         ".setup",
         ".operate",
         ".tools | .lab",
+        ".guided",
         ".",
     ),
 }

@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import NoReturn
 
 from agent import version
-from agent.cli.parser import admin, lab, mirrors, operate, plan, setup, show
+from agent.cli.parser import admin, guided, lab, mirrors, operate, plan, setup, show
 from agent.cli.parser.builder import CONFIG, EXIT_CODES_HELP, KEY_FILE, SOCKET, STATE_DIR, CommandGroup
 from agent.cli.parser.values import Default
 
 __all__ = ["CONFIG", "KEY_FILE", "SOCKET", "STATE_DIR", "Default", "build_parser"]
 
-COMMAND_MODULES = (show, plan, operate, mirrors, setup, admin, lab)  # The help lists them in this order.
+COMMAND_MODULES = (show, plan, operate, mirrors, guided, setup, admin, lab)  # In the order of the help.
 
 # argparse searches the disk for translations of the same three texts for every subcommand. Caching the
 # lookups halves the time needed to build the parser.

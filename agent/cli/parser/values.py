@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from agent.decoding import convert
 
 if TYPE_CHECKING:
+    from ipaddress import IPv4Address, IPv6Address
+
     from agent.cli.ui.times import Moment
     from agent.config.toml.host_port import HostPort
 
@@ -84,6 +86,21 @@ def path_address(text: str) -> tuple[str, str]:
         raise ArgumentTypeError(
             f'invalid comm path address "{text}": expected PATH=ADDRESS, such as eni-0=10.0.1.12'
         ) from None
+
+
+def address(text: str) -> IPv4Address | IPv6Address:
+    """Parse the IP address of one host."""
+    from ipaddress import ip_address
+
+    try:
+        parsed = ip_address(text.strip())
+    except ValueError:
+        parsed = None
+    if parsed is None or parsed.is_unspecified or parsed.is_multicast:
+        raise ArgumentTypeError(
+            f'invalid address "{text}": expected the IP address of a host, such as 10.0.6.4'
+        )
+    return parsed
 
 
 def account(text: str) -> str:

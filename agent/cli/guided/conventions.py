@@ -1,0 +1,128 @@
+"""The names and settings on which `kage init`, `kage aws setup` and `kage protect` agree.
+
+These subcommands run on different hosts and exchange nothing but their arguments and `cluster.toml`, so each
+derives the same values from the cluster's name.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_interface
+from pathlib import Path
+
+from agent.config.model import Address
+
+CLUSTER_PORT = 7400  # UDP for heartbeats, and TCP for messages and for `kage join`.
+COMM_PATH = "main"
+WATCHDOG_DEVICE = Path("/dev/watchdog")
+
+# The virtual IP belongs to no resource until a service is protected, so a comment records it.
+_VIP_COMMENT = "# Virtual IP for `kage protect`:"
+_VIP_LINE = re.compile(rf"^{re.escape(_VIP_COMMENT)} *(\S+)", re.MULTILINE)
+
+
+def arbiter_table(cluster: str) -> str:
+    """Return the name of the DynamoDB table that `kage aws setup` creates as the cluster's arbiter."""
+    return f"kagemusha-{cluster}"
+
+
+def route_table_tag(cluster: str) -> tuple[str, str]:
+    """Return the key and value with which `kage aws setup` tags the route tables for the virtual IP.
+
+    The key contains the cluster's name, because several clusters can share a route table.
+    """
+    return f"kagemusha-{cluster}", "vip"
+
+
+def default_node_name(address: Address) -> str:
+    """Return the name of a node whose host name is unknown. For IPv4, it is EC2's default host name."""
+    return "ip-" + re.sub(r"[.:]+", "-", str(address)).strip("-")
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewCluster:
+    """The inputs from which `kage init` generates a configuration."""
+
+    name: str
+    nodes: Mapping[str, Address]  # The nodes that can run services, highest priority first.
+    vip: Address | None = None
+    witnesses: Mapping[str, Address] | None = None
+    on_aws: bool = True  # Selects the `conservative` preset and, without witnesses, the DynamoDB arbiter.
+    key_file: Path = Path("/etc/kagemusha/cluster.key")
+    watchdog: Path | None = WATCHDOG_DEVICE
+    port: int = CLUSTER_PORT
+
+    @property
+    def has_arbiter(self) -> bool:
+        """Return whether the cluster gets an arbiter, which it needs to make the number of votes odd."""
+        return self.on_aws and (len(self.nodes) + len(self.witnesses or {})) % 2 == 0
+
+
+def render_config(cluster: NewCluster) -> str:
+    """Return the commented `cluster.toml` of a new cluster. It has no hierarchy yet."""
+    witnesses = cluster.witnesses or {}
+    preset, detection = ("conservative", "10 s, as AWS needs") if cluster.on_aws else ("balanced", "2 s")
+    lines = [
+        "# Created by `kage init`. This file is identical on every node.",
+        "# To change it, edit a copy and run `kage config apply FILE`.",
+        "",
+        "[cluster]",
+        f"name = {_quote(cluster.name)}",
+        f'preset = "{preset}"  # A node is declared lost after {detection}.',
+        'quorum = "majority"  # A node needs more than half of all votes to run a service.',
+        f"key_file = {_quote(cluster.key_file)}  # Anyone who has this key can act as a node.",
+        f"port = {cluster.port}  # The nodes must reach each other on this UDP and TCP port.",
+    ]
+    if witnesses:
+        lines.append(f"witnesses = {json.dumps(list(witnesses))}  # These nodes vote but run no service.")
+    if cluster.vip is not None:
+        lines.append(f"{_VIP_COMMENT} {cluster.vip}")
+    if cluster.has_arbiter:
+        lines += [
+            "",
+            "# The arbiter casts the deciding vote, which prevents split-brain. `kage aws setup` creates it.",
+            "[arbiter]",
+            'kind = "dynamodb"',
+            f"table = {_quote(arbiter_table(cluster.name))}",
+        ]
+    if cluster.watchdog is not None:
+        lines += [
+            "",
+            "# The watchdog resets a host whose agent hangs while it runs a service.",
+            "[watchdog]",
+            f"device = {_quote(cluster.watchdog)}",
+        ]
+    lines += [
+        "",
+        "# The nodes and their addresses. A host finds its entry by its host name, or else by its address.",
+        f"[comm_path.{COMM_PATH}]",
+        "priority = 1",
+        *(f'{_key(name)} = "{address}"' for name, address in {**cluster.nodes, **witnesses}.items()),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def recorded_vip(config_text: str) -> Address | None:
+    """Return the `--vip` that `kage init` recorded in a configuration, or None if there is no valid one."""
+    match = _VIP_LINE.search(config_text)
+    try:
+        return ip_address(match[1]) if match else None
+    except ValueError:
+        return None
+
+
+def route_parameters(cluster: str, vip: Address) -> dict[str, str]:
+    """Return the keys of the `route` resource that `kage protect` writes and `kage aws setup` authorizes."""
+    key, value = route_table_tag(cluster)
+    return {"kit": "route", "destination": str(ip_interface(vip)), "route_tables_by": f"tag:{key}={value}"}
+
+
+def _quote(value: object) -> str:
+    return json.dumps(str(value), ensure_ascii=False)  # A JSON string is also a TOML basic string.
+
+
+def _key(name: str) -> str:
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _quote(name)

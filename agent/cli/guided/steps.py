@@ -1,0 +1,121 @@
+"""Shows a plan of steps, asks for confirmation, and applies the steps that are not done yet.
+
+A guided subcommand first inspects the current state and describes each change as a `Step`. Because every run
+inspects the state again, repeating an interrupted subcommand continues it.
+
+Invariants:
+- No step is applied with `--dry-run`, or without either `--yes` or a confirmation.
+- No step is applied after an earlier step has failed.
+"""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from textwrap import indent
+from typing import Literal
+
+from agent.cli import exits
+from agent.cli.ui.terminal import print_error, print_json_line, print_line
+from agent.system.text import sanitize
+
+_REPEAT_HINT = "fix the cause and run the same command again; it skips the steps that are done"
+
+
+class StepError(Exception):
+    """A step cannot be planned or applied. `hint` is the next step for the operator."""
+
+    def __init__(self, text: str, hint: str = "", code: int = exits.REFUSED) -> None:
+        super().__init__(text)
+        self.text, self.hint, self.code = text, hint, code
+
+    def report(self) -> int:
+        """Print the error to stderr, and return the exit code."""
+        print_error(self.text, self.hint)
+        return self.code
+
+
+@dataclass(frozen=True)
+class Step:
+    """One change in a plan. `summary` is a noun phrase, such as "DynamoDB table kagemusha-shop"."""
+
+    summary: str
+    apply: Callable[[], object]  # Raises StepError or OSError. The result is ignored.
+    done: bool = False  # The change is already in effect, so `apply` is not called.
+    mark: Literal["+", "~"] = "+"  # "+" adds something, and "~" changes something that exists.
+    detail: str = ""  # Lines that the plan shows below the summary of a pending step.
+
+
+class Outcome(Enum):
+    """The result of a plan that did not fail."""
+
+    APPLIED = "applied"
+    UNCHANGED = "unchanged"  # Every step was already done.
+    DRY_RUN = "dry-run"
+
+
+def run_plan(title: str, steps: Sequence[Step], options: Namespace) -> Outcome:
+    """Show the plan, ask for confirmation, and apply the pending steps in order.
+
+    `options` has the attributes `dry_run`, `yes` and `json`. With `json`, the plan is one line of JSON. Raise
+    StepError if the operator declines or a step fails.
+    """
+    pending = [step for step in steps if not step.done]
+    _show_plan(title, steps, json=options.json)
+    if options.dry_run or not pending:
+        if not options.json:
+            print_line("Dry run: nothing was changed." if pending else "Nothing needs to be changed.")
+        return Outcome.DRY_RUN if options.dry_run else Outcome.UNCHANGED
+    if not options.yes:
+        _confirm()
+    for step in pending:
+        _apply(step)
+        if not options.json:
+            print_line(f"done: {step.summary}")
+    return Outcome.APPLIED
+
+
+def _show_plan(title: str, steps: Sequence[Step], *, json: bool) -> None:
+    if json:
+        rows = [
+            {"summary": step.summary, "mark": step.mark, "done": step.done, "detail": step.detail}
+            for step in steps
+        ]
+        print_json_line({"plan": title, "steps": rows})
+        return
+    print_line(title)
+    for step in steps:
+        print_line(f"  = {step.summary} (already done)" if step.done else f"  {step.mark} {step.summary}")
+        if step.detail and not step.done:
+            print_line(indent(step.detail.rstrip("\n"), " " * 6))
+
+
+def _confirm() -> None:
+    """Ask whether to apply the plan. Raise StepError unless the answer is yes."""
+    sys.stderr.write("Continue? [y/N] ")
+    sys.stderr.flush()
+    answer = sys.stdin.readline()
+    if not sys.stdin.isatty():
+        sys.stderr.write(f"{sanitize(answer.strip())}\n")
+    if not answer:
+        raise StepError(
+            "cannot ask for confirmation: standard input is closed; nothing was changed",
+            "add --yes to apply the plan without confirmation",
+            exits.USAGE,
+        )
+    if answer.strip().lower() not in {"y", "yes"}:
+        raise StepError("cancelled; nothing was changed")
+
+
+def _apply(step: Step) -> None:
+    try:
+        step.apply()
+    except StepError as error:
+        raise StepError(f"{step.summary}: {error.text}", error.hint or _REPEAT_HINT, error.code) from error
+    except OSError as error:
+        reason = ": ".join(str(part) for part in (error.filename, error.strerror or error) if part)
+        hint = "use sudo" if isinstance(error, PermissionError) else _REPEAT_HINT
+        raise StepError(f"{step.summary}: {reason}", hint) from error
