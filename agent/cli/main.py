@@ -12,15 +12,15 @@ from io import TextIOWrapper
 
 from agent.api.errors import ApiError, Unreachable
 from agent.cli import exits
-from agent.cli.parser import build_parser
+from agent.cli.parser import parse_arguments
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the subcommand given in `argv` and return its exit code.
 
-    An invalid command line raises `SystemExit(2)`.
+    An empty or invalid command line raises `SystemExit(2)`.
     """
-    options = build_parser().parse_args(argv)
+    options = parse_arguments(sys.argv[1:] if argv is None else argv)
     if isinstance(sys.stdout, TextIOWrapper):
         # Do not fail on an icon that the terminal's encoding cannot represent.
         sys.stdout.reconfigure(errors="replace")

@@ -270,7 +270,7 @@ CASES = {
             verdict_message("maintenance", until=END_TIME_VALUE),
             verdict_message("told", why="new disks"),
         ],
-        ("kage in-service groupware", "kage maintenance off groupware"),
+        ("kage start groupware", "kage maintenance off groupware"),
     ),
     "the other node is in maintenance": Case(
         status(
@@ -398,7 +398,7 @@ CASES = {
         status(hierarchy(None, ("stopped", "stopped"), held=True, tree=STOPPED)),
         "off",
         [verdict_message("held")],
-        ("kage in-service groupware",),
+        ("kage start groupware",),
     ),
     "a worker without an instance of a pool": Case(
         structs.replace(

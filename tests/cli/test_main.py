@@ -49,7 +49,11 @@ def test_every_subcommand_has_importable_handler() -> None:
 @pytest.mark.parametrize(
     ("argv", "said"),
     [
-        ([], "the following arguments are required: SUBCOMMAND"),
+        (["--json"], "the following arguments are required: SUBCOMMAND"),
+        (["swichover"], 'unknown subcommand "swichover"; did you mean "switchover"?'),
+        (["failover", "app"], 'unknown subcommand "failover"; did you mean "switchover"?'),
+        (["STATUS"], 'unknown subcommand "STATUS"; did you mean "status"?'),
+        (["node", "ls"], 'unknown action "ls"; did you mean "list"?'),
         (["strat"], 'unknown subcommand "strat"; did you mean "start"?'),
         (["pool", "restart", "shop"], 'unknown action "restart"; did you mean "roll"?'),
         (["mirror", "rseume"], 'unknown action "rseume"; did you mean "resume"?'),

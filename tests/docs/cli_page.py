@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from argparse import Action
+from argparse import Action, ArgumentParser
 from collections.abc import Iterable, Iterator
 
 from agent.cli.exits import MEANINGS
@@ -14,6 +14,7 @@ from agent.cli.parser.introspection import (
     iter_subcommands,
     shared_options,
 )
+from agent.cli.parser.overview import grouped_subcommands
 from agent.cli.setup.doctor import KAGE_CHECK
 from agent.doctor.checks import CHECKS
 
@@ -53,9 +54,17 @@ def page() -> str:
             "|---|---|",
             *codes,
             "",
+            *_overview(parser),
             *(line for verb in iter_subcommands(parser) for line in _section(verb)),
         ]
     )
+
+
+def _overview(parser: ArgumentParser) -> Iterator[str]:
+    yield from ("## Subcommands by task\n", "| task | subcommands |", "|---|---|")
+    for title, group in grouped_subcommands(parser).items():
+        yield f"| {title} | {', '.join(f'[`{name}`](#kage-{name})' for name in group)} |"
+    yield ""
 
 
 def _section(verb: Subcommand) -> Iterator[str]:

@@ -56,6 +56,17 @@ def hierarchy_of_resource(status: StatusReport, tag: str) -> HierarchyView | Non
     return None
 
 
+def hierarchy_command(status: StatusReport, subcommand: str, name: str) -> str:
+    """Return the command that starts or stops the hierarchy `name`, and not a resource with the same name."""
+    return f"kage {subcommand} {name}{' --hierarchy' if hierarchy_of_resource(status, name) else ''}"
+
+
+def stopped_resources(hierarchy: HierarchyView) -> list[str]:
+    """Return the tags of the resources that an operator has stopped on the owner of a running hierarchy."""
+    states = ((resource.tag, resource.nodes.get(hierarchy.owner or "")) for resource in hierarchy.resources)
+    return [tag for tag, status in states if status is not None and status.state == "OSU" and status.why]
+
+
 def is_in_service(hierarchy: HierarchyView) -> bool:
     """Return whether all resources of the hierarchy are known to be running on its owner."""
     owner = hierarchy.owner or ""

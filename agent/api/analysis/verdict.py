@@ -12,7 +12,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.api.analysis.lookup import RUNNING_STATES, failed_resources, is_left_running
+from agent.api.analysis.lookup import (
+    RUNNING_STATES,
+    failed_resources,
+    hierarchy_command,
+    is_left_running,
+    stopped_resources,
+)
 from agent.api.analysis.quorum_loss import removed_verdict, with_way_out
 from agent.api.reports import (
     Advice,
@@ -112,7 +118,7 @@ def _base_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     owner = hierarchy.nodes.get(hierarchy.owner or "")
     for node, node_status in hierarchy.nodes.items():
         if node_status.waits is not None:
-            return _waiting_verdict(hierarchy, node, node_status.waits)
+            return _waiting_verdict(status, hierarchy, node, node_status.waits)
     if hierarchy.owner is None:
         return _ownerless_verdict(status, hierarchy)
     if owner is not None and owner.phase == "stuck":
@@ -265,11 +271,7 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
     on_owner = {resource.tag: resource.nodes.get(owner) for resource in hierarchy.resources}
     if _is_adding_resources([resource for resource in on_owner.values() if resource is not None]):
         return Verdict(id="starting", tone="moving", values={"node": owner}, advice=[WAIT])
-    stopped = [
-        tag
-        for tag, resource in on_owner.items()
-        if resource is not None and resource.state == "OSU" and resource.why
-    ]
+    stopped = stopped_resources(hierarchy)
     states = {
         tag: resource.state if resource is not None else "unknown"
         for tag, resource in on_owner.items()
@@ -449,7 +451,7 @@ def _ownerless_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdic
     if hierarchy.held and hierarchy.name in status.pools:
         return Verdict(id="no-instance", tone="off", advice=[Advice(id="see-pools", command="kage pools")])
     if hierarchy.held:
-        start = Advice(id="start", command=f"kage in-service {hierarchy.name}")
+        start = Advice(id="start", command=hierarchy_command(status, "start", hierarchy.name))
         return Verdict(id="held", tone="off", advice=[start])
     if any(node_status.eligible for node_status in hierarchy.nodes.values()):
         return Verdict(id="not-in-service", tone="moving", advice=[WAIT])
@@ -487,7 +489,7 @@ def _no_candidate_verdict(headline: str, tone: str, values: Values, obstacles: l
     )
 
 
-def _waiting_verdict(hierarchy: HierarchyView, node: str, waits: WaitView) -> Verdict:
+def _waiting_verdict(status: StatusReport, hierarchy: HierarchyView, node: str, waits: WaitView) -> Verdict:
     """Return the verdict for a hierarchy whose next owner, `node`, is waiting for a takeover precondition."""
     owner, lost = hierarchy.owner, waits.lost or [hierarchy.owner or hierarchy.name]
     values: Values = {"node": node, "lost": lost}
@@ -510,7 +512,7 @@ def _waiting_verdict(hierarchy: HierarchyView, node: str, waits: WaitView) -> Ve
         case "confirming" if waits.answered is False:
             reason_id, advice = "declined", Advice(id="take", values=values, command=confirm)
         case "maintenance":
-            start = Advice(id="start", command=f"kage in-service {hierarchy.name}")
+            start = Advice(id="start", command=hierarchy_command(status, "start", hierarchy.name))
             return Verdict(id="not-in-service", tone="down", values={}, advice=[start])
         case "start_order":
             override = Advice(

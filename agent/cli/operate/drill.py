@@ -39,6 +39,7 @@ from agent.api.reports import (
 from agent.api.reports.drills import DRILL_HOLD_MS
 from agent.cli import exits
 from agent.cli.common.polling import POLL_INTERVAL_S, Goal, Observation, in_service_on, moved_to, wait
+from agent.cli.common.standby import best_standby
 from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, OutageProbe
 from agent.cli.operate.plan import plan_page
 from agent.cli.show.timeline import bar_chart
@@ -63,7 +64,7 @@ def drill(options: Namespace) -> int:
     """Run `kage drill`: show the plan, ask for confirmation, run the drill, and save and show its report."""
     client, screen = AgentClient(options.socket), Screen.for_stdout()
     status = client.status()
-    node = options.node or (_best_standby(status, options.name) if options.event == "in-service" else None)
+    node = options.node or (best_standby(status, options.name) if options.event == "in-service" else None)
     request = PlanWanted(event=options.event, name=options.name, node=node)
     if conflict := maintenance_conflict(status, request):
         print_error(f"{'skipped' if options.skip_in_maintenance else 'cannot start'} the drill: {conflict}")
@@ -120,15 +121,6 @@ def _drill_request(options: Namespace, node: str | None) -> DrillWanted:
         timeout_ms=options.timeout,
         hold_ms=DRILL_HOLD_MS + (0 if options.client is None else options.timeout),
     )
-
-
-def _best_standby(status: StatusReport, name: str) -> str | None:
-    """Return the highest-priority eligible standby of a hierarchy, or None if there is none."""
-    hierarchy = find_hierarchy(status, name)
-    if hierarchy is None:
-        return None  # The agent reports the unknown name when the plan is requested.
-    eligible = [(state.priority, node) for node, state in hierarchy.nodes.items() if state.eligible]
-    return min((candidate for candidate in eligible if candidate[1] != hierarchy.owner), default=(0, None))[1]
 
 
 def _affected_hierarchies(plan: PlanReport) -> list[PlannedHierarchy]:

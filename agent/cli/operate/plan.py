@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
+from agent.api.errors import ApiError
 from agent.api.reports import PlannedHierarchy, PlanReport, PlanWanted
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
+from agent.cli.common.standby import best_standby
 from agent.cli.setup.config import read_validated_text
 from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
@@ -23,6 +26,17 @@ def show_plan(options: Namespace) -> int:
     """
     request = PlanWanted(event=options.event, name=str(options.name), node=options.node)
     return _show(options, AgentClient(options.socket).plan(request))
+
+
+def show_switchover_plan(options: Namespace) -> int:
+    """Run `kage plan switchover`, by default to the best eligible standby."""
+    if options.node is None:
+        status = AgentClient(options.socket).status()
+        name = require_hierarchy(status, options.name).name
+        options.node = best_standby(status, name)
+        if options.node is None:
+            raise ApiError(f"no standby is eligible to take over {name}", f"`kage ready {name}` shows why")
+    return show_plan(options)
 
 
 def show_config_plan(options: Namespace) -> int:

@@ -5,12 +5,23 @@ Each one sends a command to the agent and then waits until the status shows the 
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
 
-from agent.api.analysis.lookup import find_hierarchy
+from agent.api.analysis.lookup import (
+    find_hierarchy,
+    hierarchy_command,
+    hierarchy_of_resource,
+    require_hierarchy,
+    stopped_resources,
+)
+from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
-from agent.api.reports import AnswerReport, MoveReport
+from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
 from agent.cli.common.polling import (
     Goal,
@@ -22,8 +33,86 @@ from agent.cli.common.polling import (
     resource_stopped,
     wait,
 )
+from agent.cli.common.standby import describe_unready, find_ready_standby, ranked_standbys
 from agent.cli.operate import service_all
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
+
+# The options of `kage start` that apply only to a whole hierarchy.
+_START_OPTIONS = ("node", "owner_is_off", "ignore_order", "use_local_config", "force")
+
+
+class Step(NamedTuple):
+    """A command for the agent, and the goal that the hierarchy or resource `name` must then reach."""
+
+    name: str
+    send: Callable[[], AnswerReport]
+    goal: Goal
+
+
+def switch_over(options: Namespace) -> int:
+    """Run `kage switchover`: move a running hierarchy to the given node, or to the best ready standby."""
+    client = AgentClient(options.socket)
+    status = client.status()
+    if options.name is None and len(status.hierarchies) != 1:
+        names = ", ".join(hierarchy.name for hierarchy in status.hierarchies)
+        print_error(
+            "specify the hierarchy to switch over", f"the cluster's hierarchies are: {names or 'none'}"
+        )
+        return exits.USAGE
+    hierarchy = status.hierarchies[0] if options.name is None else require_hierarchy(status, options.name)
+    name, owner = hierarchy.name, hierarchy.nodes.get(hierarchy.owner or "")
+    # While the owner is stopping the hierarchy, a move may already be in progress.
+    if owner is None or owner.phase == "unknown" or (owner.phase == "stopping" and options.node is None):
+        return refuse(
+            options, f"{name} is {verdict_headline(hierarchy)}", not_running_hint(status, hierarchy)
+        )
+    eligible = ranked_standbys(status, hierarchy)
+    node = options.node or (eligible[0] if eligible and options.force else None)
+    if node is None:
+        node, standbys = find_ready_standby(client, name)
+        if node is None:
+            hint = f"`kage ready {name}` shows the remedies"
+            if eligible:
+                hint += f"; to move it anyway, run: kage switchover {name} --node {eligible[0]}"
+            reason = f"no standby is ready to take over {name}. {describe_unready(hierarchy, standbys)}"
+            return refuse(options, reason, hint)
+    send = partial(client.bring_in_service, name, node, force=options.force)
+    return run_steps(client, options, [Step(name, send, moved_to(node, hierarchy))])
+
+
+def start(options: Namespace) -> int:
+    """Run `kage start`: start a resource, a hierarchy with all its resources, or everything."""
+    if options.all or options.name is None or any(getattr(options, name) for name in _START_OPTIONS):
+        return bring_in_service(options)
+    client = AgentClient(options.socket)
+    status = client.status()
+    hierarchy = _selected_hierarchy(status, options, "start")
+    if hierarchy is None:
+        containing = hierarchy_of_resource(status, options.name)
+        if containing is not None and containing.held:
+            reason = f"the resource {options.name} cannot start, because its hierarchy is out of service"
+            return refuse(options, reason, not_running_hint(status, containing))
+        return start_resource(options)
+    owner = hierarchy.nodes.get(hierarchy.owner or "")
+    if owner is not None and owner.phase == "running" and (stopped := stopped_resources(hierarchy)):
+        return run_steps(client, options, start_steps(client, hierarchy, stopped))
+    return bring_in_service(options)
+
+
+def stop(options: Namespace) -> int:
+    """Run `kage stop`: stop a resource, a hierarchy, or everything."""
+    if options.all or options.name is None:
+        return take_out_of_service(options)
+    hierarchy = _selected_hierarchy(AgentClient(options.socket).status(), options, "stop")
+    return stop_resource(options) if hierarchy is None else take_out_of_service(options)
+
+
+def _selected_hierarchy(status: StatusReport, options: Namespace, subcommand: str) -> HierarchyView | None:
+    """Return the hierarchy that a command selects, or None for a resource, whose tag takes precedence."""
+    if options.hierarchy or hierarchy_of_resource(status, options.name) is None:
+        return require_hierarchy(status, options.name)
+    note_shared_name(status, subcommand, options.name)
+    return None
 
 
 def bring_in_service(options: Namespace) -> int:
@@ -49,7 +138,20 @@ def take_out_of_service(options: Namespace) -> int:
     if options.all or options.name is None:
         return _run_for_all(options, service_all.stop)
     client = AgentClient(options.socket)
+    if sys.stderr.isatty() and not getattr(options, "hierarchy", False):
+        _note_whole_stop(client.status(), options.name)
     return await_result(client, options, client.take_out_of_service(options.name), out_of_service)
+
+
+def _note_whole_stop(status: StatusReport, name: str) -> None:
+    """Point out that the whole hierarchy stops, if the operator named only one of its resources."""
+    hierarchy = find_hierarchy(status, name)
+    if hierarchy is not None and any(resource.tag == name for resource in hierarchy.resources):
+        tags = ", ".join(resource.tag for resource in hierarchy.resources)
+        print_error(
+            f"this stops the whole hierarchy {hierarchy.name} ({tags})",
+            f"`kage stop {name}` stops only that resource" if len(hierarchy.resources) > 1 else "",
+        )
 
 
 def recover(options: Namespace) -> int:
@@ -59,14 +161,14 @@ def recover(options: Namespace) -> int:
 
 
 def stop_resource(options: Namespace) -> int:
-    """Run `kage stop`: stop one resource while the rest of its hierarchy stays in service."""
+    """Run `kage stop TAG`: stop one resource while the rest of its hierarchy stays in service."""
     client = AgentClient(options.socket)
     response = client.stop_alone(options.name, above=options.above)
     return await_result(client, options, response, resource_stopped(options.name))
 
 
 def start_resource(options: Namespace) -> int:
-    """Run `kage start`: start a resource that was stopped with `kage stop`."""
+    """Run `kage start TAG`: start a resource that was stopped with `kage stop`."""
     client = AgentClient(options.socket)
     return await_result(client, options, client.start_alone(options.name), recovered(options.name))
 
@@ -87,14 +189,46 @@ def _run_for_all(options: Namespace, run: Callable[[Namespace], int]) -> int:
     if options.name is not None or not options.all:
         print_error("specify either a hierarchy or --all", "`kage status` lists the hierarchies")
         return exits.USAGE
-    if options.no_wait or any(
-        getattr(options, name, None)
-        for name in ("node", "owner_is_off", "ignore_order", "use_local_config", "force")
-    ):
+    if options.no_wait or any(getattr(options, name, None) for name in (*_START_OPTIONS, "above")):
         text = "--all handles the hierarchies in dependency order and accepts only the option --timeout"
         print_error(text, "to use options other than --timeout, specify a single hierarchy instead of --all")
         return exits.USAGE
     return run(options)
+
+
+def refuse(options: Namespace, reason: str, hint: str) -> int:
+    """Report a command that `kage` refuses without sending it to the agent, and return the exit code."""
+    if options.json:
+        print_json(MoveReport(accepted=False, reached=None, text=reason, took_ms=0))
+    else:
+        print_error(f"refused: {reason}", hint)
+    return exits.REFUSED
+
+
+def not_running_hint(status: StatusReport, hierarchy: HierarchyView) -> str:
+    """Return the next step after a command was refused because the hierarchy is not running."""
+    if hierarchy.held:
+        return f"to start the hierarchy, run: {hierarchy_command(status, 'start', hierarchy.name)}"
+    return f"`kage status {hierarchy.name}` shows the current state and the next step"
+
+
+def note_shared_name(status: StatusReport, subcommand: str, tag: str) -> None:
+    """Point out on a terminal that a command acts on the resource `tag`, if a hierarchy has that name too."""
+    if sys.stderr.isatty() and any(hierarchy.name == tag for hierarchy in status.hierarchies):
+        print_error(
+            f"{tag} is both a resource and a hierarchy; this command applies to the resource",
+            f"for the whole hierarchy, run: {hierarchy_command(status, subcommand, tag)}",
+        )
+
+
+def start_steps(client: AgentClient, hierarchy: HierarchyView, tags: Sequence[str]) -> list[Step]:
+    """Return the steps that start the resources `tags`. A resource's start includes its dependencies."""
+    included = {
+        tag for resource in hierarchy.resources if resource.tag in tags for tag in resource.depends_on
+    }
+    return [
+        Step(tag, partial(client.start_alone, tag), recovered(tag)) for tag in tags if tag not in included
+    ]
 
 
 def await_result(client: AgentClient, options: Namespace, response: AnswerReport, goal: Goal) -> int:
@@ -102,9 +236,25 @@ def await_result(client: AgentClient, options: Namespace, response: AnswerReport
 
     There is no wait if the command was refused or `--no-wait` was given.
     """
+    return run_steps(client, options, [Step(options.name, lambda: response, goal)])
+
+
+def run_steps(client: AgentClient, options: Namespace, steps: Sequence[Step], took_s: float = 0.0) -> int:
+    """Run the steps in order until one fails, print the outcome of the last one, and return the exit code.
+
+    `took_s` is the duration of the steps that have already run.
+    """
+    step, *remaining = steps
+    response = step.send()
     if response.accepted and not options.json:
         print_line(response.text)
-    result = _wait(client, options, goal) if response.accepted and not options.no_wait else None
+    result = _wait(client, options, step) if response.accepted and not options.no_wait else None
+    if result is not None:
+        took_s += result.took_s
+        result = replace(result, took_s=took_s)
+    succeeded = response.accepted and (result is None or result.reached)
+    if succeeded and remaining:
+        return run_steps(client, options, remaining, took_s)
     if options.json:
         print_json(_move_report(response, result))
     elif not response.accepted:
@@ -115,15 +265,15 @@ def await_result(client: AgentClient, options: Namespace, response: AnswerReport
         print_error(result.text, "`kage events` shows what happened; `kage status` shows the current state")
     if result is not None and result.timed_out:
         return exits.TIMED_OUT
-    return exits.OK if response.accepted and (result is None or result.reached) else exits.REFUSED
+    return exits.OK if succeeded else exits.REFUSED
 
 
-def _wait(client: AgentClient, options: Namespace, goal: Goal) -> WaitResult:
+def _wait(client: AgentClient, options: Namespace, step: Step) -> WaitResult:
     with ProgressLine(
         enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
     ) as progress:
         timeout_s = None if options.timeout is None else options.timeout / 1_000
-        return wait(client, options.name, goal, timeout_s=timeout_s, on_progress=progress.update)
+        return wait(client, step.name, step.goal, timeout_s=timeout_s, on_progress=progress.update)
 
 
 def _move_report(response: AnswerReport, result: WaitResult | None) -> MoveReport:

@@ -2,6 +2,7 @@
 
 Each module in `COMMAND_MODULES` defines a group of related subcommands, with one function per subcommand. A
 handler is named by a `module:function` string, so that it is imported only when its subcommand runs.
+The module `overview` groups the subcommands for the help.
 """
 
 from __future__ import annotations
@@ -10,25 +11,48 @@ import argparse
 import gettext
 import os
 import sys
-from argparse import ArgumentParser
+from argparse import ArgumentParser, Namespace
+from collections.abc import Iterable, Sequence
 from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
 from agent import version
+from agent.cli import exits
 from agent.cli.parser import admin, guided, lab, mirrors, operate, plan, setup, show
 from agent.cli.parser.builder import CONFIG, EXIT_CODES_HELP, KEY_FILE, SOCKET, STATE_DIR, CommandGroup
 from agent.cli.parser.values import Default
 
-__all__ = ["CONFIG", "KEY_FILE", "SOCKET", "STATE_DIR", "Default", "build_parser"]
+__all__ = [
+    "CONFIG",
+    "KEY_FILE",
+    "SOCKET",
+    "STATE_DIR",
+    "Default",
+    "build_parser",
+    "parse_arguments",
+    "suggest",
+]
 
-COMMAND_MODULES = (show, plan, operate, mirrors, guided, setup, admin, lab)  # In the order of the help.
+COMMAND_MODULES = (show, plan, operate, mirrors, guided, setup, admin, lab)  # The order of the reference.
 
 # argparse searches the disk for translations of the same three texts for every subcommand. Caching the
 # lookups halves the time needed to build the parser.
 vars(argparse)["_"] = cache(gettext.gettext)
 
-_SUGGESTIONS = {"restart": "roll"}  # Maps a commonly guessed name to the subcommand to suggest.
+_SUGGESTIONS = {  # The commonly guessed names of each subcommand or action.
+    "roll": ("restart",),
+    "switchover": ("failover", "move", "migrate", "switch", "takeover", "relocate"),
+    "status": ("list", "ls", "ps", "show", "info", "health"),
+    "list": ("ls", "show", "status"),
+    "start": ("enable", "up"),
+    "stop": ("disable", "down"),
+    "recover": ("cleanup", "clear", "repair"),
+    "maintenance": ("standby", "freeze", "pause"),
+    "config": ("apply", "reload"),
+    "events": ("history",),
+    "init": ("setup", "create"),
+}
 
 
 class _ShowVersion(argparse.Action):
@@ -49,39 +73,68 @@ class _Parser(ArgumentParser):
         """Reject an unknown subcommand or action with the closest match, instead of listing all choices."""
         choices = action.choices
         if action.metavar in {"SUBCOMMAND", "ACTION"} and choices is not None and value not in choices:
-            import difflib  # noqa: PLC0415 (needed only to report an error)
-
-            matches = [choice for choice in choices if choice == _SUGGESTIONS.get(value)]
-            matches = matches or difflib.get_close_matches(value, map(str, choices), n=1)
-            suggestion = (
-                f'; did you mean "{matches[0]}"?' if matches else f"; `{self.prog} --help` lists the choices"
-            )
+            suggestion = suggest(value, choices) or f"; `{self.prog} --help` lists the choices"
             raise argparse.ArgumentError(None, f'unknown {action.metavar.lower()} "{value}"{suggestion}')
         super()._check_value(action, value)
 
 
-def build_parser() -> ArgumentParser:
+class _MainParser(_Parser):
+    """The top-level parser, whose help groups the subcommands by task."""
+
+    def format_help(self) -> str:
+        """Return the usage, the overview of the subcommands, the global options and the exit codes."""
+        from agent.cli.parser.overview import format_overview  # noqa: PLC0415 (needed only for the help)
+
+        usage, _, options = super().format_help().partition("\n\n")
+        return f"{usage}\n\n{format_overview(self)}\n\n{options}"
+
+
+def suggest(name: str, choices: Iterable[str]) -> str:
+    """Return a clause that suggests the choice which the unknown `name` probably means, or ""."""
+    import difflib  # noqa: PLC0415 (needed only to report an error)
+
+    known, name = list(choices), name.lower()
+    matches = [choice for choice in known if name in _SUGGESTIONS.get(choice, ())]
+    matches = matches or difflib.get_close_matches(name, known, n=1)
+    return f'; did you mean "{matches[0]}"?' if matches else ""
+
+
+def parse_arguments(argv: Sequence[str]) -> Namespace:
+    """Parse a command line. If it is empty, print the help and exit as for invalid usage."""
+    if not argv:
+        parser = build_parser()
+        parser.print_help()
+        parser.exit(exits.USAGE)
+    return build_parser(only=argv[0]).parse_args(argv)
+
+
+def build_parser(only: str = "") -> ArgumentParser:
     """Build the parser of the `kage` command line.
 
     The attribute `run` of the parsed namespace names the subcommand's handler as `module:function`.
+    If `only` is a subcommand whose function is named after it, as `_in_service` is after `in-service`, the
+    other subcommands are left out, which keeps startup fast.
     """
     shared = _global_options_parser(argparse.SUPPRESS, argparse.SUPPRESS, argparse.SUPPRESS)
     defaults = _global_options_parser(
         Path(os.environ.get("KAGE_CONFIG") or CONFIG), Path(os.environ.get("KAGE_SOCKET") or SOCKET), False
     )
-    parser: ArgumentParser = _Parser(
+    parser: ArgumentParser = _MainParser(
         prog="kage",
-        description="Manage a Kagemusha high-availability cluster of EC2 instances.",
+        usage="kage SUBCOMMAND [ARGUMENTS] [OPTIONS]",
         epilog=EXIT_CODES_HELP,
         parents=[defaults],
     )
     parser.add_argument("--version", action=_ShowVersion, nargs=0, help="show the version and exit")
-    commands = CommandGroup(
-        parser.add_subparsers(title="subcommands", metavar="SUBCOMMAND", required=True), shared
+    subparser_class: type[ArgumentParser] = _Parser
+    subparsers = parser.add_subparsers(
+        prog="kage", metavar="SUBCOMMAND", required=True, help=argparse.SUPPRESS, parser_class=subparser_class
     )
-    for module in COMMAND_MODULES:
-        for add_subcommand in module.SUBCOMMANDS:
-            add_subcommand(commands)
+    commands = CommandGroup(subparsers, shared)
+    functions = [function for module in COMMAND_MODULES for function in module.SUBCOMMANDS]
+    selected = [function for function in functions if function.__name__[1:].replace("_", "-") == only]
+    for add_subcommand in selected or functions:
+        add_subcommand(commands)
     return parser
 
 

@@ -30,7 +30,7 @@ def _help(commands: CommandGroup) -> None:
         "verb",
         nargs="*",
         metavar="SUBCOMMAND",
-        help="the subcommand to show help for, such as in-service or mirror create",
+        help="the subcommand to show help for, such as switchover or mirror create",
     )
 
 

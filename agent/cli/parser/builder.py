@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from agent.cli.parser.values import duration_ms
 
@@ -21,6 +21,7 @@ EXIT_CODES_HELP = (
     "exit codes: 0 success; 1 refused, failed or problems found; 2 invalid usage or configuration; 3 "
     "the agent did not respond; 4 timed out"
 )
+ALIAS_NOTE = ". This is an unlisted alias; see "
 
 
 class CommandGroup:
@@ -33,13 +34,16 @@ class CommandGroup:
         # This class is not a dataclass, because that would add 10 ms to every start of `kage`.
         self._subparsers, self._shared = subparsers, shared
 
-    def add(self, name: str, run: str, summary: str) -> ArgumentParser:
+    def add(self, name: str, run: str, summary: str, *, alias_of: str = "") -> ArgumentParser:
         """Add a subcommand and return its parser.
 
         `run` names the handler as `module:function`, where the module is relative to `agent.cli`.
+        `alias_of` names the commands that do the same, and that the help lists instead of this one.
         """
+        listing: dict[str, Any] = {} if alias_of else {"help": summary}
+        description = f"{summary}{ALIAS_NOTE}{alias_of}" if alias_of else summary
         parser = self._subparsers.add_parser(
-            name, help=summary, description=summary, epilog=EXIT_CODES_HELP, parents=[self._shared]
+            name, description=description, epilog=EXIT_CODES_HELP, parents=[self._shared], **listing
         )
         parser.set_defaults(run=run)
         return parser

@@ -9,6 +9,8 @@ from argparse import Action, ArgumentParser
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from agent.cli.parser.builder import ALIAS_NOTE
+
 GLOBAL_OPTIONS = ("help", "config", "socket", "json")  # The options that every subcommand accepts.
 
 
@@ -24,6 +26,11 @@ class Subcommand:
     actions: tuple[str, ...]  # The names of the nested actions.
 
     @property
+    def alias_of(self) -> str:
+        """Return the commands that the help lists instead of this one, or "" if it is listed itself."""
+        return self.summary.partition(ALIAS_NOTE)[2]
+
+    @property
     def usage(self) -> str:
         """Return the one-line usage synopsis of the subcommand, without the global options."""
         parts = [
@@ -34,7 +41,7 @@ class Subcommand:
 
 
 def iter_subcommands(parser: ArgumentParser, prefix: str = "") -> Iterator[Subcommand]:
-    """Yield every subcommand of `parser` in help order, each followed by its nested actions."""
+    """Yield every subcommand of `parser` with the unlisted aliases, each followed by its nested actions."""
     for name, (subparser, summary) in _subparsers(parser).items():
         own_arguments = [
             action
@@ -74,9 +81,8 @@ def _subparsers(parser: ArgumentParser) -> dict[str, tuple[ArgumentParser, str]]
     subparsers = {}
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            summaries = {choice.dest: choice.help or "" for choice in action._choices_actions}
             subparsers.update(
-                {name: (subparser, summaries[name]) for name, subparser in action.choices.items()}
+                {name: (subparser, subparser.description or "") for name, subparser in action.choices.items()}
             )
     return subparsers
 

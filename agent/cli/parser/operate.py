@@ -13,7 +13,69 @@ from agent.cli.parser.builder import (
     add_timeout,
     add_wait_options,
 )
-from agent.cli.parser.values import long_duration_ms, task_number
+from agent.cli.parser.values import duration_ms, long_duration_ms, task_number
+
+_STOP_ALL_HELP = "stop all pools and hierarchies, in reverse dependency order"
+
+
+def _switchover(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "switchover", "operate.service:switch_over", "move a running hierarchy to a standby node"
+    )
+    parser.add_argument(
+        "name",
+        metavar="NAME",
+        nargs="?",
+        help="the name of a hierarchy, or the tag of any resource in it (default: the only hierarchy)",
+    )
+    parser.add_argument(
+        "--node", metavar="NODE", help="the node to move the hierarchy to (default: the best ready standby)"
+    )
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="move the hierarchy even if the target node is not ready or has no access to AWS",
+    )
+    add_wait_options(parser)
+
+
+def _start(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "start", "operate.service:start", "start a hierarchy, or a resource and its dependencies"
+    )
+    _add_target(parser, "start all pools and hierarchies that `kage stop --all` stopped, in dependency order")
+    _add_placement_options(parser)
+    _add_start_options(parser)
+
+
+def _stop(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "stop",
+        "operate.service:stop",
+        "stop a hierarchy on all nodes, or one resource of it, until `kage start`",
+    )
+    _add_target(parser, _STOP_ALL_HELP)
+    parser.add_argument(
+        "--above", action="store_true", help="also stop the resources that depend on this resource"
+    )
+    add_wait_options(parser)
+
+
+def _restart(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "restart",
+        "operate.service_restart:restart",
+        "stop a hierarchy, or a resource and those that depend on it, and start them again on the same node",
+    )
+    _add_target(parser)
+    parser.add_argument(
+        "--timeout",
+        type=duration_ms,
+        metavar="TIME",
+        help="how long to wait for the stop, and then for the start (default: until no resource action has "
+        "run for 60s, not counting retries)",
+    )
+    parser.set_defaults(no_wait=False)
 
 
 def _in_service(commands: CommandGroup) -> None:
@@ -21,9 +83,47 @@ def _in_service(commands: CommandGroup) -> None:
         "in-service",
         "operate.service:bring_in_service",
         "start a hierarchy (a group of resources), or switch it over to another node",
+        alias_of="`kage start` and `kage switchover`",
+    )
+    _add_placement_options(parser)
+    all_help = "start all pools and hierarchies that `kage out-of-service --all` stopped, in dependency order"
+    add_hierarchy_or_all(parser, all_help)
+    _add_start_options(parser)
+
+
+def _out_of_service(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "out-of-service",
+        "operate.service:take_out_of_service",
+        "stop a whole hierarchy, and keep it stopped on all nodes until it is started again",
+        alias_of="`kage stop`",
+    )
+    add_hierarchy_or_all(parser, _STOP_ALL_HELP)
+    add_wait_options(parser)
+
+
+def _add_target(parser: ArgumentParser, all_help: str = "") -> None:
+    """Add NAME, which selects a hierarchy or one resource, and `--all` if `all_help` describes it."""
+    parser.add_argument(
+        "name",
+        metavar="NAME",
+        nargs="?" if all_help else None,
+        help="the name of a hierarchy, or the tag of a resource; a name that is both means the resource",
     )
     parser.add_argument(
-        "--node", metavar="NODE", help="the node to run the hierarchy on (default: the best eligible node)"
+        "--hierarchy", action="store_true", help="act on the whole hierarchy even if NAME is a resource's tag"
+    )
+    if all_help:
+        parser.add_argument("--all", action="store_true", help=all_help)
+
+
+def _add_placement_options(parser: ArgumentParser) -> None:
+    """Add the options that determine the node on which a whole hierarchy starts."""
+    parser.add_argument(
+        "--node",
+        metavar="NODE",
+        help="the node to run the whole hierarchy on, even if it now runs on another one (default: the best "
+        "eligible node)",
     )
     parser.add_argument(
         "--owner-is-off",
@@ -31,8 +131,10 @@ def _in_service(commands: CommandGroup) -> None:
         help="confirm that NODE, which owns the hierarchy or is waiting to be fenced, is powered off "
         "and runs no resources",
     )
-    all_help = "start all pools and hierarchies that `kage out-of-service --all` stopped, in dependency order"
-    add_hierarchy_or_all(parser, all_help)
+
+
+def _add_start_options(parser: ArgumentParser) -> None:
+    """Add the options that override the preconditions of a hierarchy's start, and those for the wait."""
     parser.add_argument(
         "--use-local-config",
         action="store_true",
@@ -45,37 +147,6 @@ def _in_service(commands: CommandGroup) -> None:
         help="start the hierarchy this once even if the hierarchies in its waits_for are not in service",
     )
     add_force_move(parser)
-    add_wait_options(parser)
-
-
-def _out_of_service(commands: CommandGroup) -> None:
-    parser = commands.add(
-        "out-of-service",
-        "operate.service:take_out_of_service",
-        "stop a hierarchy, and keep it stopped on all nodes until `kage in-service`",
-    )
-    add_hierarchy_or_all(parser, "stop all pools and hierarchies, in reverse dependency order")
-    add_wait_options(parser)
-
-
-def _stop(commands: CommandGroup) -> None:
-    parser = commands.add(
-        "stop", "operate.service:stop_resource", "stop one resource; the rest of its hierarchy keeps running"
-    )
-    parser.add_argument("name", metavar="TAG", help="the tag of the resource to stop")
-    parser.add_argument(
-        "--above", action="store_true", help="also stop the resources that depend on this resource"
-    )
-    add_wait_options(parser)
-
-
-def _start(commands: CommandGroup) -> None:
-    parser = commands.add(
-        "start", "operate.service:start_resource", "start a resource that was stopped with `kage stop`"
-    )
-    parser.add_argument(
-        "name", metavar="TAG", help="the tag of the resource to start; its dependencies are started too"
-    )
     add_wait_options(parser)
 
 
@@ -281,10 +352,12 @@ def _add_task_number(parser: ArgumentParser) -> None:
 
 
 SUBCOMMANDS = (
+    _switchover,
+    _start,
+    _stop,
+    _restart,
     _in_service,
     _out_of_service,
-    _stop,
-    _start,
     _recover,
     _confirm,
     _leave,

@@ -12,6 +12,8 @@ from agent.cli.parser.builder import (
 )
 from agent.cli.parser.values import host_port
 
+_EVENTS = {"switchover": "in-service", "start": "in-service"}  # The API's name of an event, if it differs.
+
 
 def _plan(commands: CommandGroup) -> None:
     summary = "simulate a failure or an operation, and show the predicted steps without changing anything"
@@ -20,11 +22,15 @@ def _plan(commands: CommandGroup) -> None:
         ("node-lost", "NODE", "simulate a power loss on a node"),
         ("path-lost", "PATH", "simulate the failure of a comm path between all nodes"),
         ("resource-failed", "TAG", "simulate a resource failure that local recovery cannot fix"),
+        ("switchover", "NAME", "simulate switching a hierarchy over to a standby"),
+        ("start", "NAME", "simulate starting a hierarchy"),
         ("in-service", "NAME", "simulate starting a hierarchy, or switching it over to another node"),
         ("leave", "NODE", "simulate a clean shutdown of a node"),
     ):
-        event = events.add(name, "operate.plan:show_plan", event_help)
-        event.set_defaults(event=name, node=None)
+        alias_of = "`kage plan start` and `kage plan switchover`" if name == "in-service" else ""
+        handler = "show_switchover_plan" if name == "switchover" else "show_plan"
+        event = events.add(name, f"operate.plan:{handler}", event_help, alias_of=alias_of)
+        event.set_defaults(event=_EVENTS.get(name, name), node=None)
         event.add_argument(
             "name",
             metavar=metavar,
@@ -33,7 +39,7 @@ def _plan(commands: CommandGroup) -> None:
                 "event on, as shown by `kage status` or `kage nodes`"
             ),
         )
-        if name == "in-service":
+        if metavar == "NAME":
             event.add_argument(
                 "--node",
                 metavar="NODE",
@@ -65,11 +71,13 @@ def _drill(commands: CommandGroup) -> None:
         ("node-lost", "NODE", "hard-reset another node to test failover"),
         ("path-lost", "PATH", "make all nodes treat a comm path as down for a few seconds"),
         ("resource-failed", "TAG", "make a resource report a failure on the node that runs it"),
+        ("switchover", "NAME", "switch a hierarchy over to another node"),
         ("in-service", "NAME", "switch a hierarchy over to another node"),
         ("leave", "NODE", "make another node hand over everything that it runs, as in a clean shutdown"),
     ):
-        event = events.add(name, "operate.drill:drill", event_help)
-        event.set_defaults(event=name, node=None)
+        alias_of = "`kage drill switchover`" if name == "in-service" else ""
+        event = events.add(name, "operate.drill:drill", event_help, alias_of=alias_of)
+        event.set_defaults(event=_EVENTS.get(name, name), node=None)
         event.add_argument(
             "name",
             metavar=metavar,
@@ -78,7 +86,7 @@ def _drill(commands: CommandGroup) -> None:
                 "on, as shown by `kage status` or `kage nodes`"
             ),
         )
-        if name == "in-service":
+        if metavar == "NAME":
             event.add_argument(
                 "--node",
                 metavar="NODE",

@@ -205,8 +205,9 @@ def _add_node_overrides(parser: ArgumentParser) -> None:
 
 def _node(commands: CommandGroup) -> None:
     actions = commands.add_actions(
-        commands.add("node", "setup.node:replace", "add, remove or replace cluster nodes")
+        commands.add("node", "setup.node:replace", "list, add, remove or replace cluster nodes")
     )
+    actions.add("list", "show.status:show_nodes", "show details of each node and its comm paths")
     parser = actions.add(
         "replace", "setup.node:replace", "replace a node's host with a new host that keeps the node name"
     )

@@ -31,7 +31,12 @@ def _status(commands: CommandGroup) -> None:
 
 
 def _nodes(commands: CommandGroup) -> None:
-    commands.add("nodes", "show.status:show_nodes", "show details of each node and its comm paths")
+    commands.add(
+        "nodes",
+        "show.status:show_nodes",
+        "show details of each node and its comm paths",
+        alias_of="`kage node list`",
+    )
 
 
 def _explain(commands: CommandGroup) -> None:
@@ -72,6 +77,23 @@ def _events(commands: CommandGroup) -> None:
         help="the minimum severity to show: info (default), warning or alarm",
     )
     _add_history_filters(parser)
+
+
+def _logs(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "logs",
+        "show.logs:show_logs",
+        "show the log of this node's agent from the systemd journal, including the output of scripts",
+    )
+    parser.add_argument(
+        "-n",
+        "--limit",
+        type=count,
+        metavar="N",
+        help="the maximum number of lines to show (default: 100, or all with --since or --until)",
+    )
+    parser.add_argument("-f", "--follow", action="store_true", help="keep printing new lines until Ctrl-C")
+    _add_time_range(parser)
 
 
 def _report(commands: CommandGroup) -> None:
@@ -123,8 +145,7 @@ def _timeline(commands: CommandGroup) -> None:
     _add_history_filters(parser)
 
 
-def _add_history_filters(parser: ArgumentParser) -> None:
-    """Add the options that filter the event history by time range, subject and recording node."""
+def _add_time_range(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--since",
         type=moment,
@@ -137,6 +158,11 @@ def _add_history_filters(parser: ArgumentParser) -> None:
         metavar="TIME",
         help="the end of the time range, in the same formats as --since",
     )
+
+
+def _add_history_filters(parser: ArgumentParser) -> None:
+    """Add the options that filter the event history by time range, subject and recording node."""
+    _add_time_range(parser)
     parser.add_argument(
         "--of", default="", metavar="NAME", help="show only entries about this hierarchy, resource or node"
     )
@@ -207,6 +233,7 @@ SUBCOMMANDS = (
     _explain,
     _is_active,
     _events,
+    _logs,
     _report,
     _ready,
     _metrics,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from agent.cli import exits
-from agent.cli.parser import build_parser
+from agent.cli.parser import build_parser, suggest
 from agent.cli.parser.introspection import iter_subcommands
 from agent.cli.ui.terminal import print_error, print_text
 
@@ -15,7 +15,9 @@ def show_help(options: Namespace) -> int:
     parser, name = build_parser(), " ".join(options.verb)
     parsers = {"": parser} | {subcommand.name: subcommand.parser for subcommand in iter_subcommands(parser)}
     if name not in parsers:
-        print_error(f'unknown subcommand "{name}"', "`kage help` lists the subcommands")
+        print_error(
+            f'unknown subcommand "{name}"{suggest(name, parsers)}', "`kage help` lists the subcommands"
+        )
         return exits.USAGE
     text = parsers[name].format_help()
     return print_text(text, json=options.json)

@@ -60,7 +60,10 @@ def bash_completions(socket_path: Path, *words: str, python: str = sys.executabl
 @pytest.mark.parametrize(
     ("words", "offered"),
     [
-        (["in"], ["in-service"]),
+        (["in-"], ["in-service"]),
+        (["sw"], ["switchover"]),
+        (["stop", "g"], ["groupware"]),
+        (["stop", "r"], ["route-vip"]),
         (["no"], ["node", "nodes", "notify"]),
         (["--json", "--config", "x", "stat"], ["status"]),
         (["mirror", "f"], ["force", "full-resync"]),
@@ -172,8 +175,8 @@ def test_help_lists_and_explains_every_subcommand(capsys: pytest.CaptureFixture[
     assert main(["help"]) == 0
     everything = capsys.readouterr().out
     for verb in iter_subcommands(build_parser()):
-        assert " " in verb.name or f"\n    {verb.name}" in everything
+        assert " " in verb.name or (f"\n  {verb.name} " in everything) != bool(verb.alias_of), verb.name
         assert main(["help", *verb.name.split()]) == 0
         assert capsys.readouterr().out.startswith(f"usage: kage {verb.name} ")
     assert main(["help", "mirror", "forse"]) == 2
-    assert 'unknown subcommand "mirror forse"' in capsys.readouterr().err
+    assert 'unknown subcommand "mirror forse"; did you mean "mirror force"?' in capsys.readouterr().err

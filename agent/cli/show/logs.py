@@ -1,0 +1,39 @@
+"""`kage logs`: show the log of this node's Kagemusha units from the systemd journal. It needs no agent."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from argparse import Namespace
+
+from agent.cli import exits
+from agent.cli.ui.terminal import print_error
+from agent.cli.ui.times import time_range
+
+DEFAULT_LINES = 100
+
+
+def show_logs(options: Namespace) -> int:
+    """Run `kage logs`: replace this process with `journalctl`, which then handles signals and the output."""
+    program = shutil.which("journalctl")
+    if program is None:
+        print_error(
+            "cannot read the agent's log, because journalctl is not installed on this host",
+            "without systemd, the agent logs to its standard error; `kage events` shows the cluster's events",
+        )
+        return exits.REFUSED
+    return os.execv(program, [program, *_journalctl_arguments(options)])  # noqa: S606 (no shell is wanted)
+
+
+def _journalctl_arguments(options: Namespace) -> list[str]:
+    """Return the arguments of `journalctl` that correspond to the options of `kage logs`."""
+    since, until = time_range(options.since, options.until)
+    has_range = options.since is not None or options.until is not None
+    lines = options.limit or ("all" if has_range else DEFAULT_LINES)
+    return [
+        *("--unit=kagemusha*", "--no-pager", f"--lines={lines}"),
+        f"--output={'json' if options.json else 'short-iso-precise'}",
+        *([] if options.since is None else [f"--since=@{since:.0f}"]),
+        *([] if options.until is None else [f"--until=@{until:.0f}"]),
+        *(["--follow"] if options.follow else []),
+    ]
