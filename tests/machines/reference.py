@@ -81,6 +81,7 @@ class ReferenceCluster(ManagedEnvironment, Generic[M]):
         self.agents = {name: self._create_agent(name) for name in NODES}
         self.cloud = cloud.Cloud(self.directory / "aws.sock")
         self._settings = dict(settings or {})
+        self._final_log_tails = ""
         self.world: World
         self.network: Network
         self._server: Process
@@ -142,6 +143,7 @@ class ReferenceCluster(ManagedEnvironment, Generic[M]):
         for node_machine in self.machines.values():
             node_machine.power_off()
         self.vpc.power_off()
+        self._final_log_tails = tails(self.logs)
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def _create_agent(self, name: str, **env: str) -> SupervisedAgent:
@@ -326,8 +328,8 @@ class ReferenceCluster(ManagedEnvironment, Generic[M]):
         return f"{node}: {' | '.join(summaries)}"
 
     def log_tails(self) -> str:
-        """Return the last lines of all the lab's logs, for failure reports."""
-        return tails(self.logs)
+        """Return the last lines of all the lab's logs, for failure reports, even after `close`."""
+        return self._final_log_tails or tails(self.logs)
 
 
 def false_on_api_error(condition: Callable[[], object]) -> Callable[[], object]:

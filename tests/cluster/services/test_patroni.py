@@ -67,7 +67,15 @@ class PatroniLab(ClusterLab):
         self.wait_until(lambda: self.query(VIRTUAL_ADDRESS, write) == node, TIMEOUT_S, f"{node} takes writes")
 
     def wait_replicating(self) -> None:
-        streaming = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'"
+        """Wait until the replica streams from the primary.
+
+        The `pg_basebackup` that creates the replica also streams, but the replica connects up to 5 s later.
+        A switchover in between would leave the old primary on a diverged timeline.
+        """
+        streaming = (
+            "SELECT count(*) FROM pg_stat_replication "
+            "WHERE state = 'streaming' AND application_name <> 'pg_basebackup'"
+        )
         self.wait_until(lambda: self.query(VIRTUAL_ADDRESS, streaming) == "1", TIMEOUT_S, "a replica streams")
 
     def switch_over(self, leader: str, candidate: str) -> bool:
