@@ -122,13 +122,13 @@ docs: setup-docs ## Build the manual in build/docs/site, and check its links
 reference: setup-docs ## Regenerate docs/reference from the code
 	$(PYTHON) -m tests.docs.reference
 
-packages: setup-packages ## Build the wheel, the Debian package and the RPM in dist/
+packages: setup-packages ## Build the wheel, the Debian package and, with rpm installed, the RPM in dist/
 	$(PYTHON) -m packages $(ARGS)
 
 audit: setup-audit ## Check the dependencies for known vulnerabilities
 	$(PYTHON) -m packages.audit $(ARGS)
 
-release: setup-packages ## Build everything for a release in dist/ (docs/development/releasing.md)
+release: setup-release ## Build everything for a release in dist/ (docs/development/releasing.md)
 	$(PYTHON) -m packages --release $(ARGS)
 
 lock: setup-lint ## Regenerate the lock files (ARGS=--upgrade for newer versions)

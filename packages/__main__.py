@@ -6,9 +6,10 @@ import argparse
 import platform
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 from packages import audit
 from packages.deb import build_deb
@@ -18,7 +19,19 @@ from packages.target import DEBIAN_MACHINES, ROOT, BuildTarget, call
 from packages.tree import stage
 from packages.wheel import build_sdist, build_wheel, source_date_epoch, wheel_version
 
-REQUIRED_TOOLS = {"dpkg-deb": "dpkg", "rpmbuild": "rpm"}
+
+class PackageFormat(NamedTuple):
+    """A native package format: its build function, its tool, and the Debian package with that tool."""
+
+    build: Callable[..., Path]
+    tool: str
+    provider: str
+
+
+FORMATS = {
+    "deb": PackageFormat(build_deb, "dpkg-deb", "dpkg"),
+    "rpm": PackageFormat(build_rpm, "rpmbuild", "rpm"),
+}
 
 
 def main(argv: Sequence[str]) -> None:
@@ -27,8 +40,7 @@ def main(argv: Sequence[str]) -> None:
     options = parser.parse_args(argv)
     if options.sign and not options.release:
         parser.error("--sign requires --release")
-    if missing := [package for tool, package in REQUIRED_TOOLS.items() if shutil.which(tool) is None]:
-        raise SystemExit(f"packages: install {' and '.join(missing)} first, or run `make setup` as root")
+    formats = select_formats(options.format or (list(FORMATS) if options.release else []))
     if options.release:
         _require_releasable()
     out: Path = options.out
@@ -38,7 +50,9 @@ def main(argv: Sequence[str]) -> None:
     targets = [BuildTarget(python=options.python, machine=machine) for machine in options.machine]
     artifacts = {wheel}
     for target in targets:
-        artifacts |= _build_native_packages(wheel, target, epoch, out, with_sbom=options.release)
+        artifacts |= _build_native_packages(
+            wheel, target, epoch, out, formats=formats, with_sbom=options.release
+        )
     if options.release:
         artifacts.add(build_sdist(out, epoch))
         sums = write_checksums(sorted(artifacts), out)
@@ -46,15 +60,27 @@ def main(argv: Sequence[str]) -> None:
     sys.stdout.writelines(f"{path}\n" for path in sorted(artifacts))
 
 
+def select_formats(required: Sequence[str]) -> list[str]:
+    """Return the required formats, or else all whose tool is installed. Exit if a tool is missing."""
+    available = [name for name, kind in FORMATS.items() if shutil.which(kind.tool)]
+    missing = [name for name in required or FORMATS if name not in available]
+    if missing and (required or not available):
+        providers = (" and " if required else " or ").join(FORMATS[name].provider for name in missing)
+        raise SystemExit(f"packages: install {providers} first, or run `make setup` as root")
+    for name in missing:
+        sys.stderr.write(f"packages: no .{name} is built, because {FORMATS[name].tool} is not installed\n")
+    return list(required or available)
+
+
 def _build_native_packages(
-    wheel: Path, target: BuildTarget, epoch: str, out: Path, *, with_sbom: bool
+    wheel: Path, target: BuildTarget, epoch: str, out: Path, *, formats: Sequence[str], with_sbom: bool
 ) -> set[Path]:
-    """Build the Debian package, the RPM and optionally the SBOM for one target, and return their paths."""
+    """Build the native packages and optionally the SBOM for one target, and return their paths."""
     version = wheel_version(wheel)
     with TemporaryDirectory(prefix="kagemusha-tree-") as directory:
         tree = Path(directory)
         stage(tree, wheel, target, epoch)
-        files = {build(tree, version, target, epoch=epoch, out=out) for build in (build_deb, build_rpm)}
+        files = {FORMATS[name].build(tree, version, target, epoch=epoch, out=out) for name in formats}
         return files | {write_sbom(tree, version, epoch, out)} if with_sbom else files
 
 
@@ -75,6 +101,12 @@ def _build_parser() -> argparse.ArgumentParser:
         help="Python version of the target, which the build host must also have (default: %(default)s)",
     )
     parser.add_argument("--machine", nargs="+", default=[platform.machine()], choices=DEBIAN_MACHINES)
+    parser.add_argument(
+        "--format",
+        nargs="+",
+        choices=FORMATS,
+        help="native package formats (default: those whose tool is installed, and all for a release)",
+    )
     parser.add_argument(
         "--release",
         action="store_true",
