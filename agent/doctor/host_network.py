@@ -67,7 +67,7 @@ def read_host_network(config: Config, node: NodeId) -> HostNetwork:
     variables = {} if isinstance(environment, FactUnavailableError) else environment
     path_routes: tuple[PathRoute, ...] | FactUnavailableError
     try:
-        source, path_routes = _look_up_route(PUBLIC_ADDRESS).get("prefsrc"), _path_routes(config, node)
+        source, path_routes = look_up_route(PUBLIC_ADDRESS).get("prefsrc"), _path_routes(config, node)
     except FactUnavailableError as error:
         source, path_routes = None, error
     return HostNetwork(
@@ -165,7 +165,7 @@ def _path_routes(config: Config, node: NodeId) -> tuple[PathRoute, ...]:
                 source=source,
                 peer=peer,
                 device=devices[str(source)],
-                leaves_by=_look_up_route(target, "from", str(source)).get("dev", ""),
+                leaves_by=look_up_route(target, "from", str(source)).get("dev", ""),
             )
             for peer, target in path.addresses.items()
             if peer != node
@@ -173,7 +173,7 @@ def _path_routes(config: Config, node: NodeId) -> tuple[PathRoute, ...]:
     return tuple(routes)
 
 
-def _look_up_route(target: Address, *selectors: str) -> Mapping[str, str]:
+def look_up_route(target: Address, *selectors: str) -> Mapping[str, str]:
     """Return the kernel's route to `target`, or {} if there is none. No packet is sent."""
     command = [find_program("ip") or "ip", "-json", "route", "get", str(target), *selectors]
     try:

@@ -112,9 +112,12 @@ class Cluster:
             self.boxes[name].boot()
             for command in setup if name == NODES[0] else ():
                 self.boxes[name].run("sh", "-ec", f"cd /; {command}")
-            self.boxes[name].run(*PROGRAM, "/etc/kagemusha/cluster.toml")
-            self.boxes[name].run("systemctl", "enable", "report.timer")
-            self.boxes[name].run("systemctl", "enable", "--now", "kagemusha")
+            self._start_agent(name)
+
+    def _start_agent(self, name: str) -> None:
+        self.boxes[name].run(*PROGRAM, "/etc/kagemusha/cluster.toml")
+        self.boxes[name].run("systemctl", "enable", "report.timer")
+        self.boxes[name].run("systemctl", "enable", "--now", "kagemusha")
 
     def stop(self) -> None:
         """Power off and clean up all containers, even after a partial start."""

@@ -42,6 +42,12 @@ def default_node_name(address: Address) -> str:
     return "ip-" + re.sub(r"[.:]+", "-", str(address)).strip("-")
 
 
+def is_usable_host_name(name: str) -> bool:
+    """Return whether a host name without its domain can be the name of a node."""
+    is_reserved = name in {"localhost", "port", "priority"}  # The last two are keys of a comm path.
+    return not is_reserved and re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}", name) is not None
+
+
 @dataclass(frozen=True, kw_only=True)
 class NewCluster:
     """The inputs from which `kage init` generates a configuration."""

@@ -279,20 +279,6 @@ def _quorum(commands: CommandGroup) -> None:
     add_timeout(parser, "3min")
 
 
-def _join(commands: CommandGroup) -> None:
-    parser = commands.add(
-        "join",
-        "setup.join:join",
-        "receive the configuration and the cluster key from a node that runs `kage node invite`",
-    )
-    parser.add_argument(
-        "--yes", action="store_true", help="replace existing files without asking for confirmation"
-    )
-    add_node(parser)
-    add_state_dir(parser)
-    add_timeout(parser, "10min")
-
-
 def _notify(commands: CommandGroup) -> None:
     parser = commands.add("notify", "setup.notify:send_tests", "test the delivery of notifications")
     test = commands.add_actions(parser).add(
@@ -403,7 +389,6 @@ SUBCOMMANDS = (
     _extend,
     _node,
     _quorum,
-    _join,
     _notify,
     _keygen,
     _kit,

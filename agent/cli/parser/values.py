@@ -103,6 +103,19 @@ def address(text: str) -> IPv4Address | IPv6Address:
     return parsed
 
 
+def named_address(text: str) -> tuple[str, IPv4Address | IPv6Address]:
+    """Parse `[NAME=]ADDRESS` into a node name, which is "" if it is omitted, and an IP address."""
+    name, _, rest = text.rpartition("=")
+    return name, address(rest)
+
+
+def port(text: str) -> int:
+    """Parse a TCP or UDP port number."""
+    if text.isascii() and text.isdigit() and len(text) <= 5 and 1 <= int(text) <= 65_535:
+        return int(text)
+    raise ArgumentTypeError(f'invalid port "{text}": expected a number from 1 to 65535')
+
+
 def account(text: str) -> str:
     """Validate a 12-digit AWS account ID."""
     if text.isascii() and text.isdigit() and len(text) == 12:

@@ -94,9 +94,9 @@ def _wait_for_join(options: Namespace, config: Config) -> int:
         while time.monotonic() < deadline:
             for address in addresses:
                 try:
-                    response = _send_bundle(invitation, address, options)
+                    response = send_bundle(invitation, address, node, options)
                 except OSError as error:
-                    reason = addresses[address] = _describe_error(error, invitation.port)
+                    reason = addresses[address] = describe_error(error, invitation.port)
                     progress.update(f"waiting for {node} at {address}: {reason}")
                 else:
                     return _print_result(options, response)
@@ -109,18 +109,28 @@ def _wait_for_join(options: Namespace, config: Config) -> int:
     return exits.TIMED_OUT
 
 
-def _send_bundle(invitation: Invitation, address: str, options: Namespace) -> AnswerReport:
+def send_bundle(invitation: Invitation, address: str, node: str, options: Namespace) -> AnswerReport:
     """Send the configuration and key to `kage join` at `address`, and return its response.
 
     Raise OSError if the transfer is not possible yet, for example because `kage join` is not listening.
     """
     bundle = create_bundle(_load_active_config(options), options.state_dir)
+    return _call(invitation, address, node, bundle)
+
+
+def request_host_name(invitation: Invitation, address: str) -> str:
+    """Return the node name that `kage join` at `address` asks for, or "". Raise OSError on failure."""
+    response = _call(invitation, address, "", b"")
+    return response.text if response.accepted else ""
+
+
+def _call(invitation: Invitation, address: str, node: str, bundle: bytes) -> AnswerReport:
     with (
         socket.create_connection((address, invitation.port), CONNECT_TIMEOUT_S) as sock,
         invitation.wrap_socket(sock, server_side=False) as connection,
     ):
         connection.settimeout(CONFIRM_TIMEOUT_S)
-        send(connection, options.node.encode())
+        send(connection, node.encode())
         send(connection, bundle)
         try:
             return decode_json(receive(connection, MAX_RESPONSE_BYTES), type=AnswerReport)
@@ -151,7 +161,8 @@ def _load_active_config(options: Namespace) -> Config:
     return config
 
 
-def _describe_error(error: OSError, port: int) -> str:
+def describe_error(error: OSError, port: int) -> str:
+    """Return the reason why the invited host has not received the files, for an operator."""
     match error:
         case ConfigNotActiveError() | JoinProtocolError():
             return str(error)

@@ -13,7 +13,8 @@ import sys
 import tempfile
 import time
 from argparse import Namespace
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,7 +23,7 @@ import msgspec
 from agent.api.reports import AnswerReport
 from agent.cli import exits
 from agent.cli.common.archive import BadArchiveError
-from agent.cli.setup.bundle import MAX_FILE_BYTES, read_bundle
+from agent.cli.setup.bundle import MAX_FILE_BYTES, Bundle, read_bundle
 from agent.cli.setup.join_protocol import (
     INVITATION_LENGTH,
     InvalidInvitationError,
@@ -45,18 +46,53 @@ ACCEPT_TIMEOUT_S = 1.0
 IO_TIMEOUT_S = 10.0  # The socket timeout for the handshake and the transfer, once a peer has connected.
 MAX_NAME_BYTES = 1_024
 MAX_INVITATION_LINES = 8  # An email or a narrow terminal may have wrapped the invitation over several lines.
+INVITATION_HINT = (
+    "to get an invitation, run `kage node invite NODE` on a working "
+    "node of the cluster, or repeat `kage init`"
+)
 _STALE_INVITATION_HINT = (
-    "an invitation is valid only while its `kage node invite` is still waiting; run `kage join` again "
-    "with the current invitation"
+    "an invitation is valid only while its `kage node invite` is still waiting, or until the time that "
+    "`kage init` printed; run `kage join` again with the current invitation"
 )
 
 
-def join(options: Namespace) -> int:
-    """Run `kage join`: prompt for the invitation, and wait for the inviting node to connect."""
+class Inviter(NamedTuple):
+    """An authenticated connection from the inviting node, with the invited node's name and the archive."""
+
+    connection: ssl.SSLSocket
+    invitation: Invitation
+    invited_node: NodeId  # Empty if the inviting node only requests this host's name.
+    archive: bytes
+    is_from_init: bool = False
+
+    def respond(self, response: AnswerReport) -> None:
+        """Send the response to the inviting node. Raise OSError if the connection has failed."""
+        send(self.connection, msgspec.json.encode(response))
+
+
+class UnusableBundleError(Exception):
+    """The received files are invalid for this version, or are meant for another host."""
+
+
+# Installs what the inviting node has sent, and returns the exit code. It calls its third argument to release
+# the lock that keeps an agent from starting.
+Installer = Callable[[Inviter, Namespace, Callable[[], None]], int]
+
+
+def join(options: Namespace, invitation: Invitation | None = None, install: Installer | None = None) -> int:
+    """Wait for the inviting node to connect, install its files, and return the exit code.
+
+    By default, prompt for the invitation, and leave it to the operator to start the agent.
+    """
     try:
         # The lock prevents an agent from starting when only some of its files are installed.
-        with lock_directories((options.state_dir, options.socket.parent)):
-            return _wait_for_inviter(options, _prompt_for_invitation())
+        with ExitStack() as lock:
+            lock.enter_context(lock_directories((options.state_dir, options.socket.parent)))
+            inviter = _wait_for_inviter(options, invitation or prompt_for_invitation())
+            if isinstance(inviter, int):
+                return inviter
+            with inviter.connection:
+                return install(inviter, options, lock.close) if install else install_files(inviter, options)
     except DirectoryInUseError:
         print_error(
             "cannot join a cluster: this host already runs an agent with a configuration and a cluster key",
@@ -65,18 +101,16 @@ def join(options: Namespace) -> int:
         )
         return exits.REFUSED
     except InvalidInvitationError as error:
-        print_error(
-            str(error), "to get an invitation, run `kage node invite NODE` on a working node of the cluster"
-        )
+        print_error(str(error), INVITATION_HINT)
         return exits.USAGE
 
 
-def _prompt_for_invitation() -> Invitation:
+def prompt_for_invitation() -> Invitation:
     """Read the invitation from standard input. Raise InvalidInvitationError if it is malformed.
 
     The invitation is a secret, and a command-line argument would be visible to every user of the host.
     """
-    text, prompt = "", "Enter the invitation that `kage node invite` printed on a working node: "
+    text, prompt = "", "Enter the invitation that `kage init` or `kage node invite` printed: "
     for _ in range(MAX_INVITATION_LINES):
         if sys.stdin.isatty():
             sys.stderr.write(prompt)
@@ -93,8 +127,8 @@ def _prompt_for_invitation() -> Invitation:
     return Invitation.parse(text)
 
 
-def _wait_for_inviter(options: Namespace, invitation: Invitation) -> int:
-    """Listen until a node with the same invitation connects, install its files, and return the exit code."""
+def _wait_for_inviter(options: Namespace, invitation: Invitation) -> Inviter | int:
+    """Listen until a node with the same invitation sends its files. On failure, return the exit code."""
     port, deadline = invitation.port, time.monotonic() + options.timeout / 1_000
     dual_stack = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if dual_stack else socket.AF_INET
@@ -106,7 +140,7 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> int:
             f"stop the program that uses the port; find it with: ss -ltnp sport = {port}",
         )
         return exits.REFUSED
-    inviter, saw_mismatch = None, False
+    inviter, saw_mismatch, is_from_init = None, False, False
     _print_progress(
         options,
         f"Waiting up to {format_duration(options.timeout)} for the inviting node to connect.",
@@ -121,22 +155,32 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> int:
                 if not saw_mismatch:  # Warn only once, because the inviting node retries every second.
                     print_error(f"{mismatch} connected with a different invitation", _STALE_INVITATION_HINT)
                 saw_mismatch = True
+            if inviter is not None and not inviter.invited_node:
+                _send_host_name(inviter, options)
+                inviter, is_from_init = None, True
     if inviter is not None:
         _print_progress(
             options, f"The inviting node has connected. Checking the files for {inviter.invited_node}."
         )
-        with inviter.connection:
-            return _install_and_respond(inviter, options)
+        return inviter._replace(is_from_init=is_from_init)
     unreachable_hint = (
         "an invitation can be used only once. Check that `kage node invite` is still waiting, that it "
         "shows this host's addresses (`kage node replace` sets them), and that the inviting node can "
-        f"reach TCP port {port} on this host."
+        f"reach TCP port {port} on this host. For a new cluster, run `kage aws setup` first, and repeat "
+        "`kage init` to get a valid invitation."
     )
     print_error(
         "timed out waiting for a node to connect with this invitation",
         _STALE_INVITATION_HINT if saw_mismatch else unreachable_hint,
     )
     return exits.TIMED_OUT
+
+
+def _send_host_name(inviter: Inviter, options: Namespace) -> None:
+    """Respond with the name under which this host wants to join. A dry run must not rename the node."""
+    name = options.node or socket.gethostname().partition(".")[0]
+    with inviter.connection, suppress(OSError):  # After a failure, the inviting node asks again.
+        inviter.respond(AnswerReport(accepted=not getattr(options, "dry_run", False), text=name))
 
 
 def _print_progress(options: Namespace, text: str) -> None:
@@ -150,15 +194,7 @@ class _InvitationMismatchError(Exception):
     """A peer failed the TLS handshake, so it has a different invitation. The message is its IP address."""
 
 
-class _Inviter(NamedTuple):
-    """An authenticated connection from the inviting node, with the invited node's name and the archive."""
-
-    connection: ssl.SSLSocket
-    invited_node: NodeId
-    archive: bytes
-
-
-def _accept_inviter(listener: socket.socket, invitation: Invitation) -> _Inviter | None:
+def _accept_inviter(listener: socket.socket, invitation: Invitation) -> Inviter | None:
     """Accept one connection, authenticate it with the invitation, and receive the node name and archive.
 
     Return None if no peer connects in time or the transfer is incomplete. Raise _InvitationMismatchError on a
@@ -179,13 +215,13 @@ def _accept_inviter(listener: socket.socket, invitation: Invitation) -> _Inviter
         except OSError:
             return None
         cleanup.pop_all()
-    return _Inviter(connection, NodeId(node.decode(errors="replace")), archive)
+    return Inviter(connection, invitation, NodeId(node.decode(errors="replace")), archive)
 
 
-def _install_and_respond(inviter: _Inviter, options: Namespace) -> int:
+def install_files(inviter: Inviter, options: Namespace) -> int:
     """Install the received files, report the result on both hosts, and return the exit code."""
     result = _install_bundle(inviter, options)
-    send(inviter.connection, msgspec.json.encode(result))
+    inviter.respond(result)
     if options.json:
         print_json(result)
     elif result.accepted:
@@ -195,7 +231,8 @@ def _install_and_respond(inviter: _Inviter, options: Namespace) -> int:
     return exits.OK if result.accepted else exits.REFUSED
 
 
-def _install_bundle(inviter: _Inviter, options: Namespace) -> AnswerReport:
+def open_bundle(inviter: Inviter, options: Namespace) -> Bundle:
+    """Parse the received archive. Raise UnusableBundleError if this host must not install it."""
     node = inviter.invited_node
     with tempfile.TemporaryDirectory(prefix="kage-join-") as folder:
         file = Path(folder) / "bundle"
@@ -204,18 +241,25 @@ def _install_bundle(inviter: _Inviter, options: Namespace) -> AnswerReport:
             bundle = read_bundle(file, options.config)
         # For example, the inviting node runs a newer version.
         except (BadArchiveError, ConfigError, KeyFileError) as error:
-            return AnswerReport(
-                accepted=False,
-                text="the version of kage on the joining host cannot use the configuration or key that "
-                f"it received: {error}",
-            )
+            raise UnusableBundleError(
+                "the version of kage on the joining host cannot use the configuration or key that "
+                f"it received: {error}"
+            ) from error
     if local_node(bundle.config, options.node) != node:
         name = options.node or socket.gethostname()
-        reason = (
+        raise UnusableBundleError(
             f"the invitation is for {node}, but the joining host is named {name}. Rename it with: "
             f"hostnamectl set-hostname {node}"
         )
-        return AnswerReport(accepted=False, text=reason)
+    return bundle
+
+
+def _install_bundle(inviter: Inviter, options: Namespace) -> AnswerReport:
+    node = inviter.invited_node
+    try:
+        bundle = open_bundle(inviter, options)
+    except UnusableBundleError as error:
+        return AnswerReport(accepted=False, text=str(error))
     if bundle.confirm_replacement(f"from {node}'s cluster", yes=options.yes):
         return AnswerReport(
             accepted=False,

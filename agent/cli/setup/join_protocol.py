@@ -3,12 +3,15 @@
 `kage node invite` generates and prints a random invitation, which an operator enters into `kage join` on the
 new host. The cluster key is sent only after both sides have proved that they have the invitation.
 
+On each connection, the inviting node sends a node name and an archive, and the new host responds. `kage init`
+first sends an empty name and an empty archive, which requests the new host's name.
+
 Invariants:
 - Each side presents a certificate derived from the invitation, and trusts no other certificate.
 - The traffic is encrypted by TLS 1.3 with forward secrecy, so an invitation that leaks later cannot decrypt a
   recording.
-- The invitation is never stored in a file, the environment or a command line. It expires when the command
-  that generated it exits.
+- The invitation is never in the environment or a command line. It expires when the process that offers it
+  exits. Only `kage init` stores it, in a root-only file (`agent.cli.guided.inviter`).
 """
 
 from __future__ import annotations

@@ -183,7 +183,7 @@ def test_prompt_accepts_invitation_with_line_breaks_and_label(
     invitation = Invitation(7400)
     text = pasted.format(head=str(invitation)[:20], tail=str(invitation)[20:])
     monkeypatch.setattr(sys, "stdin", io.StringIO(f"{text}\nyes\n"))
-    assert join._prompt_for_invitation() == invitation
+    assert join.prompt_for_invitation() == invitation
     assert sys.stdin.read() == "yes\n", "the answer to a later question is left"
 
 
@@ -198,7 +198,7 @@ def test_join_and_invite_suggest_sudo_on_permission_error(verb: tuple[str, ...],
     places = ["--config", f"{closed}/cluster.toml", "--socket", f"{closed}/run/agent.sock"]
     argv = [*verb, *places, "--state-dir", f"{closed}/state"]
     program = (  # Import everything first, because the other user may be unable to read the modules.
-        "import os, sys, agent.cli.setup.invite, agent.cli.setup.join; from agent.cli import main; "
+        "import os, sys, agent.cli.setup.invite, agent.cli.guided.join; from agent.cli import main; "
         "main.build_parser(); agent.cli.common.config_file.kits(); "
         "os.geteuid() or os.seteuid(65534); sys.exit(main.main())"
     )

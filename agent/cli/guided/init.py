@@ -1,0 +1,185 @@
+"""`kage init`: create a cluster on its first node, start the agent, and invite the other nodes.
+
+Invariants:
+- An existing configuration or key is never replaced. A repeated command continues only the same cluster.
+"""
+
+from __future__ import annotations
+
+import time
+from argparse import Namespace
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from agent.cli import exits
+from agent.cli.common.config_file import load_file
+from agent.cli.guided import inviter, units
+from agent.cli.guided.conventions import CLUSTER_PORT, NewCluster, recorded_vip, render_config
+from agent.cli.guided.init_discovery import describe_cluster
+from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
+from agent.cli.ui.terminal import print_json_line, print_line
+from agent.comm import keys
+from agent.config.errors import ConfigError
+from agent.config.load import parse
+from agent.config.model import Config
+from agent.reconfig.history import HISTORY_FILE
+from agent.system.atomic_file import replace_file
+from recovery_kits.registry import kits
+
+
+def init(options: Namespace) -> int:
+    """Run `kage init`: show the plan, apply it, and print the invitation and the next steps."""
+    try:
+        cluster = describe_cluster(options)
+        config = _existing_config(cluster, options) or _new_config(cluster, options)
+        title = f"Cluster {cluster.name}, with the nodes {', '.join(config.cluster.nodes)}:"
+        if run_plan(title, _steps(config, options), options) is not Outcome.DRY_RUN:
+            _print_next_steps(cluster, config, options)
+    except StepError as error:
+        return error.report()
+    return exits.OK
+
+
+def start_over_hint(options: Namespace) -> str:
+    """Return the instruction for discarding the cluster that this host belongs to."""
+    return (
+        "nothing was changed. To discard the existing cluster on this "
+        "host, take its services out of service, "
+        f"run `systemctl disable --now kagemusha`, and move {options.config}, its key file and "
+        f"{options.state_dir} away"
+    )
+
+
+def _existing_config(cluster: NewCluster, options: Namespace) -> Config | None:
+    """Return the installed configuration, or None. Raise StepError if it is that of another cluster."""
+    if not options.config.exists():
+        if (options.state_dir / HISTORY_FILE).exists():
+            raise StepError(
+                f"{options.state_dir} contains the state of another cluster", start_over_hint(options)
+            )
+        return None
+    try:
+        config = load_file(options.config, options.socket)
+    except ConfigError as error:
+        raise StepError(
+            f"{options.config} already exists, and is invalid:\n{error}", start_over_hint(options)
+        ) from error
+    if difference := next(_differences(config, cluster, options), None):
+        raise StepError(
+            f"{options.config} already describes a different cluster: {difference}", start_over_hint(options)
+        )
+    return config
+
+
+def _differences(config: Config, cluster: NewCluster, options: Namespace) -> Iterator[str]:
+    """Yield the arguments that contradict the configuration. Names that were not given may differ."""
+    if config.cluster.name != cluster.name:
+        yield f"its name is {config.cluster.name}"
+    path, witnesses = config.paths[0], cluster.witnesses or {}
+    names = {address: str(node) for node, address in path.addresses.items()}
+    given = [(options.node, next(iter(cluster.nodes.values()))), *options.peers, *options.witnesses]
+    if set(names) != {address for _, address in given} or any(
+        name and names[address] != name for name, address in given
+    ):
+        yield "its nodes are " + ", ".join(f"{name}={address}" for address, name in names.items())
+    elif {names[address] for address in witnesses.values()} != set(config.cluster.witnesses):
+        yield f"its witnesses are: {', '.join(sorted(config.cluster.witnesses)) or 'none'}"
+    if cluster.vip not in {None, vip := recorded_vip(config.text)}:
+        yield f"its virtual IP is {vip or 'not recorded'}"
+    if path.port != cluster.port:
+        yield f"its port is {path.port}"
+    if config.watchdog is not None and cluster.watchdog is None:
+        yield "it has a watchdog"
+
+
+def _new_config(cluster: NewCluster, options: Namespace) -> Config:
+    try:
+        return parse(render_config(cluster), options.config, kits())
+    except ConfigError as error:
+        problems = "\n".join(f"{problem.key}: {problem.message}" for problem in error.problems)
+        raise StepError(
+            f"the arguments do not describe a valid cluster:\n{problems}", "nothing was changed", exits.USAGE
+        ) from error
+
+
+def _steps(config: Config, options: Namespace) -> list[Step]:
+    has_config, with_systemd = options.config.exists(), units.uses_systemd(options)
+    missing = inviter.missing_nodes(config, options)
+    has_key = _has_key(config.key_file)
+    if has_config and not has_key:  # This command writes the key first, so the key has been lost since.
+        raise StepError(
+            f"the cluster key {config.key_file} is missing", "copy it from another node or a backup"
+        )
+    # The host is prepared first, so that the command can still be repeated with --no-watchdog if that fails.
+    steps = units.host_steps(config, "run the command again with --no-watchdog") if with_systemd else []
+    write_config = partial(replace_file, options.config, config.text.encode())
+    steps += [
+        Step(f"cluster key {config.key_file}", partial(_create_key, config.key_file), done=has_key),
+        Step(f"configuration {options.config}", write_config, done=has_config, detail=config.text),
+    ]
+    if with_systemd:
+        steps.append(units.agent_step())
+    if missing:
+        start_offer = partial(inviter.start_offer, options, config.paths[0].port)
+        is_offered = has_config and inviter.current_offer(options) is not None
+        steps.append(Step(f"invitation for {', '.join(missing.values())}", start_offer, done=is_offered))
+    return steps
+
+
+def _has_key(path: Path) -> bool:
+    """Return whether the key file exists. Raise StepError if it is unusable."""
+    if not path.exists():
+        return False
+    try:
+        keys.load(path)
+    except keys.KeyFileError as error:
+        raise StepError(str(error), "nothing was changed") from error
+    return True
+
+
+def _create_key(path: Path) -> None:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    try:
+        keys.generate(path)
+    except keys.KeyFileError as error:
+        raise StepError(str(error)) from error
+
+
+def _print_next_steps(cluster: NewCluster, config: Config, options: Namespace) -> None:
+    missing = list(inviter.missing_nodes(config, options).values())
+    offer = inviter.current_offer(options) if missing else None
+    steps = [] if units.uses_systemd(options) else [units.manual_start_hint(options)]
+    if missing and cluster.on_aws:
+        steps.append(f"On a host with AWS administrator credentials: {_aws_setup_command(cluster)}")
+    elif missing:
+        steps.append(f"Allow UDP and TCP port {cluster.port} between the nodes.")
+    if missing:
+        steps.append(f"On {' and '.join(missing)}, with the invitation below: sudo kage join")
+    steps.append("On the node that runs your service: sudo kage protect UNIT")
+    if options.json:
+        invitation, expires_time = (offer.invitation, offer.expires_time) if offer else (None, None)
+        print_json_line(
+            {
+                "cluster": cluster.name,
+                "invitation": invitation,
+                "expires_time": expires_time,
+                "next_steps": steps,
+            }
+        )
+        return
+    print_line("\nNext steps:\n" + "\n".join(f"  {number}. {step}" for number, step in enumerate(steps, 1)))
+    if offer is not None:
+        expires = time.strftime("%H:%M %Z", time.localtime(offer.expires_time))
+        print_line(
+            f"\nInvitation: {offer.invitation}\nKeep it secret. It is "
+            f"valid until {expires}, also if you close "
+            "this terminal. Repeat this command to see it again, or to get a new one."
+        )
+
+
+def _aws_setup_command(cluster: NewCluster) -> str:
+    addresses = [*cluster.nodes.values(), *(cluster.witnesses or {}).values()]
+    command = f"kage aws setup {cluster.name} --nodes {','.join(map(str, addresses))}"
+    command += f" --vip {cluster.vip}" if cluster.vip is not None else ""
+    return command + (f" --cluster-port {cluster.port}" if cluster.port != CLUSTER_PORT else "")

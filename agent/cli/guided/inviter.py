@@ -1,0 +1,213 @@
+"""The background process that offers the invitation of `kage init` until every other node has joined.
+
+`kage init` returns at once, because the other hosts may be unreachable until `kage aws setup` has run. The
+invitation is in a file in the agent's runtime directory, so that a repeated `kage init` can show it again.
+The process holds a lock on that file, which is its standard input.
+
+A node whose name `kage init` derived from its address gets the name of its host when that host joins.
+
+Invariants:
+- An invitation is valid only while its file exists and is locked, and for at most `VALID_S`.
+- Each node can join with it once.
+- A node is renamed only while no other host has the configuration and the configuration defines no resource,
+  so no vote has been granted under the former name.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import re
+import subprocess
+import sys
+import time
+from argparse import Namespace
+from pathlib import Path
+
+import msgspec
+
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from agent.cli.common.config_file import AGENT_TIMEOUT_S, load_file
+from agent.cli.guided import units
+from agent.cli.guided.conventions import default_node_name, is_usable_host_name
+from agent.cli.guided.steps import StepError
+from agent.cli.setup.invite import RETRY_INTERVAL_S, describe_error, request_host_name, send_bundle
+from agent.cli.setup.join_protocol import Invitation
+from agent.comm.keys import KeyFileError
+from agent.config.errors import ConfigError
+from agent.config.load import parse
+from agent.config.model import Config
+from agent.core.enums import PeerStanding
+from agent.decoding import decode_json
+from agent.system.addresses import is_local
+from agent.system.atomic_file import replace_file
+from agent.system.instance_lock import DirectoryInUseError, lock_directories
+from recovery_kits.registry import kits
+
+VALID_S = 3_600
+OFFER_FILE, LOG_FILE = "invitation", "invitation.log"  # In the runtime directory.
+JOINED_FILE = "invited-nodes"  # In the state directory: the addresses that have received the files.
+
+_log = logging.getLogger(__name__)
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """An invitation, with the settings of the process that offers it."""
+
+    invitation: str
+    expires_time: float
+    config: str
+    socket: str
+    state_dir: str
+    uses_systemd: bool
+
+
+def current_offer(options: Namespace) -> Offer | None:
+    """Return the invitation that a background process is offering, or None."""
+    try:
+        with (options.socket.parent / OFFER_FILE).open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return decode_json(file.read(), type=Offer)
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return None
+    return None
+
+
+def start_offer(options: Namespace, port: int) -> None:
+    """Create an invitation, and start a process for it that outlives this command and its terminal."""
+    runtime_dir: Path = options.socket.parent
+    offer = Offer(
+        invitation=str(Invitation(port)),
+        expires_time=time.time() + VALID_S,
+        config=str(options.config.absolute()),
+        socket=str(options.socket.absolute()),
+        state_dir=str(options.state_dir.absolute()),
+        uses_systemd=units.uses_systemd(options),
+    )
+    replace_file(runtime_dir / OFFER_FILE, msgspec.json.encode(offer))
+    with (runtime_dir / OFFER_FILE).open("rb") as file, (runtime_dir / LOG_FILE).open("wb") as log:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        argv = [sys.executable, "-P", "-m", __name__]
+        subprocess.Popen(argv, stdin=file, stdout=log, stderr=log, cwd="/", start_new_session=True)
+
+
+def missing_nodes(config: Config, options: Namespace) -> dict[str, str]:
+    """Return the addresses, by name, of the other nodes that have neither joined nor sent a heartbeat."""
+    joined, seen = _joined_addresses(options), _seen_peers(options)
+    return {
+        node: str(address)
+        for node, address in config.paths[0].addresses.items()
+        if node not in seen and str(address) not in joined and not is_local(address)
+    }
+
+
+def _joined_addresses(options: Namespace) -> list[str]:
+    try:
+        text: str = (options.state_dir / JOINED_FILE).read_text()
+    except FileNotFoundError:
+        return []
+    return text.split()
+
+
+def _seen_peers(options: Namespace) -> set[str]:
+    try:
+        status = AgentClient(options.socket, AGENT_TIMEOUT_S).status()
+    except ApiError:
+        return set()
+    return {node.name for node in status.nodes if node.standing != PeerStanding.NEVER_HEARD.value} - {
+        status.node
+    }
+
+
+def _rename(config: Config, node: str, name: str, options: Namespace) -> str:
+    """Give `node` the host name `name` if that is safe, and return the node's name afterwards."""
+    is_provisional = any(
+        node == other == default_node_name(address) for other, address in config.paths[0].addresses.items()
+    )
+    is_in_use = config.resources or config.pools or _joined_addresses(options) or _seen_peers(options)
+    if not is_provisional or is_in_use or not is_usable_host_name(name) or name in config.cluster.nodes:
+        return node
+    text = re.sub(rf"(?<![\w./-]){re.escape(node)}(?![\w./-])", name, config.text)
+    try:
+        parse(text, config.source, kits())
+        if options.uses_systemd:
+            units.systemctl("stop", units.AGENT_UNIT)
+        try:
+            with lock_directories((options.state_dir,)):
+                if config.source.read_text() != config.text:  # The operator has just changed it.
+                    return node
+                replace_file(config.source, text.encode())
+        finally:
+            if options.uses_systemd:
+                units.systemctl("start", units.AGENT_UNIT)
+    except (ConfigError, DirectoryInUseError) as error:
+        _log.warning("%s keeps its name instead of %s: %s", node, name, error)
+        return node
+    _log.info("Renamed %s to %s", node, name)
+    return name
+
+
+def _invite(invitation: Invitation, node: str, address: str, options: Namespace) -> str:
+    """Try once to give the files to the host at `address`, and return a description of the result."""
+    try:
+        name = request_host_name(invitation, address)
+        node = _rename(load_file(options.config, options.socket), node, name, options)
+        response = send_bundle(invitation, address, node, options)
+    except OSError as error:
+        return describe_error(error, invitation.port)
+    except (ConfigError, KeyFileError, StepError) as error:
+        return str(error)
+    if response.accepted:
+        replace_file(
+            options.state_dir / JOINED_FILE, "\n".join([*_joined_addresses(options), address]).encode()
+        )
+    return response.text
+
+
+def _serve(offer: Offer) -> None:
+    options = Namespace(
+        config=Path(offer.config),
+        socket=Path(offer.socket),
+        state_dir=Path(offer.state_dir),
+        uses_systemd=offer.uses_systemd,
+    )
+    invitation, results = Invitation.parse(offer.invitation), dict[str, str]()
+    deadline = time.monotonic() + offer.expires_time - time.time()
+    while time.monotonic() < deadline and _has_offer_file():
+        try:
+            missing = missing_nodes(load_file(options.config, options.socket), options)
+        except ConfigError as error:
+            _log.error("Withdrew the invitation: %s", error)
+            return
+        if not missing:
+            return
+        for node, address in missing.items():
+            result = _invite(invitation, node, address, options)
+            if results.get(address) != result:
+                results[address] = result
+                _log.info("%s: %s", address, result)
+        time.sleep(RETRY_INTERVAL_S)
+
+
+def _has_offer_file() -> bool:
+    """Return whether the file on standard input has been neither deleted nor replaced."""
+    return os.fstat(sys.stdin.fileno()).st_nlink > 0
+
+
+def main() -> None:
+    """Offer the invitation in the file on standard input, and delete that file afterwards."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    offer = decode_json(sys.stdin.buffer.read(), type=Offer)
+    try:
+        _serve(offer)
+    finally:
+        if _has_offer_file():
+            (Path(offer.socket).parent / OFFER_FILE).unlink(missing_ok=True)
+
+
+if __name__ == "__main__":
+    main()
