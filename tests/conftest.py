@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from tests.released.checkout import ReleaseNotFoundError
 from tests.support import capabilities, reset_guard, suites
 from tests.support.logs import LOGS, failure_summary, host_pressure
 
@@ -31,6 +32,12 @@ os.environ.pop("PYTHONUNBUFFERED", None)  # Unbuffered output would hide a missi
 os.environ["PATH"] = capabilities.search_path()
 
 reset_guard.cover()  # Runs before any test, so that even a faulty test cannot reset the host.
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Select the quick suite if the command line selects no tests, because all suites take hours."""
+    if config.args_source is not pytest.Config.ArgsSource.ARGS and not config.option.keyword:
+        config.option.markexpr = config.option.markexpr or "quick"
 
 
 @pytest.hookimpl(wrapper=True)
@@ -100,7 +107,13 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[Any]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Attach logs to the report of a failed test, and append a summary to the file named by KAGE_FAILURES."""
+    """Attach logs to the report of a failed test, and append a summary to the file named by KAGE_FAILURES.
+
+    A test that needs the code of a release is reported as skipped if the source tree lacks that history.
+    """
+    if call.excinfo is not None and call.excinfo.errisinstance(ReleaseNotFoundError):
+        reason = str(call.excinfo.value)
+        call.excinfo = pytest.CallInfo.from_call(lambda: pytest.skip(reason), call.when).excinfo
     report = yield
     if report.failed:
         if call.excinfo is not None and (failures := os.environ.get("KAGE_FAILURES")):

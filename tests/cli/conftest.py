@@ -11,6 +11,7 @@ import pytest
 from agent.cli.main import main
 from agent.console import ports
 from tests.api.conftest import agent, socket_path
+from tests.support.capabilities import ROOT, require
 from tests.support.ports import free_port
 
 __all__ = ["agent", "socket_path"]
@@ -44,8 +45,7 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """Yield a port that an unprivileged user holds on the addresses of the console and of db-01's comm
     path.
     """
-    if os.geteuid() != 0:
-        pytest.skip("opening a socket as another user requires root")
+    require(ROOT)
     port = free_port()
     os.seteuid(NOBODY)
     try:

@@ -21,6 +21,7 @@ import pytest
 
 from agent import daemon
 from agent.runtime.agent import Agent
+from tests.support.capabilities import ROOT, needs
 from tests.support.loopback import (
     AS_NOBODY,
     EXIT_TIMEOUT_S,
@@ -328,7 +329,7 @@ def test_internal_error_exits_1_and_leaves_applications_running(cluster: Loopbac
     assert not (agent.runtime / "agent.sock").exists()
 
 
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become nobody")
+as_root = needs(ROOT)
 
 
 @as_root

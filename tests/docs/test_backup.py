@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.machines.machine import PROJECT
+from tests.support.capabilities import MOUNTS, installed, needs
 
 pytestmark = pytest.mark.slow
 
@@ -71,8 +72,7 @@ kit remove
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="requires root to mount private filesystems")
-@pytest.mark.skipif(not Path("/usr/lib/postgresql/15").exists(), reason="the example is for PostgreSQL 15")
+@needs(MOUNTS, installed("/usr/lib/postgresql/15"))
 @pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
 def test_snapshot_restores_dropped_table_with_all_acknowledged_rows() -> None:
     page = (PROJECT / "docs/how-to/back-up-data.md").read_text()

@@ -16,6 +16,7 @@ import pytest
 
 from tests.lab.page import steps
 from tests.machines.machine import PROJECT
+from tests.support.capabilities import MOUNTS, installed, needs
 
 pytestmark = pytest.mark.slow
 
@@ -49,8 +50,7 @@ def shell_blocks(section: str) -> list[str]:
     return found
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="requires root to mount private directories")
-@pytest.mark.skipif(not Path("/usr/lib/postgresql/15").exists(), reason="the page is for PostgreSQL 15")
+@needs(MOUNTS, installed("/usr/lib/postgresql/15"))
 @pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
 def test_readme_commands_create_database_and_migrate_all_rows() -> None:
     copy, switch, promote = shell_blocks("Or move in")

@@ -10,6 +10,9 @@ import pytest
 
 from tests.docs.navigation_hook import add_unlisted_pages
 from tests.docs.site import ROOT, build, pages
+from tests.support.capabilities import module, needs
+
+pytestmark = [pytest.mark.slow, needs(module("mkdocs"))]
 
 
 @pytest.fixture(scope="module")

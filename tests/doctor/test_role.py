@@ -8,7 +8,6 @@ address.
 from __future__ import annotations
 
 import json
-import os
 import socket
 import sys
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from agent.doctor.contract import DoctorOutcome, FactUnavailableError
 from agent.doctor.role import check_metadata_access, unprivileged_user_reaches_imds
 from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.machines.network import Device, Network
+from tests.support.capabilities import NAMESPACES, ROOT, require
 
 ADDRESS = "192.0.2.254"
 SERVICE = (sys.executable, "-m", "http.server", "--bind", ADDRESS, "80")
@@ -36,8 +36,7 @@ print(json.dumps(found if isinstance(found, bool) else found.reason))
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Machine]:
     """Yield a booted node that reaches a fake instance metadata service outside its own network."""
-    if os.geteuid() != 0:
-        pytest.skip("connecting as another user requires root")
+    require(ROOT, NAMESPACES)
     outside = Machine("vpc", tmp_path)
     node = Machine("db-01", tmp_path, parent=outside)
     outside.boot()

@@ -19,16 +19,20 @@ from agent.core.ids import Tag
 from agent.executor.exit_monitor import ExitMonitor
 from agent.fencing.reset_scope import INITIAL_PID_NAMESPACE
 from agent.process.app_cgroup import AppCgroupMover
+from tests.support.capabilities import MOUNTS, needs
 from tests.support.control_groups import apps
 from tests.support.in_process_agent import make_agent, notices_of_kind, read_config, running, write_config
 from tests.support.waiting import on_loop, until
 
 __all__ = ["apps"]
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE,
-    reason="the kernel tells of deaths in no container, and an older one only root",
-)
+pytestmark = [
+    needs(MOUNTS),
+    pytest.mark.skipif(
+        Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE,
+        reason="needs the initial PID namespace (the kernel reports no process exits in a container)",
+    ),
+]
 
 WEB, DB = Tag("web"), Tag("db")
 SCRIPT = """#!/bin/sh

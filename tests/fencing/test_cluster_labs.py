@@ -5,7 +5,6 @@ agents.
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -19,14 +18,13 @@ from agent.core.ids import NodeId
 from agent.fencing import cluster_labs
 from agent.fencing.cluster_labs import ClusterLabsFence
 from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
+from tests.support.capabilities import needs, program
 from tests.support.waiting import wait_until
 
 ME, OTHER = NodeId("db-01"), NodeId("db-02")
 SECRET = "correct horse"  # A secret that contains a space must also be masked completely.
 INDETERMINATE_STATUS = 'echo "Failed: Unable to obtain correct plug status or plug is not available"; exit 1'
-real_agent = pytest.mark.skipif(
-    shutil.which("fence_dummy", path="/usr/sbin:/usr/bin") is None, reason="needs the package fence-agents"
-)
+real_agent = needs(program("fence_dummy"))
 
 
 class ScriptedFenceAgent:

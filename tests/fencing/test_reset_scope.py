@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 
@@ -10,6 +9,7 @@ import pytest
 
 from agent.fencing.reset_scope import INITIAL_PID_NAMESPACE, ResetScope, classify
 from tests.machines.machine import PROJECT
+from tests.support.capabilities import MOUNTS, needs
 
 OTHER_NAMESPACE = 0xF0000123  # The kernel numbers non-initial namespaces from 0xF0000000.
 
@@ -36,7 +36,7 @@ def test_reset_scope_depends_on_namespace_command_and_sysrq(
     assert classify(namespace, has_command=has_command, sysrq_usable=sysrq_usable) is found
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="a process namespace needs root")
+@needs(MOUNTS)
 def test_reset_in_pid_namespace_is_unsafe_without_command() -> None:
     code = """
 from agent.config.model import SelfFence

@@ -5,15 +5,14 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
-
 from agent.fencing import watchdog_device
 from agent.fencing.watchdog_device import INFO, SECONDS
+from tests.support.capabilities import installed, needs
 
 HEADER = Path("/usr/include/linux/watchdog.h")
 
 
-@pytest.mark.skipif(not HEADER.exists(), reason="needs linux-libc-dev")
+@needs(installed(HEADER))
 def test_ioctl_numbers_and_flags_match_kernel_header() -> None:
     header = HEADER.read_text()
     sizes = {"int": SECONDS.size, "struct watchdog_info": INFO.size}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 import platform
 import shutil
 import sys
@@ -18,6 +17,7 @@ from packages.target import BuildTarget
 from packages.wheel import source_date_epoch, wheel_version
 from tests.packaging import build_cache
 from tests.packaging.scratch import ScratchRoot
+from tests.support.capabilities import CLONE, MOUNTS, NAMESPACES, installed, program, require
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 PackageBuilder = Callable[..., Path]
@@ -52,8 +52,7 @@ class BuildArtifacts:
 
 @pytest.fixture(scope="session")
 def built(tmp_path_factory: pytest.TempPathFactory) -> BuildArtifacts:
-    if shutil.which("dpkg-deb") is None or shutil.which("rpmbuild") is None:
-        pytest.skip("dpkg-deb or rpmbuild is missing (make setup installs them, as root)")
+    require(CLONE, program("dpkg-deb"), program("rpmbuild"))
     folder = build_cache.current()
     (wheel,), (deb,) = folder.glob("*.whl"), folder.glob("*.deb")
     target = BuildTarget(python=PYTHON, machine=platform.machine())
@@ -64,9 +63,6 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> BuildArtifacts:
 
 @pytest.fixture
 def root(tmp_path: Path) -> Iterator[ScratchRoot]:
-    if os.geteuid() != 0:
-        pytest.skip("only root can install a package, into a scratch root too")
-    if not Path(f"/usr/bin/python{PYTHON}").exists():
-        pytest.skip(f"no /usr/bin/python{PYTHON}: the packages bring no interpreter")
+    require(MOUNTS, NAMESPACES, installed(f"/usr/bin/python{PYTHON}"))
     with ScratchRoot(tmp_path) as root:
         yield root

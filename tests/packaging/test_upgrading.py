@@ -17,8 +17,8 @@ from tests.packaging import build_cache
 from tests.packaging.conftest import BuildArtifacts
 from tests.packaging.smoke import CONFIG
 from tests.released.checkout import RELEASED, ReleaseNotFoundError
+from tests.support.capabilities import SYSTEMD, require
 from tests.support.reset_guard import PROGRAM
-from tests.systemd import systemd_container
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 SHOP = """
@@ -92,8 +92,7 @@ class Node:
 
 @pytest.fixture(params=RELEASED)
 def node(built: BuildArtifacts, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
-    if reason := systemd_container.skip_reason():
-        pytest.skip(reason)
+    require(SYSTEMD)
     (released,) = build_cache.released(request.param).glob("*.deb")
     node = Node(tmp_path, {"released.deb": released, "new.deb": built.deb})
     try:

@@ -15,11 +15,11 @@ from packages.target import ROOT, native_version
 from packages.wheel import build_sdist, build_wheel, source_date_epoch
 from tests.packaging.conftest import BuildArtifacts
 from tests.packaging.wheel_versions import TIMEOUT_S, git, version_in
+from tests.support.capabilities import CLONE, needs, program, require
 
 
 def clone(to: Path, *options: str) -> Path:
-    if not (ROOT / ".git").exists():
-        pytest.skip("this source tree is no clone")
+    require(CLONE)
     git("clone", "--quiet", "--no-tags", *options, ROOT.as_uri(), to)
     return to
 
@@ -82,7 +82,7 @@ def test_python_version_converts_to_deb_and_rpm_format(python: str, native: str)
     assert native_version(python) == native
 
 
-@pytest.mark.skipif(not (shutil.which("dpkg") and shutil.which("rpm")), reason="dpkg or rpm is missing")
+@needs(program("dpkg"), program("rpm"))
 def test_dpkg_and_rpm_sort_versions_as_python_does() -> None:
     rising = [
         *("0.1.dev300+g1", "0.1.0", "0.2.0.dev1", "0.2.0.dev12", "0.2.0a1.dev1", "0.2.0a1", "0.2.0b2"),

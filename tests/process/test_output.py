@@ -13,6 +13,7 @@ import pytest
 
 from agent.process import output, spool
 from agent.process.runner import Runner
+from tests.support.capabilities import MOUNTS, require
 from tests.support.commands import is_process_running, pids_in, script
 from tests.support.waiting import until
 
@@ -194,8 +195,7 @@ def test_output_is_still_read_after_script_truncates_it(run: Runner, tmp_path: P
 
 def test_command_succeeds_when_run_directory_is_full(tmp_path: Path) -> None:
     """Regression test: a healthy check could not write its output, exited with 1, and caused a failover."""
-    if os.geteuid() != 0:
-        pytest.skip("it mounts a small disk: run as root")
+    require(MOUNTS)
     body = """
 import asyncio, sys
 from pathlib import Path

@@ -15,6 +15,7 @@ from agent.daemon import build_reloader
 from agent.reconfig.active import save_config
 from agent.reconfig.startup import select_startup_config
 from tests.reconfig.saved_registers import VERSION, save_registers
+from tests.support.capabilities import ROOT, require
 from tests.support.in_process_agent import (
     PEER,
     make_agent,
@@ -69,8 +70,7 @@ def test_new_node_does_not_start_with_world_readable_secret(tmp_path: Path, secr
 
 
 def test_new_node_does_not_start_with_secret_of_another_user(tmp_path: Path, secret: Path) -> None:
-    if os.geteuid() != 0:
-        pytest.skip("it gives a file away: run as root")
+    require(ROOT)
     secret.chmod(0o400)
     os.chown(secret, 65_534, -1)
     with pytest.raises(ConfigError, match=f"chown root {secret}"):

@@ -26,10 +26,13 @@ class ReleaseNotFoundError(Exception):
 def require_commit(commit: str) -> None:
     """Raise `ReleaseNotFoundError` if the git clone lacks `commit`."""
     argv = ("git", "-C", ROOT, "cat-file", "-e", f"{commit}^{{commit}}")
-    if subprocess.run(argv, capture_output=True, timeout=60, check=False).returncode != 0:
+    if (
+        not shutil.which("git")
+        or subprocess.run(argv, capture_output=True, timeout=60, check=False).returncode
+    ):
         raise ReleaseNotFoundError(
-            f"this clone has no commit {commit}, a release that the compatibility tests need. "
-            "Run `git fetch --unshallow` to get it."
+            f"this source tree has no commit {commit}, a release that the compatibility tests need. "
+            "Use a git clone, and run `git fetch --unshallow` if it is shallow."
         )
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 _SBIN = ("/usr/local/sbin", "/usr/sbin", "/sbin")  # These directories are not in every user's PATH.
+_PROJECT = Path(__file__).parents[2]
 _NOBODY = 65534
 _TIMEOUT_S = 120.0
 _MOUNT = "mount -t tmpfs tmpfs /mnt"
@@ -161,9 +162,17 @@ NAMESPACES = Requirement(
 USER_NAMESPACES = Requirement("unprivileged user namespaces", _probe_user_namespaces)
 LOOP_DEVICES = Requirement("loop devices", lambda: _attempt("losetup", "--find"), MOUNTS)
 CGROUPS = Requirement("a writable cgroup v2 hierarchy", _probe_cgroups, ROOT)
+OCF_AGENTS = installed("/usr/lib/ocf/resource.d/heartbeat")
 # The prerequisites of a private systemd instance, as in tests.systemd.
 SYSTEMD = Requirement(
     "systemd",
     lambda: "" if Path("/lib/systemd/systemd").exists() else "not installed",
     *(MOUNTS, NAMESPACES, CGROUPS, program("dbus-daemon")),
+)
+# A git clone, which may be shallow. A test that needs the commit of a release is skipped when it raises
+# `ReleaseNotFoundError`.
+CLONE = Requirement(
+    "a git clone",
+    lambda: "" if (_PROJECT / ".git").exists() else "this source tree has no .git",
+    program("git"),
 )

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.capabilities import CGROUPS, cgroup_root, missing, require
+
 
 @contextmanager
 def control_group() -> Iterator[Path]:
@@ -16,10 +18,10 @@ def control_group() -> Iterator[Path]:
 
     Raise LookupError if the process is not root or the host has no writable cgroup v2 hierarchy.
     """
-    mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
-    folder = next((Path(mount[1]) for mount in mounts if mount[2] == "cgroup2"), None)
-    if folder is None or os.geteuid() != 0 or not os.access(folder / "cgroup.procs", os.W_OK):
-        raise LookupError("the test needs root and a writable cgroup v2 hierarchy")
+    if reason := missing(CGROUPS):
+        raise LookupError(f"the test {reason}")
+    folder = cgroup_root()
+    assert folder is not None
     group = folder / f"kagemusha-test-{os.getpid()}"
     group.mkdir()
     try:
@@ -34,8 +36,6 @@ def control_group() -> Iterator[Path]:
 @pytest.fixture
 def apps() -> Iterator[Path]:
     """Provide a temporary control group, or skip the test if none can be created."""
-    try:
-        with control_group() as group:
-            yield group
-    except LookupError as error:
-        pytest.skip(str(error))
+    require(CGROUPS)
+    with control_group() as group:
+        yield group

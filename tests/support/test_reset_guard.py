@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import reset_guard
+from tests.support.capabilities import MOUNTS, needs
 from tests.support.in_process_agent import make_agent, read_config, write_config
 from tests.support.loopback import ROOT, Loopback
 from tests.support.reset_guard import RESET_FILES, HostResetRiskError, cover, exposed, require
@@ -38,7 +38,7 @@ def test_test_process_cannot_write_any_reset_file() -> None:
     assert exposed(RESET_FILES) == []
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root could reset a machine, and only root can mount")
+@needs(MOUNTS)
 def test_cover_discards_writes_and_affects_no_other_process(trigger: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", NODE, str(trigger)], cwd=ROOT, capture_output=True, text=True, check=False

@@ -8,15 +8,14 @@ Settings that the kernel enforces, such as `MemoryMin=`, are not tested with it.
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
 from tests.machines.machine import PROJECT, Machine, Process, wait_until
+from tests.support.capabilities import cgroup_root
 from tests.support.reset_guard import COVER
 
-SYSTEMD = Path("/lib/systemd/systemd")
 TIMEOUT_S = 240.0  # Generous, because steps that take seconds are much slower on a busy host.
 # Arguments: $1 is the name of the control group, $2 the directory to overlay on the root filesystem, and $3 a
 # directory that must stay visible even if it is under /tmp, which is replaced.
@@ -50,24 +49,6 @@ umount -l /mnt/old
 exec env -i container=lab PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --log-target=console
 ' "$2" "$3"
 """
-
-
-def skip_reason() -> str:
-    """Return the reason why systemd cannot run in a container on this host, or "" if it can."""
-    if os.geteuid() != 0:
-        return "systemd in namespaces needs root"
-    if not SYSTEMD.exists() or not shutil.which("dbus-daemon"):
-        return "systemd or dbus isn't installed: run requirements/bootstrap.sh"
-    return "" if cgroup2_mount() is not None else "systemd needs a cgroup v2 hierarchy of the host"
-
-
-def cgroup2_mount() -> Path | None:
-    """Return the host's cgroup v2 mount point, or None if there is none."""
-    for line in Path("/proc/self/mounts").read_text().splitlines():
-        _, place, kind, *_ = line.split()
-        if kind == "cgroup2":
-            return Path(place)
-    return None
 
 
 class SystemdContainer:
@@ -147,7 +128,7 @@ class SystemdContainer:
             return False  # The container's processes have not started yet.
 
     def _remove_cgroups(self) -> None:
-        place = cgroup2_mount()
+        place = cgroup_root()
         assert place is not None
         for folder, _, _ in os.walk(place / self._group, topdown=False):
             Path(folder).rmdir()

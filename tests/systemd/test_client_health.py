@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.machines.machine import wait_until
-from tests.systemd import systemd_container
+from tests.support.capabilities import SYSTEMD, require
 from tests.systemd.applications import APPLICATIONS, FAULTS, PRELUDE, WEB_SERVER
 from tests.systemd.systemd_container import TIMEOUT_S
 from tests.systemd.unit_cluster import CLUSTER_TABLES, Cluster
@@ -73,8 +73,7 @@ ROWS = [Row(application, fault) for application, faults in TABLE.items() for fau
 @pytest.fixture(scope="module")
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Provide a cluster that runs the application of every selected row on db-01."""
-    if reason := systemd_container.skip_reason():
-        pytest.skip(reason)
+    require(SYSTEMD)
     selected = {item.name for item in request.session.items if item.path == request.path}
     config, files, setup = CLUSTER_TABLES, dict[str, str](), list[str]()
     for row in ROWS:

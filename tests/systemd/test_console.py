@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.machines.machine import PROJECT, Machine, wait_until
-from tests.systemd import systemd_container
+from tests.support.capabilities import SYSTEMD, installed, require
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 # The project and its virtual environment may be under a home directory or /tmp, which the unit cannot see.
@@ -53,10 +53,7 @@ print(*port_holders("127.0.0.1", 7441))
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
 def test_the_console_runs_without_privileges_and_reaches_the_agent(tmp_path: Path) -> None:
-    if why := systemd_container.skip_reason():
-        pytest.skip(why)
-    if not PYTHON.exists():
-        pytest.skip(f"there is no {PYTHON}, which every user could run")
+    require(SYSTEMD, installed(PYTHON))
     tree = tmp_path / "tree"
     (tree / "usr/lib/systemd/system").mkdir(parents=True)
     (tree / "usr/bin").mkdir()

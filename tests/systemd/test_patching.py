@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.machines.machine import PROJECT, wait_until
+from tests.support.capabilities import SYSTEMD, require
 from tests.support.reset_guard import PROGRAM
-from tests.systemd import systemd_container
 from tests.systemd.systemd_container import TIMEOUT_S
 from tests.systemd.unit_cluster import TILL, Cluster
 
@@ -109,8 +109,7 @@ def actions(cluster: Cluster) -> dict[str, list[str]]:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    if reason := systemd_container.skip_reason():
-        pytest.skip(reason)
+    require(SYSTEMD)
     started = Cluster(tmp_path, CONFIG, FILES, NODES)
     try:
         started.start()

@@ -16,7 +16,7 @@ from recovery_kits.systemd import SystemdKit
 from recovery_kits.systemd.kit import SystemdParameters
 from recovery_kits.testing import tools
 from tests.machines.machine import Machine, wait_until
-from tests.systemd import systemd_container
+from tests.support.capabilities import SYSTEMD, require
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 REMAINS = "[Service]\nRemainAfterExit=yes\n"
@@ -42,8 +42,7 @@ MEMBER = "db@main\\x2d1.service"
 
 @pytest.fixture(scope="module")
 def box(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
-    if reason := systemd_container.skip_reason():
-        pytest.skip(reason)
+    require(SYSTEMD)
     folder = tmp_path_factory.mktemp("systemd-kit")
     files = {f"etc/systemd/system/{name}": text for name, text in UNITS.items()}
     for name, text in {**files, "etc/init.d/vendor": INIT_SCRIPT}.items():

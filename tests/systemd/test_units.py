@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.machines.machine import PROJECT, Machine, wait_until
-from tests.systemd import systemd_container
+from tests.support.capabilities import SYSTEMD, program, require
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 from tests.systemd.unit_cluster import NODES, Cluster, cluster
 
@@ -73,15 +73,14 @@ def test_applications_survive_agent_restart_and_move_on_host_shutdown(cluster: C
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
 def test_metadata_access_rules_survive_networkd_restart(tmp_path: Path) -> None:
-    if why := systemd_container.skip_reason():
-        pytest.skip(why)
+    require(SYSTEMD)
     tree = tmp_path / "tree"
-    for program, place in (
+    for name, place in (
         ("kagemusha-metadata.service", "usr/lib/systemd/system"),
         ("metadata-users", "usr/lib/kagemusha"),
     ):
         (tree / place).mkdir(parents=True)
-        shutil.copy(PROJECT / "systemd" / program, tree / place)
+        shutil.copy(PROJECT / "systemd" / name, tree / place)
     (tree / "etc/kagemusha").mkdir(parents=True)
     (tree / "etc/kagemusha/environment").write_text("KAGE_METADATA_USERS=daemon,nosuch\n")
     machine = Machine("db-01", tmp_path / "logs", disk=tmp_path / "disk")
@@ -103,8 +102,7 @@ def test_metadata_access_rules_survive_networkd_restart(tmp_path: Path) -> None:
 
 
 def test_unit_exposure_level_matches_documentation(capsys: pytest.CaptureFixture[str]) -> None:
-    if shutil.which("systemd-analyze") is None:
-        pytest.skip("systemd isn't installed: run requirements/bootstrap.sh")
+    require(program("systemd-analyze"))
     unit = str(PROJECT / "systemd/kagemusha.service")
     argv = ("systemd-analyze", "security", "--offline=true", "--no-pager", unit)
     said = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=60).stdout

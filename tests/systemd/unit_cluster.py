@@ -15,8 +15,8 @@ from agent.api.errors import ApiError
 from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.machines.network import Device, Network
 from tests.machines.reference import KAGE
+from tests.support.capabilities import SYSTEMD, require
 from tests.support.reset_guard import PROGRAM
-from tests.systemd import systemd_container
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 NODES = ("db-01", "db-02")
@@ -198,8 +198,7 @@ class Cluster:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    if reason := systemd_container.skip_reason():
-        pytest.skip(reason)
+    require(SYSTEMD)
     started = Cluster(tmp_path)
     try:
         started.start()

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import runpy
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +17,7 @@ import pytest
 
 from tests.machines.machine import PROJECT, CommandFailedError, wait_until
 from tests.packaging.scratch import ScratchRoot
+from tests.support.capabilities import MOUNTS, require
 from tests.terraform import fake_proxy
 from tests.terraform.bare import AGENT, ARCHIVE, BareSystem, debian, publish_signed_ssm_agent, red_hat, run
 
@@ -41,8 +41,7 @@ kagemusha-first-boot
 @pytest.fixture(scope="module", params=["bookworm", "trixie", "rhel"])
 def bare(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> BareSystem:
     """Build a minimal system image and the remote files that it can download."""
-    if os.geteuid() != 0:
-        pytest.skip("only root can make a bare system")
+    require(MOUNTS)
     folder = tmp_path_factory.mktemp(request.param)
     made = red_hat(folder) if request.param == "rhel" else debian(folder, request.param)
     names = ",".join(f"DNS:{host}" for host in HOSTS)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.capabilities import LOOP_DEVICES, needs
 from tests.terraform.first_boot import FirstBoot
 
 MIB = 1 << 20
@@ -79,7 +80,7 @@ def test_volume_that_is_attached_late_is_initialised_by_the_retry(machine: First
     assert disk.read_bytes()[:MIB] == bytes(MIB)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="a loop device needs root")
+@needs(LOOP_DEVICES)
 @pytest.mark.parametrize("in_use", [False, True])
 def test_block_device_is_initialised_unless_it_is_in_use(
     machine: FirstBoot, tmp_path: Path, in_use: bool

@@ -4,7 +4,6 @@ NetworkManager.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from string import Template
@@ -13,6 +12,7 @@ import pytest
 
 from tests.machines.machine import PROJECT
 from tests.packaging.scratch import ScratchRoot
+from tests.support.capabilities import MOUNTS, require
 from tests.terraform.bare import make_tree
 
 pytestmark = pytest.mark.long
@@ -71,8 +71,7 @@ ROUTE_LOOKUP = f"ip route get 10.0.14.4 from {ADDRESS}"
 @pytest.fixture(scope="module")
 def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build a Debian image that has both network daemons."""
-    if os.geteuid() != 0:
-        pytest.skip("only root can make a bare system")
+    require(MOUNTS)
     made = tmp_path_factory.mktemp("network") / "root"
     make_tree("bookworm", made, "python3,iproute2,dbus,systemd,network-manager")
     return made

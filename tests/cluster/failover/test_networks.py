@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from pathlib import Path
 from statistics import median
@@ -14,6 +13,7 @@ from tests.cluster.cluster import TIMEOUT_S, Cluster, now_ms
 from tests.machines.client import now_s
 from tests.machines.lab import HIERARCHY, WITHOUT_QUORUM
 from tests.machines.network import Fault
+from tests.support.capabilities import ROOT, installed, require
 
 pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
@@ -134,8 +134,8 @@ exec /lib/systemd/systemd-networkd
     ids=["ip", "networkd"],
 )
 def test_removed_virtual_address_is_restored_within_one_second(cluster: Cluster, taken: str, by: str) -> None:
-    if taken == START_NETWORKD_SCRIPT and (os.geteuid() != 0 or not NETWORKD.exists()):
-        pytest.skip("systemd-networkd needs root, and the package systemd")
+    if taken == START_NETWORKD_SCRIPT:
+        require(ROOT, installed(NETWORKD))
     mark, waits = now_ms(), list[float]()
 
     def back() -> list[EventView]:

@@ -5,7 +5,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.bench import zones
+
+pytestmark = pytest.mark.cluster
 
 
 def test_service_survives_zone_loss_with_disturbed_aws() -> None:

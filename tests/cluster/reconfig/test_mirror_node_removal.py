@@ -5,7 +5,6 @@ The agents and servers are real. The mirror is never created, so each node serve
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Iterator
 
@@ -16,13 +15,14 @@ from tests.machines.plain import ENVIRONMENT, START_TIMEOUT_S, PlainCluster
 from tests.machines.reference import CONFIG, KAGE, RUNTIME, agent_argv, false_on_api_error
 from tests.machines.settings import Settings, overlay
 from tests.machines.supervisor import SupervisedAgent
+from tests.support.capabilities import ROOT, needs
 from tests.support.logs import LOGS, tails
 from tests.support.reset_guard import PROGRAM
 
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(os.geteuid() != 0, reason="a disk server needs root"),
+    needs(ROOT),
 ]
 
 NODES = FIRST, SECOND, THIRD = "db-01", "db-02", "db-03"

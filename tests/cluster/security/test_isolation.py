@@ -5,7 +5,6 @@ once.
 from __future__ import annotations
 
 import json
-import os
 import secrets
 import sys
 from collections.abc import Iterator
@@ -23,6 +22,7 @@ from tests.cluster.cluster import LONG_DEAD_AFTER, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 from tests.machines.machine import wait_until
 from tests.machines.reference import KAGE, RUNTIME, environment
+from tests.support.capabilities import ROOT, require
 from tests.support.reset_guard import PROGRAM
 
 pytestmark = pytest.mark.cluster
@@ -123,8 +123,7 @@ def dropped(cluster: Cluster) -> int:
 def test_local_users_other_clusters_and_noise_cannot_read_or_disrupt_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    if os.geteuid() != 0:
-        pytest.skip("it needs another user on the nodes: run as root")
+    require(ROOT)
     recording = tmp_path / "recording"
     cluster.vpc.run(sys.executable, str(HERE / "capture.py"), str(recording), str(PORT), "20")
     before, touched, mark = stable_status(cluster), cluster.mutations(), now_ms()

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from tests.machines.machine import PROJECT
+from tests.support.capabilities import MOUNTS, NAMESPACES, USER_NAMESPACES, needs
 
 pytestmark = pytest.mark.cluster
 
@@ -47,12 +48,8 @@ with ClusterLab() as lab:
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="without privileges every other test shows it")
+@needs(MOUNTS, NAMESPACES, USER_NAMESPACES)
 def test_unprivileged_user_can_run_lab_failover() -> None:
-    make_one = [*NOBODY, "unshare", "--user", "--map-root-user", "true"]
-    allowed = subprocess.run(make_one, capture_output=True, text=True, check=False)
-    if allowed.returncode:
-        pytest.skip(f"this kernel lets no user make namespaces: {allowed.stderr.strip()}")
     opened = ["unshare", "--mount", "sh", "-c", _OPEN, "open", sys.base_prefix]
     run = subprocess.run(
         [*opened, *NOBODY, sys.executable, "-B", "-c", FAIL_OVER],

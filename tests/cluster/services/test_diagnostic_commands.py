@@ -5,7 +5,6 @@ cluster.
 from __future__ import annotations
 
 import json
-import os
 from typing import Any
 
 import pytest
@@ -14,6 +13,7 @@ from agent.storage.replay import DIFFERENT
 from tests.cluster.cluster import GRANT_MS, TIMEOUT_S, Cluster
 from tests.machines.lab import CONFIG, HIERARCHY
 from tests.machines.machine import CommandFailedError
+from tests.support.capabilities import ROOT, needs
 from tests.support.messages import english, opening
 
 pytestmark = pytest.mark.cluster
@@ -93,7 +93,7 @@ def test_standby_with_different_script_is_reported_not_ready(cluster: Cluster) -
     cluster.wait_until(lacks, TIMEOUT_S, "it is as it was")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="in a user's namespace the root directory has a foreign owner")
+@needs(ROOT)  # In a user namespace, the root directory has a foreign owner.
 def test_check_reports_only_missing_route_table_and_script(cluster: Cluster) -> None:
     assert _check(cluster)["findings"] == []
 

@@ -17,6 +17,7 @@ import pytest
 
 from agent.config.toml.host_port import HostPort
 from tests.kits.haproxy.clients import BackgroundClient, http_request
+from tests.support.capabilities import CGROUPS, NAMESPACES, require
 from tests.support.control_groups import control_group
 from tests.support.loopback import KAGE, AgentProcess
 from tests.support.messages import find
@@ -204,11 +205,9 @@ class Shop(WorkerCluster):
 @pytest.fixture(scope="module")
 def shop() -> Iterator[Shop]:
     """Provide a cluster whose pool is in service on one worker."""
+    require(CGROUPS, NAMESPACES)
     with ExitStack() as stack:
-        try:
-            apps = stack.enter_context(control_group())
-        except LookupError as error:
-            pytest.skip(str(error))
+        apps = stack.enter_context(control_group())
         # A short directory name keeps the socket paths within the length limit.
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kage-shop-"))
         made = Shop(Path(folder), apps)

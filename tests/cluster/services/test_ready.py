@@ -5,7 +5,6 @@ Each node has its own /etc, /usr and /var. A directory that both nodes see stand
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -17,9 +16,10 @@ from tests.cluster.conftest import ClusterCache
 from tests.cluster.servers import POSTGRESQL
 from tests.machines.lab import NODES, VIRTUAL_ADDRESS
 from tests.machines.machine import CommandFailedError
+from tests.support.capabilities import ROOT, installed, needs
 from tests.support.logs import LOGS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for postgres")]
+pytestmark = [pytest.mark.cluster, needs(ROOT, installed("/usr/lib/postgresql"))]
 
 TIMEOUT_S = 90.0
 SHARED, DATA, CONFIG = "/dev/shm/shared", "/mnt/DIR1/db", "/etc/db"

@@ -17,6 +17,7 @@ from tests.cluster.cluster import RESOURCE, Cluster, now_ms
 from tests.cluster.conftest import ClusterCache
 from tests.cluster.servers import OVERLAY_SCRIPT, SERVERS, TREE, Server, prepare
 from tests.machines.lab import HIERARCHY, NODES, VIRTUAL_ADDRESS
+from tests.support.capabilities import ROOT, require
 from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
@@ -54,8 +55,7 @@ def kill(cluster: Cluster, node: str, server: Server) -> None:
 
 @pytest.fixture(params=SELECTED_SERVERS)
 def server(request: pytest.FixtureRequest) -> Server:
-    if os.geteuid() != 0:
-        pytest.skip("needs root, for the servers' users")
+    require(ROOT)
     return SERVERS[request.param]
 
 

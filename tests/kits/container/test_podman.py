@@ -25,6 +25,7 @@ from recovery_kits.container.kit import ContainerParameters
 from recovery_kits.contract import KitError, Site, Tools
 from recovery_kits.testing import tools
 from tests.kits.fakes import ScriptedRunner, command_failure
+from tests.support.capabilities import CGROUPS, MOUNTS, program, require
 from tests.support.commands import is_process_running
 from tests.support.waiting import wait_until
 
@@ -79,14 +80,13 @@ class Podman:
 @pytest.fixture
 def podman(tmp_path: Path) -> Iterator[Podman]:
     """Yield a Podman with one image, and remove all of its containers after the test."""
-    if os.geteuid() != 0 or shutil.which("podman") is None:
-        pytest.skip("needs root, and Debian's package podman: run requirements/bootstrap.sh slow")
+    require(MOUNTS, CGROUPS, program("podman"))
     root = tmp_path / "image"
-    for program in ("/bin/sh", "/bin/sleep"):
+    for binary in ("/bin/sh", "/bin/sleep"):
         linked = subprocess.run(
-            ["ldd", program], check=True, capture_output=True, text=True, timeout=10
+            ["ldd", binary], check=True, capture_output=True, text=True, timeout=10
         ).stdout
-        for file in (program, *re.findall(r"/\S+", linked)):
+        for file in (binary, *re.findall(r"/\S+", linked)):
             (root / file[1:]).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, root / file[1:])
     subprocess.run(["tar", "-C", root, "-cf", tmp_path / "image.tar", "."], check=True, timeout=30)

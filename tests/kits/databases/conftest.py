@@ -16,12 +16,14 @@ import pytest
 from agent.process.runner import Runner
 from recovery_kits.linux.users import as_user
 from tests.kits.databases.servers import Database, Mariadb, Mysql, Mysql80, Mysql84, Postgresql
+from tests.support.capabilities import installed, program, require
 
 # The data is kept on tmpfs if possible, because fsync can take seconds on the test host's disk.
 TMPFS_DIR = next((path for path in ("/dev/shm",) if os.access(path, os.W_OK)), None)
 DatabaseFactory = Callable[[type[Database]], Database]
 # Debian has no MySQL package, so these tests need `make mysql`. `make test-mysql` runs them.
 MYSQL = [pytest.param(kind, marks=pytest.mark.long) for kind in (Mysql80, Mysql84)]
+SERVERS = {Postgresql: [installed(Postgresql.programs)], Mariadb: [program("mariadbd"), program("mariadb")]}
 
 
 @pytest.fixture(scope="session")
@@ -55,6 +57,7 @@ def make_database(
     databases = list[Database]()
 
     def make(kind: type[Database]) -> Database:
+        require(*SERVERS.get(kind, ()))
         monkeypatch.setattr(kind.kit_type, "logs", Path("/nonexistent"))
         folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=TMPFS_DIR))
         folder.chmod(0o755)

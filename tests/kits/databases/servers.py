@@ -164,7 +164,11 @@ max_connections = 8
     fill_table = "INSERT INTO d.t SELECT generate_series(1, 400000)"
     tcp_settings = "listen_addresses = '{host}'\nport = {port}"
     clean_shutdown = "checkpoint starting: shutdown"
-    programs = max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
+    programs = max(
+        Path("/usr/lib/postgresql").glob("*/bin"),
+        key=lambda path: int(path.parent.name),
+        default=Path("/usr/lib/postgresql/bin"),
+    )
 
     @classmethod
     def install(cls, data: Path) -> Sequence[str]:

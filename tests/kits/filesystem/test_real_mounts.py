@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.kits.filesystem.in_namespace import SCENARIOS
+from tests.support.capabilities import LOOP_DEVICES, needs
 
-pytestmark = pytest.mark.slow
+pytestmark = [needs(LOOP_DEVICES), pytest.mark.slow]
 
 ROOT = Path(__file__).parents[3]
 

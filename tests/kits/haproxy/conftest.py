@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import http.server
-import os
 import secrets
-import shutil
 import ssl
 import sys
 import tempfile
@@ -21,6 +19,7 @@ from agent.config.toml.host_port import HostPort
 from agent.process.runner import Runner
 from recovery_kits.contract import Site, Tools
 from recovery_kits.testing import tools as usual
+from tests.support.capabilities import ROOT, program, require
 from tests.support.ports import free_port
 
 
@@ -97,8 +96,7 @@ def site() -> Iterator[Site]:
     """Yield a `Site` in a temporary folder with a short path, because socket paths are limited to 107
     bytes.
     """
-    if os.geteuid() != 0 or shutil.which("haproxy") is None:
-        pytest.skip("needs root, and Debian's package haproxy: run requirements/bootstrap.sh slow")
+    require(ROOT, program("haproxy"))
     with tempfile.TemporaryDirectory(prefix="kage-lb-") as folder:
         yield Site(cluster="garoon", state_dir=Path(folder), runtime_dir=Path(folder))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import json
-import os
 import subprocess
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -23,6 +22,7 @@ from recovery_kits.ip.kit import IpParameters
 from recovery_kits.ip.links import Address, AddressAssignment, AddressView, Links, LinkState
 from recovery_kits.testing import tools
 from tests.kits.aws_harness import no_command
+from tests.support.capabilities import NAMESPACES, ROOT, require
 from tests.support.waiting import wait_until
 
 T = TypeVar("T")
@@ -76,8 +76,6 @@ def inside(monkeypatch: pytest.MonkeyPatch) -> Iterator[NetworkNamespace]:
     """
     monkeypatch.setattr("recovery_kits.ip.kit.NETLINK_TIMEOUT_S", 30.0)
     monkeypatch.setattr("recovery_kits.linux.connections.RESET_TIMEOUT_S", 30.0)
-    if os.geteuid() != 0:
-        pytest.skip("a thread of this process has to enter the namespace: run as root")
     with network_namespace() as world:
         world.sh(SET_UP)
         for device in ("v0", "v1"):
@@ -87,7 +85,8 @@ def inside(monkeypatch: pytest.MonkeyPatch) -> Iterator[NetworkNamespace]:
 
 @contextmanager
 def network_namespace() -> Iterator[NetworkNamespace]:
-    """Create an empty network namespace for the duration of the block."""
+    """Create an empty network namespace for the duration of the block, or skip the test."""
+    require(ROOT, NAMESPACES)  # A thread cannot enter a user namespace.
     with subprocess.Popen(
         ["unshare", "--net", "sh", "-c", "echo; exec sleep 600"], stdout=subprocess.PIPE
     ) as holder:

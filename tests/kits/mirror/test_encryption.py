@@ -25,6 +25,7 @@ from tests.kits.mirror.controller_harness import SPEC
 from tests.kits.mirror.nbd_servers import GREETING, IMAGE_BYTES, NbdSandbox, scripted_server
 from tests.kits.mirror.relay.helpers import CLUSTER_KEY, NODE_CREDENTIALS, SECRET, TIMEOUT_S, open_via_relay
 from tests.kits.mirror.server.helpers import wait_for_processes
+from tests.support.capabilities import ROOT, needs
 from tests.support.waiting import on_loop
 
 SOURCE, THIRD, NOBODY = "127.0.0.1", "127.0.0.3", 65_534
@@ -260,7 +261,7 @@ async def test_source_requiring_tls_rejects_server_without_tls(place: NbdSandbox
             await source.open(timeout_s=TIMEOUT_S)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch to another user")
+@needs(ROOT)
 @on_loop
 async def test_unprivileged_user_on_peer_cannot_read_encrypted_replica(place: NbdSandbox) -> None:
     place.image.write_bytes(SECRET + bytes(IMAGE_BYTES - len(SECRET)))

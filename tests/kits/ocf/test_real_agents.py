@@ -18,9 +18,10 @@ from recovery_kits.ocf import OcfKit
 from recovery_kits.ocf.agents import Value, installed
 from recovery_kits.ocf.metadata import describe
 from tests.kits.ocf.conftest import NOBODY, Host
+from tests.support.capabilities import OCF_AGENTS, ROOT, needs, program, require
 from tests.support.ports import free_port
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, needs(OCF_AGENTS)]
 
 APACHE = """
 ServerName localhost
@@ -76,6 +77,7 @@ def port() -> int:
 
 @pytest.fixture
 def apache(host: Host, place: Path, port: int) -> OcfKit:
+    require(program("apache2"), program("curl"))
     (place / "site").mkdir()
     (place / "site/index.html").write_text("it serves\n")
     (place / "apache.conf").write_text(APACHE.format(place=place, port=port))
@@ -120,8 +122,7 @@ def ping(path: Path) -> bytes:
 
 @pytest.fixture
 def redis(host: Host, place: Path, real_run: Runner) -> OcfKit:
-    if os.geteuid() != 0:
-        pytest.skip("this agent changes to the server's user itself")
+    require(ROOT, program("redis-check-rdb"))
     (place / "redis.conf").write_text(f"port 0\nunixsocket {place}/redis.sock\ndir {place}\n")
     os.chown(place / "redis.conf", NOBODY, NOBODY)
     (place / "redis-server").symlink_to("/usr/bin/redis-check-rdb")  # A multi-call binary.

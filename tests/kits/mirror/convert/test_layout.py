@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import zlib
 from contextlib import suppress
@@ -25,6 +24,7 @@ from tests.kits.mirror.converted_images import (
 )
 from tests.kits.mirror.disk_images import RANDOM, XFS_AND_DOS, inspect, without_superblock
 from tests.kits.mirror.legs import DEVICES, DiskLeg
+from tests.support.capabilities import needs, program
 from tests.support.waiting import on_loop
 
 LAYOUTS = st.builds(
@@ -98,7 +98,7 @@ def test_damaged_superblock_is_refused_or_gives_a_valid_layout(kind: str, at: in
 HEADS = {kind: filesystem_image(kind)[:BLOCK] for kind in ("ext4", "xfs")}
 
 
-@pytest.mark.skipif(shutil.which("mke2fs") is None, reason="needs mke2fs")
+@needs(program("mke2fs"))
 @pytest.mark.parametrize(
     "options", ["-t ext2 -b 1024", "-t ext3 -b 2048", "-t ext4 -b 4096 -O 64bit,bigalloc"]
 )

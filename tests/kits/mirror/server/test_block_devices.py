@@ -18,9 +18,10 @@ from recovery_kits.mirror.nbd.protocol import REPLY, REQUEST, WRITE, NbdError
 from tests.kits.mirror.nbd_servers import NbdSandbox
 from tests.kits.mirror.relay.helpers import NODE_CREDENTIALS, open_via_relay
 from tests.kits.mirror.server.helpers import TIMEOUT_S, client
+from tests.support.capabilities import LOOP_DEVICES, needs
 from tests.support.waiting import on_loop
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a tmpfs and use loop devices")
+pytestmark = needs(LOOP_DEVICES)
 
 MIB, BLOCK = 1 << 20, 4_096
 

@@ -22,6 +22,7 @@ from recovery_kits.mirror.server.leg_server import DiskServer
 from recovery_kits.mirror.server.processes import kill
 from tests.kits.mirror.nbd_servers import IMAGE_BYTES, NbdSandbox
 from tests.kits.mirror.server.helpers import TIMEOUT_S, client, known_processes, wait_for_processes
+from tests.support.capabilities import LOOP_DEVICES, needs
 from tests.support.waiting import until
 
 BIGGER_BYTES = 5 << 20
@@ -215,7 +216,7 @@ def test_process_with_similar_arguments_is_not_mistaken_for_server(place: NbdSan
     asyncio.run(scenario())
 
 
-@pytest.mark.skipif(not os.access("/dev/loop-control", os.W_OK), reason="needs to create a loop device")
+@needs(LOOP_DEVICES)
 def test_server_claims_block_device_exclusively(place: NbdSandbox) -> None:
     """mount, mdadm and mkfs open a device with O_EXCL, as `claimed` does."""
 
