@@ -286,7 +286,14 @@ def contract_of(kit: object, example: Path | None) -> type[KitContract]:
     """
     if not (isinstance(kit, type) and issubclass(kit, Kit)):
         raise ValueError("not a subclass of recovery_kits.contract.Kit")  # noqa: TRY004 (invalid user input)
-    if STATE.exists():
+    try:
+        is_node = STATE.exists()
+    except PermissionError:
+        raise ValueError(
+            f"cannot determine whether this host is a cluster node, because {STATE.parent} is not readable: "
+            "run the tests as root, or on a host without the agent"
+        ) from None
+    if is_node:
         raise ValueError(
             "cannot run the tests on a cluster node: they start the resource, "
             "which another node may be running"

@@ -40,6 +40,7 @@ MANIFEST_FILE = "holds.json"  # The manifest's file name in .venv.
 EVERYTHING = "everything"  # The target that `make setup` uses.
 BASE_LOCKS = ("runtime", "build")  # The lock files that every target needs.
 SBIN = ":/usr/local/sbin:/usr/sbin:/sbin"  # These directories are not in every user's PATH.
+PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"  # The prefix of its Debian packages.
 TIMEOUT_S = 900.0
 # Maps each of pip's index settings to the environment variables that give uv the same setting.
 INDEX_SETTINGS = {
@@ -64,6 +65,7 @@ class Dependencies:
 
     locks: tuple[str, ...]
     debian: tuple[str, ...]
+    optional: tuple[str, ...] = ()  # Debian packages without which some tests are skipped.
     source: tuple[str, ...] = ()  # Lock files of optional packages that are built from source.
 
 
@@ -83,7 +85,8 @@ def main(targets: Sequence[str]) -> int:
         table = tomllib.loads((ROOT / "requirements/needs.toml").read_text())
         with checkout_lock():
             needs = resolve_dependencies(table, targets or (EVERYTHING,), root=os.geteuid() == 0)
-            install_debian(missing_packages(needs.debian, table["known-by"]))
+            install_debian([*missing_packages(needs.debian, table["known-by"]), *missing_venv_package()])
+            install_optional(missing_packages(needs.optional, table["known-by"]))
             install_python(needs)
     except SetupError as error:
         print(f"setup: {error}", file=sys.stderr)
@@ -160,12 +163,15 @@ def resolve_dependencies(table: Mapping[str, Any], targets: Sequence[str], *, ro
 
     debian = union("debian", "root") if root else union("debian")
     return Dependencies(
-        locks=(*BASE_LOCKS, *union("python")), debian=tuple(sorted(debian)), source=union("source")
+        locks=(*BASE_LOCKS, *union("python")),
+        debian=tuple(sorted(debian)),
+        optional=tuple(sorted(set(union("optional")) - set(debian))),
+        source=union("source"),
     )
 
 
 def missing_packages(packages: Sequence[str], known_by: Mapping[str, Sequence[str]]) -> list[str]:
-    """Return the Debian packages that are not installed, including pythonX.Y-venv if ensurepip is missing."""
+    """Return the Debian packages that are not installed."""
     path = os.environ.get("PATH", "") + SBIN
     paths = {"include": sysconfig.get_path("include")}
 
@@ -175,15 +181,25 @@ def missing_packages(packages: Sequence[str], known_by: Mapping[str, Sequence[st
             Path(marker).exists() if marker.startswith("/") else shutil.which(marker, path=path) is not None
         )
 
-    python = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    absent = [
-        package.replace("python3-", f"{python}-")
+    return [
+        package.replace("python3-", f"{PYTHON}-")
         for package in packages
         if not all(map(exists, known_by[package]))
     ]
-    if importlib.util.find_spec("ensurepip") is None:
-        absent.append(f"{python}-venv")
-    return absent
+
+
+def missing_venv_package() -> list[str]:
+    """Return the Debian package pythonX.Y-venv if this Python cannot create virtual environments."""
+    return [] if importlib.util.find_spec("ensurepip") else [f"{PYTHON}-venv"]
+
+
+def install_optional(packages: Sequence[str]) -> None:
+    """Install Debian packages if this host and user can, and otherwise report that tests will be skipped."""
+    try:
+        install_debian(packages)
+    except SetupError as error:
+        log(str(error))
+        log("continuing without these packages; the tests that need them are skipped")
 
 
 def install_debian(packages: Sequence[str]) -> None:

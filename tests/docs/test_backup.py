@@ -10,12 +10,11 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.machines.machine import PROJECT
-from tests.support.capabilities import MOUNTS, installed, needs
+from tests.support.capabilities import MOUNTS, NOT_A_NODE, installed, needs
 
 pytestmark = pytest.mark.slow
 
@@ -72,8 +71,7 @@ kit remove
 """
 
 
-@needs(MOUNTS, installed("/usr/lib/postgresql/15"))
-@pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
+@needs(MOUNTS, installed("/usr/lib/postgresql/15"), NOT_A_NODE)
 def test_snapshot_restores_dropped_table_with_all_acknowledged_rows() -> None:
     page = (PROJECT / "docs/how-to/back-up-data.md").read_text()
     (mount,) = re.findall(r"^On that node:\n\n```sh\ndisk=.*?\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)

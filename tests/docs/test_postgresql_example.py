@@ -10,13 +10,12 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.lab.page import steps
 from tests.machines.machine import PROJECT
-from tests.support.capabilities import MOUNTS, installed, needs
+from tests.support.capabilities import MOUNTS, NOT_A_NODE, installed, needs
 
 pytestmark = pytest.mark.slow
 
@@ -50,8 +49,7 @@ def shell_blocks(section: str) -> list[str]:
     return found
 
 
-@needs(MOUNTS, installed("/usr/lib/postgresql/15"))
-@pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
+@needs(MOUNTS, installed("/usr/lib/postgresql/15"), NOT_A_NODE)
 def test_readme_commands_create_database_and_migrate_all_rows() -> None:
     copy, switch, promote = shell_blocks("Or move in")
     (make,) = shell_blocks("3. A new database")

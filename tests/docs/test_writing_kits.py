@@ -11,9 +11,8 @@ import sys
 import tomllib
 from pathlib import Path
 
-import pytest
-
 from tests.docs.site import ROOT
+from tests.support.capabilities import NOT_A_NODE, needs
 
 PAGE = ROOT / "docs/how-to/write-a-kit.md"
 
@@ -30,7 +29,7 @@ def install(package: Path, to: Path) -> None:
     (installed / "entry_points.txt").write_text(f"[{group}]\n{''.join(lines)}")
 
 
-@pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
+@needs(NOT_A_NODE)
 def test_generated_kit_matches_page_passes_contract_tests_and_runs_actions(tmp_path: Path) -> None:
     def kage(*words: str) -> tuple[int, str]:
         environment = {

@@ -11,13 +11,15 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from recovery_kits.contract import Check, CommandFailed, Kit
-from recovery_kits.testing import STATE, KitContract, Subject, contract_of, tools
+from recovery_kits.testing import KitContract, Subject, contract_of, tools
 from tests.kits.fakes import ScriptedRunner
 from tests.machines.machine import PROJECT
+from tests.support.capabilities import NOT_A_NODE, needs
 
 
 @dataclass(frozen=True)
@@ -111,7 +113,7 @@ def run_plugin(folder: Path, kit: str, example: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.skipif(STATE.exists(), reason="nothing is tried on a node")
+@needs(NOT_A_NODE)
 def test_plugin_tests_kit_from_example_config_alone(tmp_path: Path) -> None:
     example = f'kit = "flag"\npath = "{tmp_path}/flag"'
     code, said = run_plugin(tmp_path, "tests.kits.test_contract:FlagKit", example)
@@ -139,3 +141,9 @@ def test_contract_of_rejects_invalid_kit_example_or_cluster_node(
     (tmp_path / "flag.toml").write_text(f"[hierarchy.app.resource.flag]\n{example}")
     with pytest.raises(ValueError, match=f"(?s){said}"):
         contract_of(kit, tmp_path / "flag.toml")
+
+
+def test_contract_of_rejects_host_with_unreadable_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("recovery_kits.testing.STATE", Mock(exists=Mock(side_effect=PermissionError)))
+    with pytest.raises(ValueError, match="cannot determine whether this host is a cluster node"):
+        contract_of(FlagKit, None)

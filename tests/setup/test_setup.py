@@ -237,7 +237,7 @@ TABLE = tomllib.loads((PROJECT / "requirements/needs.toml").read_text())
 def test_every_target_has_lock_files_and_detectable_debian_packages(target: str) -> None:
     needs = prepare.resolve_dependencies(TABLE, [target], root=True)
     assert all((PROJECT / f"requirements/{name}.lock").exists() for name in needs.locks + needs.source)
-    assert set(needs.debian) <= set(TABLE["known-by"])
+    assert {*needs.debian, *needs.optional} <= set(TABLE["known-by"])
 
 
 def test_demo_needs_no_compiler_emulator_or_documentation_tools() -> None:
@@ -260,6 +260,25 @@ def test_lock_files_match_pyproject_and_each_other() -> None:
             assert wish.specifier.contains(locked[wish.name]), (
                 f"{wish} isn't what {name}.lock pins: run make lock"
             )
+
+
+def test_extra_for_pip_repeats_test_groups_with_locked_moto() -> None:
+    project = tomllib.loads((PROJECT / "pyproject.toml").read_text())
+    extra, groups = set(project["project"]["optional-dependencies"]["test"]), project["dependency-groups"]
+    assert {entry for entry in (*groups["aws"], *groups["test"]) if not entry.startswith("moto")} <= extra
+    assert f"moto=={locked_versions('aws')['moto']}" in extra
+
+
+def test_tests_require_no_debian_package() -> None:
+    assert prepare.resolve_dependencies(TABLE, ["lint", "test", "slow"], root=False).debian == ()
+
+
+def test_optional_packages_that_cannot_be_installed_are_only_reported(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))  # Hide apt-get.
+    prepare.install_optional(["nbdkit", "zsh"])
+    assert "nbdkit zsh\nsetup: continuing without these packages" in capsys.readouterr().out
 
 
 def locked_versions(lock: str) -> dict[str, str]:

@@ -146,6 +146,15 @@ def _probe_cgroups() -> str:
     return "" if os.access(root / "cgroup.procs", os.W_OK) else f"{root} is read-only"
 
 
+def _probe_not_a_node() -> str:
+    state = Path("/var/lib/kagemusha/state.db")
+    try:
+        return f"{state} exists" if state.exists() else ""
+    except PermissionError:
+        return f"{state.parent} is not readable"
+
+
+NOT_A_NODE = Requirement("a host that is not a cluster node", _probe_not_a_node)
 # Root that can switch users and give files away, as it can in an ordinary container.
 ROOT = Requirement("root", _probe_root)
 # Root that can also mount filesystems and create namespaces (CAP_SYS_ADMIN).
