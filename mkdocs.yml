@@ -54,7 +54,7 @@ nav:
   - Documentation index: docs/README.md
   - Tutorials:
       - Quick start: docs/tutorials/quickstart.md
-      - Set up a cluster on AWS: docs/tutorials/aws.md
+      - Prepare an AWS account: docs/tutorials/aws.md
   - How-to guides:
       - Install a cluster: docs/how-to/install.md
       - Deploy with Terraform: docs/how-to/terraform.md

@@ -80,11 +80,11 @@ async def describe_cloud(aws: Aws, addresses: Collection[Address], devices: Coll
         _describe(
             aws,
             "describe_security_groups",
-            _parse_groups,
+            parse_groups,
             GroupIds=_unique_ids(group_id for interface in used for group_id in interface.groups),
         ),
         _describe(aws, "describe_vpcs", _index_vpcs, VpcIds=vpcs),
-        _describe(aws, "describe_route_tables", _parse_tables, Filters=vpc_filter),
+        _describe(aws, "describe_route_tables", parse_tables, Filters=vpc_filter),
         _describe(aws, "describe_subnets", topology.parse_subnets, Filters=vpc_filter),
     )
     return Cloud(
@@ -93,7 +93,7 @@ async def describe_cloud(aws: Aws, addresses: Collection[Address], devices: Coll
         interfaces=interfaces,
         instances=instances,
         groups=groups,
-        vpcs=_map_values(vpc_items, _parse_blocks),
+        vpcs=_map_values(vpc_items, parse_blocks),
         tables=tables,
         subnets=_map_values(subnets, lambda subnet: subnet.vpc),
         topology=await _describe_topology(aws, vpcs, vpc_items=vpc_items, tables=tables, subnets=subnets),
@@ -217,7 +217,7 @@ async def _find_interfaces(
     """
     instance_filter = [{"Name": "attachment.instance-id", "Values": [instance_id]}] if instance_id else []
     local_interfaces = await _describe(
-        aws, "describe_network_interfaces", _parse_interfaces, Filters=instance_filter
+        aws, "describe_network_interfaces", parse_interfaces, Filters=instance_filter
     )
     if isinstance(local_interfaces, FactUnavailableError):
         return local_interfaces
@@ -236,7 +236,7 @@ async def _find_interfaces(
                 if address.version == version and str(address) not in known
             ]
             filters = [*scope, {"Name": name, "Values": values}] if values else []
-            response = await _describe(aws, "describe_network_interfaces", _parse_interfaces, Filters=filters)
+            response = await _describe(aws, "describe_network_interfaces", parse_interfaces, Filters=filters)
             if isinstance(response, FactUnavailableError):
                 return response
             found += response.values()
@@ -263,7 +263,8 @@ def _unique_ids(ids: Any) -> list[str]:
     return sorted({id_ for id_ in ids if id_})
 
 
-def _parse_interfaces(response: Mapping[str, Any]) -> dict[str, PathInterface]:
+def parse_interfaces(response: Mapping[str, Any]) -> dict[str, PathInterface]:
+    """Parse a DescribeNetworkInterfaces response into the ENIs by ID."""
     return {item["NetworkInterfaceId"]: _parse_interface(item) for item in response["NetworkInterfaces"]}
 
 
@@ -306,7 +307,8 @@ def _parse_instance(item: Mapping[str, Any]) -> Instance:
     )
 
 
-def _parse_groups(response: Mapping[str, Any]) -> dict[str, SecurityGroup]:
+def parse_groups(response: Mapping[str, Any]) -> dict[str, SecurityGroup]:
+    """Parse a DescribeSecurityGroups response into the groups by ID."""
     return {
         group["GroupId"]: SecurityGroup(
             id=group["GroupId"],
@@ -334,14 +336,15 @@ def _index_vpcs(response: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
     return {vpc["VpcId"]: vpc for vpc in response["Vpcs"]}
 
 
-def _parse_blocks(vpc: Mapping[str, Any]) -> tuple[Network, ...]:
+def parse_blocks(vpc: Mapping[str, Any]) -> tuple[Network, ...]:
     """Return the CIDR blocks of a VPC, starting with the primary one."""
     blocks = [vpc["CidrBlock"], *(entry["CidrBlock"] for entry in vpc.get("CidrBlockAssociationSet", ()))]
     blocks += [entry["Ipv6CidrBlock"] for entry in vpc.get("Ipv6CidrBlockAssociationSet", ())]
     return tuple(map(ip_network, dict.fromkeys(blocks)))
 
 
-def _parse_tables(response: Mapping[str, Any]) -> dict[str, VpcRouteTable]:
+def parse_tables(response: Mapping[str, Any]) -> dict[str, VpcRouteTable]:
+    """Parse a DescribeRouteTables response into the tables by ID."""
     return {item["RouteTableId"]: _parse_table(item) for item in response["RouteTables"]}
 
 

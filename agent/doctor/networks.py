@@ -94,7 +94,7 @@ def _check_flow(
         ("out of", "egress", sender, receiver, flow.target, egress_rules),
         ("into", "ingress", receiver, sender, flow.source, ingress_rules),
     ):
-        allowed = _is_allowed(flow, remote, address, rules)
+        allowed = is_allowed(rules, remote, address, protocol=flow.protocol, port=flow.port)
         if allowed is None:
             text = (
                 f"{description}: cannot determine whether this traffic is allowed {preposition} "
@@ -110,11 +110,14 @@ def _check_flow(
             yield problem(text, _remedy(flow, direction, interface, address))
 
 
-def _is_allowed(
-    flow: TrafficFlow, remote: PathInterface, address: Address, rules: list[SecurityGroupRule]
+def is_allowed(
+    rules: list[SecurityGroupRule], remote: PathInterface, address: Address, *, protocol: str, port: int
 ) -> bool | None:
-    """Return whether any of `rules` allows `flow`, or None if the result depends on a prefix list."""
-    matching = [rule for rule in rules if _matches_port(rule, flow)]
+    """Return whether any of `rules` allows traffic with `address`, which belongs to the ENI `remote`.
+
+    Return None if the result depends on a prefix list.
+    """
+    matching = [rule for rule in rules if _matches_port(rule, protocol, port)]
     if any(set(rule.groups) & set(remote.groups) for rule in matching):
         return True
     # An address never matches a network of the other IP version.
@@ -123,13 +126,13 @@ def _is_allowed(
     return None if any(rule.prefix_lists for rule in matching) else False
 
 
-def _matches_port(rule: SecurityGroupRule, flow: TrafficFlow) -> bool:
+def _matches_port(rule: SecurityGroupRule, protocol: str, port: int) -> bool:
     if rule.protocol == "-1":
         return True
-    if rule.protocol not in (flow.protocol, _PROTOCOL_NUMBERS[flow.protocol]):
+    if rule.protocol not in (protocol, _PROTOCOL_NUMBERS[protocol]):
         return False
     first, last = rule.from_port, rule.to_port
-    return first is None or last is None or first == -1 or first <= flow.port <= last
+    return first is None or last is None or first == -1 or first <= port <= last
 
 
 def _remedy(flow: TrafficFlow, direction: str, interface: PathInterface, address: Address) -> str:

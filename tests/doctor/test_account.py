@@ -12,7 +12,7 @@ from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.doctor import account
 from agent.doctor.cloud import Cloud
-from agent.doctor.collect import _parse_tables
+from agent.doctor.collect import parse_tables
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict, FactUnavailableError
 from tests.doctor.example_account import (
     GOOD,
@@ -215,5 +215,5 @@ def test_propagated_routes_are_excluded_from_route_table() -> None:
         )
     )
     described = {"RouteTableId": "rtb-1", "VpcId": "vpc-1", "Routes": [told, made]}
-    (seen,) = _parse_tables({"RouteTables": [described]}).values()
+    (seen,) = parse_tables({"RouteTables": [described]}).values()
     assert seen.destinations == {"10.1.0.0/16"}

@@ -1,0 +1,1 @@
+"""`kage aws setup`, which prepares an AWS account for a cluster with an administrator's credentials."""

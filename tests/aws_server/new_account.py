@@ -1,0 +1,77 @@
+"""The reference cluster's account as a new user has it: two instances, and nothing prepared for Kagemusha."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import closing
+from pathlib import Path
+
+from tests.aws_server.server import AwsServer
+from tests.aws_server.world import World
+
+ROLE = "app-server"
+_TRUST = {"Effect": "Allow", "Principal": {"Service": "ec2.amazonaws.com"}, "Action": "sts:AssumeRole"}
+_PAGE = Path(__file__).parents[2] / "docs/tutorials/aws.md"
+
+
+def unprepare(server: AwsServer, world: World) -> str:
+    """Undo the preparation of the reference cluster, and return the ID of the nodes' security group.
+
+    The virtual IP has no route, the source/dest checks are on, the group admits nothing, and the instances
+    have the role `ROLE`, which has no permissions.
+    """
+    with closing(server.ec2()) as ec2:
+        for table in world.route_tables:
+            ec2.delete_route(RouteTableId=table, DestinationCidrBlock=world.destination)
+        group = ec2.create_security_group(GroupName="app", Description="app", VpcId=world.vpc_id)["GroupId"]
+        profile = create_profile(server, ROLE)
+        for node in world.nodes:
+            ec2.associate_iam_instance_profile(
+                InstanceId=node.instance_id, IamInstanceProfile={"Arn": profile}
+            )
+            for interface in node.interfaces:
+                ec2.modify_network_interface_attribute(NetworkInterfaceId=interface.id, Groups=[group])
+                ec2.modify_network_interface_attribute(
+                    NetworkInterfaceId=interface.id, SourceDestCheck={"Value": True}
+                )
+    return group
+
+
+def create_profile(server: AwsServer, role: str) -> str:
+    """Create a role without permissions and its instance profile, and return the profile's ARN."""
+    with closing(server._client("iam")) as iam:
+        trust = json.dumps({"Version": "2012-10-17", "Statement": [_TRUST]})
+        iam.create_role(RoleName=role, AssumeRolePolicyDocument=trust)
+        profile = iam.create_instance_profile(InstanceProfileName=f"{role}-profile")["InstanceProfile"]
+        iam.add_role_to_instance_profile(InstanceProfileName=f"{role}-profile", RoleName=role)
+    return str(profile["Arn"])
+
+
+def role_credentials(server: AwsServer, session: str) -> dict[str, str]:
+    """Return temporary credentials of `ROLE` in the format of the instance metadata service."""
+    with closing(server._client("sts")) as sts:
+        arn = f"arn:aws:iam::123456789012:role/{ROLE}"
+        found = sts.assume_role(RoleArn=arn, RoleSessionName=session, DurationSeconds=43_200)["Credentials"]
+    return {
+        "Code": "Success",
+        "AccessKeyId": found["AccessKeyId"],
+        "SecretAccessKey": found["SecretAccessKey"],
+        "Token": found["SessionToken"],
+        "Expiration": found["Expiration"].strftime("%Y-%m-%dT%H:%M:%SZ"),
+    }
+
+
+def create_administrator(server: AwsServer) -> dict[str, str]:
+    """Create a user with only the permissions that the manual lists for `kage aws setup`.
+
+    Return the environment variables that hold the user's credentials.
+    """
+    section = _PAGE.read_text().partition("\n## Permissions of the administrator\n")[2].partition("\n## ")[0]
+    actions = re.findall(r"`([a-z0-9]+:[A-Z]\w+)`", section)
+    policy = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": actions, "Resource": "*"}]}
+    with closing(server._client("iam")) as iam:
+        iam.create_user(UserName="admin")
+        iam.put_user_policy(UserName="admin", PolicyName="setup", PolicyDocument=json.dumps(policy))
+        key = iam.create_access_key(UserName="admin")["AccessKey"]
+    return {"AWS_ACCESS_KEY_ID": key["AccessKeyId"], "AWS_SECRET_ACCESS_KEY": key["SecretAccessKey"]}

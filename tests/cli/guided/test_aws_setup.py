@@ -1,0 +1,298 @@
+"""Tests of `kage aws setup` against the fake AWS server."""
+
+from __future__ import annotations
+
+import io
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from agent.cli.main import main
+from tests.aws_server import REGION, AwsServer, Rule, World, iam, reference_world
+from tests.aws_server.fixtures import KEY, aws_process, aws_server, only_loopback, world
+from tests.aws_server.new_account import ROLE, create_administrator, create_profile, unprepare
+
+__all__ = ["aws_process", "aws_server", "only_loopback", "world"]
+
+pytestmark = pytest.mark.slow
+
+NODES, VIP = ("--nodes", "10.0.3.4,10.0.6.4"), ("--vip", "10.1.0.10")
+POLICY = {"RoleName": ROLE, "PolicyName": "kagemusha-shop"}
+CHANGES = [
+    "dynamodb:CreateTable",
+    "iam:PutRolePolicy",
+    "ec2:CreateTags",
+    "ec2:ModifyNetworkInterfaceAttribute",
+    "ec2:ModifyNetworkInterfaceAttribute",
+    "ec2:AuthorizeSecurityGroupIngress",
+]
+
+
+@dataclass
+class NewAccount:
+    """An unprepared account with two instances, and the output of the last `kage aws setup`."""
+
+    server: AwsServer
+    world: World
+    group: str
+    capsys: pytest.CaptureFixture[str]
+    out: str = ""
+    err: str = ""
+
+    def set_up(self, *options: str) -> int:
+        code = main(["aws", "setup", "shop", *options])
+        self.out, self.err = self.capsys.readouterr()
+        return code
+
+    def call(self, service: str, method: str, **parameters: Any) -> Any:
+        with closing(self.server._client(service)) as client:
+            return getattr(client, method)(**parameters)
+
+    def changes(self) -> list[str]:
+        """Return the calls of `kage` that were not reads."""
+        calls = (call.operation for call in self.server.control.journal() if call.key == KEY)
+        return [call for call in calls if not call.partition(":")[2].startswith(("Describe", "Get"))]
+
+    def rules(self, direction: str = "IpPermissions") -> set[tuple[str, int, int, str]]:
+        (group,) = self.call("ec2", "describe_security_groups", GroupIds=[self.group])["SecurityGroups"]
+        return {
+            (rule["IpProtocol"], rule["FromPort"], rule["ToPort"], source["CidrIp"])
+            for rule in group[direction]
+            for source in rule["IpRanges"]
+        }
+
+    def tagged_tables(self) -> set[str]:
+        filters = [{"Name": "tag:kagemusha-shop", "Values": ["vip"]}]
+        tables = self.call("ec2", "describe_route_tables", Filters=filters)["RouteTables"]
+        return {table["RouteTableId"] for table in tables}
+
+    def statements(self) -> list[dict[str, Any]]:
+        return list(self.call("iam", "get_role_policy", **POLICY)["PolicyDocument"]["Statement"])
+
+    def route(self, destination: str, interface: str) -> None:
+        route = {"DestinationCidrBlock": destination, "NetworkInterfaceId": interface}
+        self.call("ec2", "create_route", RouteTableId=self.world.route_tables[0], **route)
+
+    def assert_refused(self, *options: str, code: int = 1, words: tuple[str, ...]) -> None:
+        assert self.set_up(*options, "--yes") == code
+        assert all(word in self.err for word in words), self.err
+        assert self.changes() == []
+
+
+@pytest.fixture
+def account(
+    aws_server: AwsServer, world: World, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Iterator[NewAccount]:
+    monkeypatch.setenv("AWS_DEFAULT_REGION", REGION)
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.delenv("AWS_REGION", raising=False)
+    yield NewAccount(aws_server, world, unprepare(aws_server, world), capsys)
+    aws_server.control.enforce_iam(enforced=False)
+
+
+def peer_rules(*addresses: str) -> set[tuple[str, int, int, str]]:
+    ports = (("udp", 7400, 7400), ("tcp", 7400, 7400), ("tcp", 10809, 10818))
+    return {(*port, f"{address}/32") for port in ports for address in addresses}
+
+
+def test_setup_prepares_account_and_second_run_changes_nothing(account: NewAccount) -> None:
+    assert account.set_up(*NODES, *VIP, "--yes") == 0, account.err
+    print(account.out)
+    assert "does not give clients access to 10.1.0.10" in account.out
+    assert account.changes() == CHANGES
+    assert account.rules() == peer_rules("10.0.3.4", "10.0.6.4")
+    assert len(account.tagged_tables() - set(account.world.route_tables)) == 1  # The main table.
+    assert account.tagged_tables() > set(account.world.route_tables)
+    statements = {statement["Sid"]: statement for statement in account.statements()}
+    assert statements.keys() == {"Look", "MoveRoutes", "Vote"}
+    assert statements["Vote"]["Resource"] == [f"arn:aws:dynamodb:{REGION}:123456789012:table/kagemusha-shop"]
+    assert statements["MoveRoutes"]["Condition"] == {
+        "StringEquals": {"ec2:ResourceTag/kagemusha-shop": "vip"}
+    }
+
+    account.route("10.1.0.10/32", account.world.nodes[1].interfaces[0].id)  # As the agent of db-02 would.
+    assert account.set_up(*NODES, *VIP) == 0, account.err
+    assert "Nothing needs to be changed" in account.out
+    assert account.changes() == CHANGES
+
+
+def test_documented_permissions_are_sufficient(account: NewAccount, monkeypatch: pytest.MonkeyPatch) -> None:
+    everything = [{"IpProtocol": "-1", "IpRanges": [{"CidrIp": "0.0.0.0/0"}]}]
+    account.call("ec2", "revoke_security_group_egress", GroupId=account.group, IpPermissions=everything)
+    for name, value in create_administrator(account.server).items():
+        monkeypatch.setenv(name, value)
+    account.server.control.enforce_iam(enforced=True)
+    assert account.set_up(*NODES, *VIP, "--yes") == 0, account.err
+    assert iam.denied == []
+    account.server.control.enforce_iam(enforced=False)
+    assert account.rules("IpPermissionsEgress") == peer_rules("10.0.3.4", "10.0.6.4")
+
+
+@pytest.mark.parametrize(("options", "answer", "code"), [(("--dry-run",), "y\n", 0), ((), "n\n", 1)])
+def test_unconfirmed_plan_changes_nothing(
+    account: NewAccount, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...], answer: str, code: int
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    assert account.set_up(*NODES, *VIP, *options) == code
+    assert "+ DynamoDB table kagemusha-shop" in account.out
+    assert account.changes() == []
+
+
+def test_run_after_denied_call_applies_only_remaining_steps(account: NewAccount) -> None:
+    denial = Rule(operation="ec2:CreateTags", fault="error", status=403, code="UnauthorizedOperation")
+    account.server.control.set_faults(denial)
+    assert account.set_up(*NODES, *VIP, "--yes") == 1
+    assert "allow ec2:CreateTags for your AWS credentials" in account.err
+    account.server.clear_calls_and_faults()
+    assert account.set_up(*NODES, *VIP, "--yes") == 0
+    assert account.changes() == CHANGES[2:]
+
+
+def test_lost_responses_do_not_fail_setup(account: NewAccount) -> None:
+    lost = (Rule(operation=operation, fault="drop-after", left=1) for operation in (CHANGES[0], CHANGES[-1]))
+    account.server.control.set_faults(*lost)
+    assert account.set_up(*NODES, *VIP, "--yes") == 0, account.err
+    assert account.rules() == peer_rules("10.0.3.4", "10.0.6.4")
+
+
+def test_existing_statements_and_rules_are_kept(account: NewAccount) -> None:
+    own = {"Sid": "Vote", "Effect": "Allow", "Action": "sns:Publish", "Resource": "*"}
+    document = json.dumps({"Version": "2012-10-17", "Statement": own})
+    account.call("iam", "put_role_policy", **POLICY, PolicyDocument=document)
+    rule = {"IpProtocol": "tcp", "FromPort": 7000, "ToPort": 10810, "IpRanges": [{"CidrIp": "10.0.0.0/16"}]}
+    account.call("ec2", "authorize_security_group_ingress", GroupId=account.group, IpPermissions=[rule])
+    assert account.set_up(*NODES, *VIP, "--yes") == 0, account.err
+    assert account.statements()[0] == own
+    assert [statement["Sid"] for statement in account.statements()] == ["Vote", "Look", "MoveRoutes", "Vote1"]
+    added = {rule for rule in peer_rules("10.0.3.4", "10.0.6.4") if rule[:2] != ("tcp", 7400)}
+    assert account.rules() == {("tcp", 7000, 10810, "10.0.0.0/16"), *added}
+    assert account.set_up(*NODES, *VIP) == 0
+
+
+def test_each_distinct_role_gets_policy(account: NewAccount) -> None:
+    _detach_profile(account)
+    profile = {"Arn": create_profile(account.server, "other")}
+    instance = account.world.nodes[1].instance_id
+    account.call("ec2", "associate_iam_instance_profile", InstanceId=instance, IamInstanceProfile=profile)
+    assert account.set_up(*NODES, *VIP, "--yes") == 0, account.err
+    other = account.call("iam", "get_role_policy", **{**POLICY, "RoleName": "other"})
+    assert other["PolicyDocument"]["Statement"] == account.statements()
+
+
+def test_witness_replaces_arbiter_and_needs_no_role(account: NewAccount) -> None:
+    launch = {"ImageId": "ami-03cf127a", "MinCount": 1, "MaxCount": 1, "SecurityGroupIds": [account.group]}
+    subnet = account.world.subnets["app-a"]
+    account.call("ec2", "run_instances", **launch, SubnetId=subnet, PrivateIpAddress="10.0.1.9")
+    assert account.set_up(*NODES, "--witness", "10.0.1.9", "--yes") == 0, account.err
+    assert set(account.changes()) == {"iam:PutRolePolicy", "ec2:AuthorizeSecurityGroupIngress"}
+    witness = {("udp", 7400, 7400, "10.0.1.9/32"), ("tcp", 7400, 7400, "10.0.1.9/32")}
+    assert account.rules() == peer_rules("10.0.3.4", "10.0.6.4") | witness
+
+
+def test_only_selected_route_tables_are_tagged(account: NewAccount) -> None:
+    account.assert_refused(*NODES, *VIP, "--route-tables", "rtb-1", code=2, words=("no route table rtb-1",))
+    assert account.set_up(*NODES, *VIP, "--route-tables", account.world.route_tables[1], "--yes") == 0
+    assert account.tagged_tables() == {account.world.route_tables[1]}
+
+
+def test_printed_commands_are_quoted_and_change_nothing(account: NewAccount) -> None:
+    assert account.set_up(*NODES, *VIP, "--print-commands", "--yes") == 0
+    assert account.changes() == []
+    commands = [words for line in account.out.splitlines() if (words := shlex.split(line, comments=True))]
+    assert all(words[0] == "aws" and words[-2:] == ["--region", REGION] for words in commands)
+    create, wait, policy, _, check, _, rules = commands
+    assert create[1:5] == ["dynamodb", "create-table", "--table-name", "kagemusha-shop"]
+    assert wait[1:4] == ["dynamodb", "wait", "table-exists"]
+    assert check[4:6] == [account.world.nodes[0].interfaces[0].id, "--no-source-dest-check"]
+    assert len(json.loads(rules[rules.index("--ip-permissions") + 1])) == 6
+    assert account.set_up(*NODES, *VIP, "--yes") == 0
+    assert json.loads(policy[policy.index("--policy-document") + 1])["Statement"] == account.statements()
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "words"),
+    [
+        (
+            ("--nodes", "10.0.3.4,10.0.6.5"),
+            1,
+            ("no EC2 instance has the private address 10.0.6.5", "ip -brief"),
+        ),
+        ((*NODES, "--region", "eu-west-1"), 1, ("region eu-west-1 of the account 123456789012", "--region")),
+        (("--nodes", "10.0.3.4,10.0.12.4"), 1, ("belong to the same instance",)),
+        (("--nodes", "10.0.3.4"), 2, ("at least two nodes",)),
+        ((*NODES, "--vip", "10.0.6.4"), 2, ("10.0.6.4 is given twice",)),
+        ((*NODES, "--vip", "10.0.99.9"), 2, ("inside the CIDR block 10.0.0.0/16",)),
+        ((*NODES, "--profile", "typo"), 1, ("typo", "--profile")),
+    ],
+)
+def test_wrong_argument_is_explained_before_any_change(
+    account: NewAccount, options: tuple[str, ...], code: int, words: tuple[str, ...]
+) -> None:
+    account.assert_refused(*options, code=code, words=words)
+
+
+@pytest.mark.parametrize(
+    ("variables", "code", "word"),
+    [
+        (("AWS_DEFAULT_REGION",), 2, "--region"),
+        (("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), 1, "--profile"),
+    ],
+)
+def test_missing_aws_configuration_is_explained(
+    account: NewAccount, monkeypatch: pytest.MonkeyPatch, variables: tuple[str, ...], code: int, word: str
+) -> None:
+    for variable in variables:
+        monkeypatch.delenv(variable)
+    account.assert_refused(*NODES, code=code, words=(word,))
+
+
+def test_same_addresses_in_two_vpcs_need_vpc_option(account: NewAccount) -> None:
+    with closing(account.server.ec2()) as ec2:
+        twin = reference_world(ec2)
+    account.assert_refused(*NODES, *VIP, words=(twin.vpc_id, account.world.vpc_id, "--vpc"))
+    assert account.set_up(*NODES, *VIP, "--vpc", account.world.vpc_id, "--yes") == 0, account.err
+
+
+def _detach_profile(account: NewAccount) -> None:
+    found = account.call("ec2", "describe_iam_instance_profile_associations")[
+        "IamInstanceProfileAssociations"
+    ]
+    (association,) = (item for item in found if item["InstanceId"] == account.world.nodes[1].instance_id)
+    account.call("ec2", "disassociate_iam_instance_profile", AssociationId=association["AssociationId"])
+
+
+def test_instance_without_role_is_refused(account: NewAccount) -> None:
+    _detach_profile(account)
+    account.assert_refused(
+        *NODES, words=("(10.0.6.4) has no instance profile", "associate-iam-instance-profile")
+    )
+    profile = {"InstanceProfileName": f"{ROLE}-profile", "RoleName": ROLE}
+    account.call("iam", "remove_role_from_instance_profile", **profile)
+    account.assert_refused(*NODES, words=("contains no IAM role",))
+
+
+def test_virtual_ip_routed_elsewhere_is_refused_and_wider_route_is_warning(account: NewAccount) -> None:
+    created = account.call("ec2", "create_network_interface", SubnetId=account.world.subnets["app-a"])
+    other = created["NetworkInterface"]["NetworkInterfaceId"]
+    account.route("10.1.0.10/32", other)
+    account.route("10.1.0.0/16", other)
+    account.assert_refused(*NODES, *VIP, words=(f"already routes the virtual IP 10.1.0.10 to {other}",))
+    assert account.set_up(*NODES, "--vip", "10.1.0.11", "--dry-run") == 0
+    assert f"routes elsewhere: 10.1.0.0/16 ({other})" in account.err
+
+
+def test_table_with_other_key_is_refused(account: NewAccount) -> None:
+    account.call(
+        "dynamodb",
+        "create_table",
+        TableName="kagemusha-shop",
+        BillingMode="PAY_PER_REQUEST",
+        AttributeDefinitions=[{"AttributeName": "id", "AttributeType": "N"}],
+        KeySchema=[{"AttributeName": "id", "KeyType": "HASH"}],
+    )
+    account.assert_refused(*NODES, words=("cannot be an arbiter",))
