@@ -69,6 +69,8 @@ def assert_installation_works(root: ScratchRoot, environment: Environment, versi
     example = f"{environment.home}/share/doc/kagemusha/examples/garoon"
     assert "valid; cluster garoon" in root.run(f"{kage} --config {example}/cluster.toml check || test $? = 1")
     assert root.run(f"test -x {example}/scripts/cyde/restore && echo yes") == "yes\n"
+    units = "from agent.cli.guided.units import *; print(*render_units(['/here/kage']).values())"
+    assert "\nExecStart=/here/kage agent\n" in root.run(f'cd /; {environment.home}/bin/python -c "{units}"')
 
 
 def test_pip_installs_wheel_with_locked_dependencies(

@@ -99,7 +99,15 @@ def test_init_and_join_start_a_cluster_that_runs_a_hierarchy(hosts: dict[str, Sy
     kage(second, "join", f"{invitation}\ny\n")
     assert "Nothing needs to be changed" in kage(second, "join", f"{invitation}\n")
     assert invitation in kage(first, f"{INIT} --no-watchdog")
-    kage(witness, "join --yes", f"{invitation}\n")
+
+    witness.run("sh", "-ec", f"mkdir -p /etc/kagemusha; {KAGE} keygen")
+    assert "belongs to a different cluster" in kage(witness, "join --yes", f"{invitation}\n", code=1)
+    witness.path("/etc/kagemusha/cluster.key").unlink()
+    first.path("/run/kagemusha/invitation").unlink()  # This is what a reboot does.
+    (renewed,) = re.findall(r"Invitation: (.*)", kage(first, f"{INIT} --yes"))
+    assert renewed != invitation
+    assert "already runs an agent" in kage(second, "join --yes", f"{renewed}\n", code=1)
+    kage(witness, "join --yes", f"{renewed}\n")
 
     nodes = {"db-01", "db-02", "ip-10-0-3-4"}  # Only the first host that joins gives its name to its node.
     wait_until(lambda: all(alive_nodes(host) == nodes for host in hosts.values()), TIMEOUT_S, "all met", 0.2)

@@ -1,0 +1,226 @@
+"""Tests for `kage init` and its invitation. No agent is started."""
+
+from __future__ import annotations
+
+import socket
+import stat
+import sys
+import time
+from argparse import Namespace
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.aws.metadata import ENDPOINT_VARIABLE
+from agent.cli.guided import init_discovery, inviter
+from agent.cli.guided.conventions import NewCluster, default_node_name, recorded_vip, render_config
+from agent.cli.main import main
+from agent.cli.setup.join_protocol import Invitation
+from agent.config.load import load, parse
+from agent.config.model import Address
+from agent.config.schema.arbiter import DynamoDbParameters
+from agent.reconfig.history import HISTORY_FILE
+from agent.system.atomic_file import replace_file
+from agent.system.instance_lock import lock_directories
+from recovery_kits.registry import kits
+from tests.aws_server.metadata import MetadataServer, Profile
+
+MAC, OWN, PEER = "02:00:00:00:00:01", "127.0.0.1", "127.0.0.2"
+PROFILE = Profile(
+    instance_id="i-1",
+    availability_zone="ap-northeast-1a",
+    region="ap-northeast-1",
+    interfaces={MAC: "eni-1"},
+    announced={f"network/interfaces/macs/{MAC}/vpc-ipv4-cidr-blocks": "10.0.0.0/16"},
+)
+SHOP = ("shop", "--peer", PEER, "--vip", "10.1.0.10")
+PROVISIONAL = "ip-127-0-0-2"
+HIERARCHY = """
+[hierarchy.app]
+nodes = ["db-01"]
+resource.address = { kit = "ip", address = "10.1.0.10/32", device = "eth0" }
+"""
+
+
+class Host:
+    """The directories of one host, which keep the subcommands away from systemd."""
+
+    def __init__(self, home: Path) -> None:
+        self.file, self.key = home / "etc/cluster.toml", home / "etc/cluster.key"
+        self.state, self.run = home / "state", home / "run"
+
+    def kage(self, *arguments: str) -> int:
+        paths = ("--config", self.file, "--socket", self.run / "agent.sock", "--state-dir", self.state)
+        return main([*arguments, *map(str, paths)])
+
+    def init(self, *arguments: str) -> int:
+        return self.kage("init", "--address", OWN, *arguments)
+
+
+@pytest.fixture(autouse=True)
+def imds(monkeypatch: pytest.MonkeyPatch) -> Iterator[MetadataServer]:
+    with MetadataServer(PROFILE) as server:
+        monkeypatch.setenv(ENDPOINT_VARIABLE, server.url)
+        yield server
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    """Return the host db-01, which has only the address OWN and starts no background process."""
+    monkeypatch.setattr(socket, "gethostname", lambda: "db-01.example.com")
+    for module in (init_discovery, inviter):
+        monkeypatch.setattr(module, "is_local", lambda address: str(address) == OWN)
+    monkeypatch.setattr(inviter, "start_offer", lambda *_: None)
+    return Host(tmp_path)
+
+
+def test_init_on_aws_configures_arbiter_watchdog_and_conservative_preset(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert host.init(*SHOP, "--yes") == 0
+    config = load(host.file, kits())
+    assert config.cluster.nodes == ("db-01", "ip-127-0-0-2")
+    assert config.arbiter == DynamoDbParameters(table="kagemusha-shop")
+    assert (config.cluster.voters, config.cluster.heartbeat.dead_after_ms) == (3, 10_000)
+    assert config.watchdog is not None
+    assert stat.S_IMODE(host.key.stat().st_mode) == 0o400
+    assert f"kage aws setup shop --nodes {OWN},{PEER} --vip 10.1.0.10\n" in capsys.readouterr().out
+
+
+def test_init_without_aws_needs_a_witness(
+    host: Host, imds: MetadataServer, capsys: pytest.CaptureFixture[str]
+) -> None:
+    imds.down = True
+    assert host.init(*SHOP, "--yes") == 2
+    assert "--witness ADDRESS" in capsys.readouterr().err
+    assert host.init(*SHOP, "--witness", "third=127.0.0.3", "--yes") == 0
+    config = load(host.file, kits())
+    assert (config.arbiter, set(config.cluster.witnesses), config.cluster.voters) == (None, {"third"}, 3)
+
+
+def test_init_dry_run_shows_the_file_and_creates_nothing(
+    host: Host, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert host.init(*SHOP, "--dry-run") == 0
+    assert 'table = "kagemusha-shop"' in capsys.readouterr().out
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_interrupted_init_continues_with_the_same_key(host: Host) -> None:
+    assert host.init(*SHOP, "--yes") == 0
+    key, text = host.key.read_bytes(), host.file.read_text()
+    host.file.unlink()
+    assert host.init(*SHOP, "--yes") == 0
+    assert (host.key.read_bytes(), host.file.read_text()) == (key, text)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (("other", *SHOP[1:]), "its name is shop"),
+        ((*SHOP, "--peer", "127.0.0.3"), "its nodes are db-01=127.0.0.1, ip-127-0-0-2=127.0.0.2"),
+        ((*SHOP, "--node", "first"), "its nodes are"),
+        ((*SHOP, "--vip", "10.1.0.11"), "its virtual IP is 10.1.0.10"),
+        ((*SHOP, "--port", "7401"), "its port is 7400"),
+        ((*SHOP, "--no-watchdog"), "it has a watchdog"),
+    ],
+)
+def test_init_never_replaces_a_different_cluster(
+    host: Host, arguments: tuple[str, ...], reason: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert host.init(*SHOP, "--yes") == 0
+    text = host.file.read_text()
+    assert host.init(*arguments, "--yes") == 1
+    assert reason in capsys.readouterr().err
+    assert host.file.read_text() == text
+
+
+def test_init_refuses_leftover_state_and_a_lost_key(host: Host) -> None:
+    assert host.init(*SHOP, "--yes") == 0
+    host.key.unlink()
+    assert host.init(*SHOP, "--yes") == 1
+    host.file.unlink()
+    host.state.mkdir()
+    (host.state / HISTORY_FILE).write_text("[]")
+    assert host.init(*SHOP, "--yes") == 1
+    assert not host.key.exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (("shop", "--peer", OWN), "is an address of this host"),
+        ((*SHOP, "--witness", PEER), "127.0.0.2 is used twice"),
+        (("shop", "--peer", f"db-01={PEER}"), "db-01 is used twice"),
+        ((*SHOP, "--vip", PEER), "127.0.0.2 is used twice"),
+        ((*SHOP, "--vip", "10.0.9.9"), "inside the VPC's range 10.0.0.0/16"),
+        ((*SHOP, "--address", "127.0.0.9"), "not an address of this host"),
+        (('my "shop"', *SHOP[1:]), "cluster.name"),
+        (("shop", "--peer", f"a b={PEER}"), "do not describe a valid cluster"),
+    ],
+)
+def test_init_rejects_contradictory_arguments(
+    host: Host, arguments: tuple[str, ...], reason: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert host.init(*arguments, "--yes") == 2
+    assert reason in capsys.readouterr().err
+    assert not host.key.exists()
+
+
+@given(st.lists(st.ip_addresses(network="fd00::/16"), min_size=3, max_size=7, unique=True))
+def test_generated_config_is_valid_with_odd_votes_and_keeps_the_vip(addresses: list[Address]) -> None:
+    vip, *others = addresses
+    nodes = {default_node_name(address): address for address in others}
+    text = render_config(NewCluster(name="shop", nodes=nodes, vip=vip))
+    assert parse(text, Path("/cluster.toml"), kits()).cluster.voters % 2 == 1
+    assert recorded_vip(text) == vip
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "name", "expected"),
+    [
+        ("", "db-02", "db-02"),
+        ("", "db-01", PROVISIONAL),
+        ("", "localhost", PROVISIONAL),
+        ("", 'x = "1"', PROVISIONAL),
+        ("resource", "db-02", PROVISIONAL),
+        ("joined", "db-02", PROVISIONAL),
+        ("agent", "db-02", PROVISIONAL),
+    ],
+)
+def test_node_gets_its_host_name_only_while_the_cluster_is_unused(
+    host: Host, obstacle: str, name: str, expected: str
+) -> None:
+    assert host.init(*SHOP, "--yes") == 0
+    host.state.mkdir()
+    if obstacle == "resource":
+        host.file.write_text(host.file.read_text() + HIERARCHY)
+    if obstacle == "joined":
+        (host.state / inviter.JOINED_FILE).write_text("127.0.0.3")
+    options = Namespace(socket=host.run / "agent.sock", state_dir=host.state, uses_systemd=False)
+    with lock_directories([host.state] if obstacle == "agent" else []):
+        assert inviter._rename(load(host.file, kits()), PROVISIONAL, name, options) == expected
+    assert load(host.file, kits()).cluster.nodes == ("db-01", expected)
+
+
+def test_expired_invitation_is_not_offered(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert host.init(*SHOP, "--yes") == 0
+    attempts = list[object]()
+    monkeypatch.setattr(inviter, "_invite", attempts.append)
+    offer = inviter.Offer(
+        str(Invitation(7400)),
+        time.time() - 1,
+        str(host.file),
+        f"{host.run}/agent.sock",
+        str(host.state),
+        False,
+    )
+    replace_file(file := host.run / inviter.OFFER_FILE, msgspec.json.encode(offer))
+    with file.open() as stdin:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        inviter.main()
+    assert (attempts, file.exists()) == ([], False)
