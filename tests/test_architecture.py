@@ -69,6 +69,7 @@ ALLOWED = {
         "agent.core",
         "agent.aws",
         *(f"agent.system.{name}" for name in ("addresses", "atomic_file", "blocking", "memory", "programs")),
+        "agent.system.syscalls",
         "agent.decoding",
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),
         "agent.config.errors",

@@ -55,6 +55,7 @@ _LOG_TIMEOUT_MS = 50  # The kernel console may be slow.
 _KILL_TIMEOUT_MS = 1_000
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "HOME": "/root"}
 _SIGKILL = 9
+_PIDFD_OPEN = 434  # Not every Python has os.pidfd_open, and this program cannot import agent.system.syscalls.
 _IGNORED = (1, 2, 15)  # SIGHUP, SIGINT and SIGTERM. Stopping the service must not stop the guardian.
 _IGNORED_BY_PYTHON = (13, 25)  # SIGPIPE and SIGXFSZ.
 _CLOCK_BOOTTIME, _TFD_TIMER_ABSTIME = 7, 1
@@ -222,7 +223,7 @@ def wait_for_exit(child: int, timeout_ms: int) -> bool:
     """Wait up to `timeout_ms` for a child process to exit, and return whether it did. The child is not
     reaped.
     """
-    pidfd = os.pidfd_open(child)
+    pidfd = _checked(_libc.syscall(_PIDFD_OPEN, child, 0))
     try:
         poll = select.poll()
         poll.register(pidfd, select.POLLIN)

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.fencing import guardian
+from agent.system import syscalls
 
 PROGRAM = Path(guardian.__file__)
 START_TIMEOUT_S = 5.0  # How long a new guardian may take to become ready.
@@ -82,7 +83,7 @@ class GuardianLink:
         """
         pid = int.from_bytes(os.pread(self.memory, guardian.FIELD_BYTES, guardian.FIELD_BYTES), "little")
         try:
-            pidfd = os.pidfd_open(pid)
+            pidfd = syscalls.pidfd_open(pid)
         except (OSError, OverflowError):
             return None
         if _is_locked(self.memory):

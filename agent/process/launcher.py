@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.process.output import Output
+from agent.system import syscalls
 from agent.system.child import Child
 from agent.system.programs import find_program
 
@@ -133,9 +134,8 @@ def _read_cached_head(path: bytes) -> bytes:
     file = _libc.syscall(_OPENAT2, -1, path, _HOW, _HOW_BYTES) if path.startswith(b"/") else -1
     if file < 0:
         return b""
-    head = bytearray(_HEAD_BYTES)
     try:
-        return bytes(head[: os.preadv(file, [head], 0, os.RWF_NOWAIT)])
+        return syscalls.read_cached(file, _HEAD_BYTES)
     except OSError:
         return b""
     finally:

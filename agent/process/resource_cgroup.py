@@ -20,6 +20,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from agent.process.runner import Runner
+from agent.system import syscalls
 from recovery_kits.contract import ALWAYS, Authority, KitError
 from recovery_kits.linux.cgroups import pids_in
 from recovery_kits.linux.shutdown import wait_for_shutdown
@@ -110,14 +111,14 @@ class ResourceGroup(ControlGroup):
             pidfds = dict[int, int]()
             for pid in self.processes():
                 with suppress(ProcessLookupError):
-                    pidfds[pid] = os.pidfd_open(pid)
+                    pidfds[pid] = syscalls.pidfd_open(pid)
                     handles.callback(os.close, pidfds[pid])
             # Check membership again, because a PID may have been reused before its pidfd was opened.
             members = [pid for pid in self.processes() if pid in pidfds]
             names = {pid: _describe_process(pid) for pid in members}
             for pid in members:
                 with suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(pidfds[pid], number)
+                    syscalls.pidfd_send_signal(pidfds[pid], number)
             return names
 
 

@@ -23,6 +23,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from agent.system import syscalls
+
 FILE_BYTES = 1 << 20  # the amount of trailing output that is preserved when a file grows larger
 PREALLOCATED_BYTES = 1 << 16  # the space that is preallocated for each file
 MAX_SPARE_FILES = 16  # the maximum number of empty files that are kept for reuse
@@ -55,7 +57,7 @@ class Spool:
         try:
             return self._create_file()
         except OSError:
-            return os.memfd_create(name[:200]), None
+            return syscalls.memfd_create(name[:200]), None
 
     def release(self, path: str, name: str) -> None:
         """Release the output file of the command `name` after the command has exited and the agent has closed

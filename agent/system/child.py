@@ -13,6 +13,7 @@ import os
 import subprocess
 from collections.abc import Coroutine, Mapping, Sequence
 
+from agent.system import syscalls
 from agent.system.programs import PATH
 
 ENVIRONMENT = {"PATH": PATH, "LANG": "C.UTF-8"}
@@ -30,7 +31,7 @@ class Child:
         self.pid = self._process.pid
         loop = asyncio.get_running_loop()
         self.exited: asyncio.Future[None] = loop.create_future()
-        self._pidfd = os.pidfd_open(self.pid)
+        self._pidfd = syscalls.pidfd_open(self.pid)
         loop.add_reader(self._pidfd, self._on_exit, loop)
 
     def reap(self) -> int:

@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from agent.system import syscalls
 from agent.system.child import ENVIRONMENT, Child, run_shielded
 
 MAX_OUTPUT_BYTES = 65_536  # Only the last this many bytes of stdout and stderr combined are kept.
@@ -68,7 +69,7 @@ class _Command:
         self._loop = asyncio.get_running_loop()
         self._output = b""
         self._reader, writer = os.pipe2(os.O_CLOEXEC)
-        input_file = os.memfd_create("stdin", os.MFD_CLOEXEC)
+        input_file = syscalls.memfd_create("stdin")
         try:
             os.pwrite(input_file, stdin.encode(), 0)
             environment = {**ENVIRONMENT, "HOME": "/root"}

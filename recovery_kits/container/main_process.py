@@ -16,6 +16,8 @@ from pathlib import Path
 
 import msgspec
 
+from agent.system import syscalls
+
 _PROC = Path("/proc")
 _CONTAINER_ID = re.compile(rb"[0-9a-f]{64}")  # Both engines name a container's control group after its ID.
 
@@ -66,10 +68,10 @@ class MainProcess(msgspec.Struct, frozen=True):
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to the main process, unless it has exited. May raise PermissionError."""
         with suppress(ProcessLookupError):
-            pidfd = os.pidfd_open(self.pid)
+            pidfd = syscalls.pidfd_open(self.pid)
             try:
                 if self.is_alive():
-                    signal.pidfd_send_signal(pidfd, number)
+                    syscalls.pidfd_send_signal(pidfd, number)
             finally:
                 os.close(pidfd)
 

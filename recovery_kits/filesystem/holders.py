@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from agent.system import syscalls
 from recovery_kits.filesystem.mounts import Mount, is_below, read_mounts, top_mount
 
 
@@ -42,7 +43,7 @@ def _signal_if_holder(pid: int, mount: Mount, number: signal.Signals | None, *, 
 
     No signal is sent if `spare` is set or `number` is None.
     """
-    handle = os.pidfd_open(pid)
+    handle = syscalls.pidfd_open(pid)
     try:
         process = Path(f"/proc/{pid}")
         usage = next(_uses(process, mount), None)
@@ -51,7 +52,7 @@ def _signal_if_holder(pid: int, mount: Mount, number: signal.Signals | None, *, 
         name = (process / "comm").read_text(errors="replace").strip()
         print(pid, name, usage, "(spared)" if spare else "", flush=True)  # noqa: T201 (a program)
         if number is not None and not spare:
-            signal.pidfd_send_signal(handle, number)
+            syscalls.pidfd_send_signal(handle, number)
     finally:
         os.close(handle)
 

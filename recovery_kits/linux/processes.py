@@ -25,6 +25,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.system import syscalls
+
 _PROC = Path("/proc")
 PYTHON_FLAGS = ("-I", "-S")  # Python flags for a kit's helper programs: isolated mode, and no site packages.
 
@@ -106,7 +108,7 @@ def send_signal(process: Process, name: str, number: signal.Signals) -> None:
 def _open_pidfd(process: Process, name: str) -> Iterator[int | None]:
     """Yield a pidfd for `process`, or None if the process has exited or its PID has been reused."""
     try:
-        pidfd = os.pidfd_open(process.pid)
+        pidfd = syscalls.pidfd_open(process.pid)
     except ProcessLookupError:
         yield None
         return
@@ -119,7 +121,7 @@ def _open_pidfd(process: Process, name: str) -> Iterator[int | None]:
 
 def _send(pidfd: int, number: signal.Signals) -> None:
     with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(pidfd, number)
+        syscalls.pidfd_send_signal(pidfd, number)
 
 
 def _kill(process: Process, name: str, deadline: float) -> None:

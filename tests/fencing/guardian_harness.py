@@ -9,6 +9,7 @@ from pathlib import Path
 
 from agent.config.model import SelfFence
 from agent.fencing.guardian_supervisor import GuardianSupervisor
+from agent.system import syscalls
 
 
 class Node:
@@ -45,7 +46,7 @@ class Node:
             pid = int.from_bytes(shared_file.read_bytes()[8:16], "little")
             if pid and pid not in self._pidfds:
                 try:
-                    self._pidfds[pid] = os.pidfd_open(pid)
+                    self._pidfds[pid] = syscalls.pidfd_open(pid)
                 except ProcessLookupError:
                     continue
             found += [pid] if pid else []
@@ -65,5 +66,5 @@ class Node:
         self.guardian_pids()
         for pid, pidfd in self._pidfds.items():
             if self.is_running(pid):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)

@@ -34,6 +34,7 @@ from agent.cli.ui.units import format_bytes
 from agent.config.load import MAX_BYTES
 from agent.reconfig.active import SavedConfigDamagedError, read_saved_config
 from agent.storage.journal import FILE_BYTES, MAX_FILES
+from agent.system import syscalls
 from agent.system.atomic_file import create_file
 from agent.system.blocking import BlockingRunner
 from agent.system.child import Child
@@ -185,7 +186,7 @@ async def _capture_output(*argv: str) -> str:
 
 def _memory_file() -> BinaryIO:
     """Create an anonymous in-memory file, which works even if the disk is full."""
-    return open(os.memfd_create("kage-support"), "w+b")  # noqa: PTH123 (opens a file descriptor)
+    return open(syscalls.memfd_create("kage-support"), "w+b")  # noqa: PTH123 (opens a file descriptor)
 
 
 def _read(path: Path, max_bytes: int) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import ssl
 
+from agent.system import syscalls
 from recovery_kits.mirror.nbd.negotiation import ExportInfo, greet, request_tls, select_export
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire, create_client_wire, enable_fast_failure
@@ -41,7 +42,7 @@ def create_tls_context(credentials: RelayCredentials, *, as_server: bool = False
     context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=credentials.trusted)
     # OpenSSL loads keys only from files. A memfd keeps the key in memory and private to this process.
-    descriptor = os.memfd_create("credentials")
+    descriptor = syscalls.memfd_create("credentials")
     try:
         os.write(descriptor, (credentials.certificate + credentials.private_key).encode())
         context.load_cert_chain(f"/proc/self/fd/{descriptor}")

@@ -24,6 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.system import syscalls
 from recovery_kits.linux.processes import PYTHON_FLAGS, user_of
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME, recorded_client
@@ -103,11 +104,11 @@ async def kill(processes: Iterable[ServerProcess], *, timeout_s: float) -> None:
     try:
         for process in processes:
             with suppress(ProcessLookupError):
-                pidfd = os.pidfd_open(process.pid)
+                pidfd = syscalls.pidfd_open(process.pid)
                 dying[pidfd] = process
                 # Otherwise the process has exited, and its pid may be reused.
                 if _identify_own(process.pid) == process:
-                    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                    syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
                 else:
                     os.close(pidfd)
                     del dying[pidfd]
