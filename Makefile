@@ -1,7 +1,7 @@
 # `make help` lists the targets. Each target first installs its own dependencies (requirements/needs.toml).
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-lab test test-slow test-lab test-mysql test-long test-fresh lab providers mysql terraform lint bench soak \
+.PHONY: help demo demo-vpc demo-loopback demo-lab test test-slow test-lab test-mysql test-long test-fresh lab providers mysql terraform lint bench soak \
 	simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
@@ -18,8 +18,16 @@ setup: ## Install the dependencies of all targets
 setup-%: # Install the dependencies of the named targets, which are separated by +.
 	@requirements/bootstrap.sh $(subst +, ,$*)
 
-demo: setup-demo$(if $(WEB),+web) ## Fail over a local cluster (options: ARGS=--keep, CONSOLE=1, WEB=1)
+demo: ## Fail over a local cluster (options: ARGS=--keep, CONSOLE=1, WEB=1, VPC=1 to forbid the fallback)
+	@obstacle=$$($(if $(VPC)$(WEB),true,sh tests/demo/vpc_obstacle.sh)); \
+	[ -z "$$obstacle" ] || echo "demo: running \`kage demo\` instead of the demo with a simulated VPC, because $$obstacle"; \
+	exec $(MAKE) --no-print-directory demo-$$([ -z "$$obstacle" ] && echo vpc || echo loopback)
+
+demo-vpc: setup-demo$(if $(WEB),+web)
 	$(PYTHON) -m tests.demo $(if $(CONSOLE),--console) $(if $(WEB),--web) $(ARGS)
+
+demo-loopback: setup-loopback
+	.venv/bin/kage demo $(if $(CONSOLE),--console) $(ARGS)
 
 demo-lab: lab ## Run the demo in virtual machines, with a mirror (as root)
 	$(PYTHON) -m tests.demo lab $(ARGS)

@@ -53,6 +53,7 @@ nav:
   - 日本語: README.ja.md
   - Documentation index: docs/README.md
   - Tutorials:
+      - Try the demo: docs/tutorials/demo.md
       - Quick start: docs/tutorials/quickstart.md
       - Prepare an AWS account: docs/tutorials/aws.md
   - How-to guides:

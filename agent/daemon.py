@@ -72,7 +72,14 @@ class StartupError(Exception):
     """The agent cannot start with its configuration or arguments. The message gives the cause and the fix."""
 
 
-def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path) -> int:
+def run(
+    config_path: Path,
+    node: str | None,
+    state_dir: Path,
+    runtime_dir: Path,
+    *,
+    platform: Platform = REAL_PLATFORM,
+) -> int:
     """Run the agent until it is stopped, and return the exit code of the process.
 
     The code is 0 after a clean shutdown, 1 after a failure, and 2 if the agent cannot start.
@@ -81,7 +88,7 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
     tune_malloc()
     try:
         with lock_directories((state_dir, runtime_dir)):
-            open_agent, startup = prepare(config_path, node, state_dir, runtime_dir)
+            open_agent, startup = prepare(config_path, node, state_dir, runtime_dir, platform=platform)
             return _run_event_loop(open_agent, startup, runtime_dir / "agent.sock")
     except (
         *(ConfigError, MissingHierarchyError, StartupError, keys.KeyFileError),

@@ -57,7 +57,7 @@ LAYERS = {
         ".show",
         ".setup",
         ".operate",
-        ".tools | .lab",
+        ".tools | .lab | .demo",
         ".guided",
         ".",
     ),

@@ -85,13 +85,13 @@ async def serve_console(backend: Backend, directory: Path) -> None:
 def _prepare_socket_directory(directory: Path) -> int | None:
     """Create the directory of the console's socket, and return the ID of the group that may use it.
 
-    The installation packages create that group. If it does not exist, return None: the console then runs as
-    the agent's own user.
+    The installation packages create that group. If it does not exist, or the agent is unprivileged as in
+    `kage demo`, return None: the console then runs as the agent's own user.
     """
     directory.mkdir(mode=0o750, exist_ok=True)
     try:
         group = grp.getgrnam(CONSOLE_GROUP).gr_gid
-    except KeyError:
+        os.chown(directory, -1, group)
+    except (KeyError, PermissionError):
         return None
-    os.chown(directory, -1, group)
     return group

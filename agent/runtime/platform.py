@@ -12,6 +12,7 @@ from agent.arbiters.factory import open_arbiter
 from agent.config.model import SelfFence
 from agent.fencing.guardian_supervisor import GuardianSupervisor
 from agent.fencing.self_fence import fence_self
+from agent.fencing.watchdog import Watchdog
 from agent.runtime.machine_identity import machine_id
 from agent.storage.journal import Journal
 from agent.system.clock import boot_id
@@ -19,10 +20,11 @@ from agent.system.clock import boot_id
 
 @dataclass(frozen=True, kw_only=True)
 class Platform:
-    """The real components by default. A simulation replaces them, so that it cannot reset its own host."""
+    """The real components by default. A simulation or demo replaces them, so as not to reset its host."""
 
     open_arbiter: Callable[..., Arbiter] = open_arbiter
     open_guardian: Callable[[Path, SelfFence, int], GuardianSupervisor] = GuardianSupervisor
+    open_watchdog: Callable[..., Watchdog] = Watchdog
     open_journal: Callable[[Path, str], Journal] = Journal
     fence_self: Callable[[str, SelfFence], Coroutine[Any, Any, None]] = fence_self
     boot_id: Callable[[], str] = boot_id

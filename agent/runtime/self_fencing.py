@@ -58,6 +58,7 @@ class SelfFenceTimers:
         platform: Platform = REAL_PLATFORM,
     ) -> None:
         self._config, self._clock_ms, self._emit = config, clock_ms, emit
+        self._platform = platform
         self._guardian: GuardianSupervisor | None = None
         self._watchdog: Watchdog | None = None
         self._deadline: Instant = FOREVER
@@ -204,7 +205,8 @@ class SelfFenceTimers:
         if (timeouts := timeouts_for(cluster)) is None:  # A configuration warning already reports this.
             return
         deadline = None if self._deadline >= FOREVER else self._deadline
-        watchdog, previous = Watchdog(setup.device, timeouts, self._clock_ms), self._watchdog
+        watchdog = self._platform.open_watchdog(setup.device, timeouts, self._clock_ms)
+        previous = self._watchdog
         try:
             if previous is not None:
                 self._watchdog = None

@@ -19,6 +19,7 @@ from agent.core.ids import FOREVER, NEVER, Instant
 from agent.core.model import Heartbeat
 from agent.fencing import watchdog
 from agent.runtime import self_fencing
+from agent.runtime.platform import Platform
 from tests.fencing.watchdog_model import WatchdogModel
 from tests.support.in_process_agent import read_config, write_config
 from tests.support.virtual_time import VirtualTime
@@ -88,8 +89,10 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         cluster = replace(config.cluster, heartbeat=owner.beat, takeover_margin_ms=MARGIN_MS)
         config = replace(config, cluster=cluster, watchdog=WatchdogSetup(device=tmp_path / "none"))
         monkeypatch.setattr(watchdog, "ThreadPoolExecutor", lambda *_: InlineExecutor())
-        monkeypatch.setattr(self_fencing, "Watchdog", partial(watchdog.Watchdog, opener=owner.open))
-        owner.timers = self_fencing.SelfFenceTimers(config, tmp_path, owner.clock, lambda *_: None)
+        platform = Platform(open_watchdog=partial(watchdog.Watchdog, opener=owner.open))
+        owner.timers = self_fencing.SelfFenceTimers(
+            config, tmp_path, owner.clock, lambda *_: None, platform=platform
+        )
         with asyncio.Runner(loop_factory=time.loop) as runner:
             owner.clock()
             owner.watchdog_ms = runner.run(owner.timers.start()).watchdog_ms

@@ -41,7 +41,7 @@ def test_pidfd_open_of_missing_process_raises_process_lookup_error() -> None:
 
 
 def test_memfd_has_its_name_and_is_not_inherited() -> None:
-    with Path(syscalls.memfd_create("näme")).open("w+b") as file:
+    with os.fdopen(syscalls.memfd_create("näme"), "w+b") as file:
         assert str(Path(f"/proc/self/fd/{file.fileno()}").readlink()) == "/memfd:näme (deleted)"
         assert not os.get_inheritable(file.fileno())
 

@@ -1,0 +1,45 @@
+"""The agent of a demo node: `python -m agent.cli.demo.confined_agent DIRECTORY BOOT_ID`.
+
+Invariants:
+- Self-fencing restarts only the processes of this node, whatever the configuration says and even as root.
+  Neither the agent nor its guardian opens /proc/sysrq-trigger, the kernel log or a watchdog device.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+from agent import daemon
+from agent.cli.demo.host import POWER_SWITCH
+from agent.config.model import SelfFence
+from agent.fencing.guardian_supervisor import GuardianSupervisor
+from agent.fencing.self_fence import fence_self
+from agent.fencing.watchdog import Watchdog
+from agent.runtime.platform import Platform
+
+
+def confined_platform(directory: Path, boot_id: str) -> Platform:
+    """Return a platform that self-fences through the power switch in the node's directory."""
+    reboot = SelfFence(command=("/bin/sh", "-c", 'echo reboot >"$0"', str(directory / POWER_SWITCH)))
+    null = Path(os.devnull)
+    return Platform(
+        open_guardian=lambda guard, _setup, grace_ms: GuardianSupervisor(
+            guard, reboot, grace_ms, sysrq=os.devnull, kernel_log=os.devnull
+        ),
+        open_watchdog=lambda _device, *rest: Watchdog(directory / "the-demo-has-no-watchdog", *rest),
+        fence_self=lambda reason, _setup: fence_self(reason, reboot, sysrq=null, kernel_log=null),
+        boot_id=lambda: boot_id,
+    )
+
+
+def main(directory: Path, boot_id: str) -> int:
+    """Run the agent of the node that `directory` is named after, and return its exit code."""
+    platform = confined_platform(directory, boot_id)
+    config, node = directory / "cluster.toml", directory.name
+    return daemon.run(config, node, directory / "state", directory / "run", platform=platform)
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]), sys.argv[2]))

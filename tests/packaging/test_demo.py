@@ -1,0 +1,52 @@
+"""Tests that `kage demo` works from the wheel, outside the checkout, without root and without namespaces."""
+
+from __future__ import annotations
+
+import os
+import platform
+import subprocess
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.packaging.conftest import BuildArtifacts
+from tests.packaging.test_pip_install import TIMEOUT_S, Environment
+
+NOBODY = 65534
+UNSHARE = {"x86_64": 272, "aarch64": 97}  # The number of the system call.
+# This program makes unshare(2) fail with EPERM, as a container's seccomp profile does, and runs a command.
+DENY_UNSHARE = """
+import ctypes, os, struct, sys
+libc = ctypes.CDLL(None)
+rules = [(0x20, 0, 0, 0), (0x15, 0, 1, int(sys.argv[1])), (6, 0, 0, 0x50001), (6, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+assert libc.prctl(38, 1, 0, 0, 0) == 0  # PR_SET_NO_NEW_PRIVS
+assert libc.prctl(22, 2, struct.pack("HP", len(rules), ctypes.addressof(code)), 0, 0) == 0  # PR_SET_SECCOMP
+assert libc.unshare(0) == -1
+os.execv(sys.argv[2], sys.argv[2:])
+"""
+
+
+def test_demo_from_wheel_fails_over_as_ordinary_user_without_unshare(built: BuildArtifacts) -> None:
+    with TemporaryDirectory(dir="/tmp") as name:  # Other users cannot enter pytest's directories.
+        (top := Path(name)).chmod(0o755)
+        (tmp := top / "tmp").mkdir()
+        tmp.chmod(0o1777)
+        environment = Environment(top / "environment", built.tree)
+        environment.pip_install("--no-deps", "--no-index", str(built.wheel))
+        programs = environment.home / "bin"
+        deny_unshare = [programs / "python", "-c", DENY_UNSHARE, str(UNSHARE[platform.machine()])]
+        account = {"user": NOBODY, "group": NOBODY, "extra_groups": []} if os.geteuid() == 0 else {}
+        result = subprocess.run(
+            [*deny_unshare, programs / "kage", "demo"],
+            cwd="/",
+            env={"PATH": "/usr/bin:/bin", "TMPDIR": str(tmp)},
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+            check=False,
+            **account,
+        )
+        assert (result.returncode, result.stderr) == (0, "")
+        assert "won the vote and started the service" in result.stdout
+        assert " 0 lost " in result.stdout
+        assert list(tmp.iterdir()) == []
