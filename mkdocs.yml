@@ -66,6 +66,7 @@ nav:
       - Migrate from LifeKeeper: docs/how-to/migrate-from-lifekeeper.md
       - Migrate from Pacemaker: docs/how-to/migrate-from-pacemaker.md
       - Choose recovery kits: docs/how-to/choose-kits.md
+      - Protect a service: docs/how-to/protect-a-service.md
       - Add a health check: docs/how-to/health-checks.md
       - Write a recovery kit: docs/how-to/write-a-kit.md
       - Run an application on several nodes: docs/how-to/pools.md

@@ -1,4 +1,4 @@
-"""Tests that the commands in examples/postgresql/README.md create a database and migrate an existing one.
+"""Tests that the commands in examples/postgresql/by-hand.md create a database and migrate an existing one.
 
 The other steps of the example need hosts with disks and are not run. The database commands run verbatim in
 private namespaces, and the postgresql kit then starts the database with the example's configuration.
@@ -43,7 +43,7 @@ pg_createcluster 15 main --start
 
 def shell_blocks(section: str) -> list[str]:
     """Return the shell blocks that a section of the README runs on db-01."""
-    text = (EXAMPLE / "README.md").read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+    text = (EXAMPLE / "by-hand.md").read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     found = re.findall(r"^On db-01:\n\n```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert found, section
     return found
@@ -80,5 +80,5 @@ def test_readme_commands_create_database_and_migrate_all_rows() -> None:
 
 
 def test_every_readme_shell_block_names_its_node() -> None:
-    page = (EXAMPLE / "README.md").read_text()
+    page = (EXAMPLE / "by-hand.md").read_text()
     assert page.count("```sh") == len(steps(page)) > 0

@@ -1,4 +1,4 @@
-"""Harness that builds the cluster of examples/postgresql from its README, and writes to its database."""
+"""Harness that builds the cluster of examples/postgresql from its pages, and writes to its database."""
 
 from __future__ import annotations
 

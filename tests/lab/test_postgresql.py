@@ -1,4 +1,4 @@
-"""Tests that run the README of examples/postgresql verbatim on two Debian instances, and then cut their
+"""Tests that run examples/postgresql/by-hand.md verbatim on two Debian instances, and then cut their
 power.
 
 The power cuts happen under load, and KAGE_KILLS sets their number. Their timing differs in every run, so
@@ -32,7 +32,7 @@ pytestmark = [
     pytest.mark.timeout(1_800 + 300 * KILLS),
 ]  # The tests need a third of this timeout on an idle host.
 
-PAGE = (EXAMPLE / "README.md").read_text()
+PAGE = (EXAMPLE / "by-hand.md").read_text()
 BACKUPS = (PROJECT / "docs/how-to/back-up-data.md").read_text()
 NEW, MOVE_IN = "3. A new database", "Or move in"
 DISK_MB = 400  # xfs needs at least 300 MB.

@@ -19,7 +19,19 @@ from typing import NoReturn
 
 from agent import version
 from agent.cli import exits
-from agent.cli.parser import admin, demo, guided, guided_aws, lab, mirrors, operate, plan, setup, show
+from agent.cli.parser import (
+    admin,
+    demo,
+    guided,
+    guided_aws,
+    lab,
+    mirrors,
+    operate,
+    plan,
+    protect,
+    setup,
+    show,
+)
 from agent.cli.parser.builder import CONFIG, EXIT_CODES_HELP, KEY_FILE, SOCKET, STATE_DIR, CommandGroup
 from agent.cli.parser.values import Default
 
@@ -34,7 +46,7 @@ __all__ = [
     "suggest",
 ]
 
-COMMAND_MODULES = (show, plan, operate, mirrors, guided, guided_aws, setup, admin, lab, demo)
+COMMAND_MODULES = (show, plan, operate, mirrors, guided, protect, guided_aws, setup, admin, lab, demo)
 
 # argparse searches the disk for translations of the same three texts for every subcommand. Caching the
 # lookups halves the time needed to build the parser.

@@ -65,12 +65,12 @@ def _finish(options: Namespace, report: ChangeReport, hint: str, elapsed_s: floa
     `elapsed_s` is the part of the timeout that the first request has used.
     """
     if report.outcome == "pending":
-        report = _follow(options, report, time.monotonic() - elapsed_s)
+        report = follow_change(options, report, time.monotonic() - elapsed_s)
     code = print_response(report, hint, json=options.json, refusal_prefix="")
     return exits.TIMED_OUT if report.outcome == "pending" else code
 
 
-def _follow(options: Namespace, first: ChangeReport, started_at: float) -> ChangeReport:
+def follow_change(options: Namespace, first: ChangeReport, started_at: float) -> ChangeReport:
     """Poll a pending change until it ends, needs an operator or times out, and return the last report.
 
     Without `--timeout`, the agent derives the timeout from the configuration.

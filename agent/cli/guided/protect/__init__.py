@@ -1,0 +1,1 @@
+"""`kage protect`: add a systemd service or a database to the running cluster."""

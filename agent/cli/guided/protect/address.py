@@ -1,0 +1,104 @@
+"""Chooses the virtual IP address of a protected service, and plans its `ip` and `route` resources."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_interface
+
+from agent.cli import exits
+from agent.cli.guided import conventions
+from agent.cli.guided.protect import tables
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.steps import Step, StepError
+from agent.config.model import Address
+from recovery_kits.ip.links import Links
+
+
+@dataclass(frozen=True)
+class VirtualAddress:
+    """The virtual IP address of a hierarchy, with the steps and tables that it still needs."""
+
+    ip: Address | None
+    steps: tuple[Step, ...] = ()
+    tables: str = ""
+
+
+def configured_addresses(cluster: Cluster, of: str | None = None) -> dict[Address, str]:
+    """Return the hierarchy of each virtual IP address in the configuration, optionally only `of` one."""
+    return {
+        ip_interface(resource["address"]).ip: name
+        for name, _, resource in cluster.resources("ip", of=of)
+        if "address" in resource
+    }
+
+
+def plan_address(cluster: Cluster, name: str, service_tag: str, *, may_join: bool) -> VirtualAddress:
+    """Plan the address of the hierarchy `name`, which is added once `service_tag` is in service.
+
+    A resource that fails after it was added to a running hierarchy stops nothing, whereas a failure during
+    the hierarchy's first start would stop the service.
+    """
+    options, own = cluster.options, list(configured_addresses(cluster, name))
+    if own and options.vip not in {None, *own}:
+        raise StepError(
+            f"{name} already has the virtual IP address {own[0]}",
+            "omit --vip, or change the address with `kage config apply`",
+            exits.USAGE,
+        )
+    if own:
+        return VirtualAddress(own[0], (Step(f"virtual IP address {own[0]}", lambda: None, done=True),))
+    vip = None if options.no_vip else options.vip or conventions.recorded_vip(cluster.text)
+    if vip is None:
+        return VirtualAddress(None)
+    if other := configured_addresses(cluster).get(vip):
+        joining = f"add --hierarchy {other} to run it together with {other} at that address, " * may_join
+        raise StepError(
+            f"the virtual IP address {vip} belongs to {other}, and can be on only one node at a time",
+            f"add --vip ADDRESS to give {options.service} its own address, {joining}"
+            "or add --no-vip if clients do not connect to it",
+            exits.USAGE,
+        )
+    has_route = _runs_on_aws(cluster) if options.route is None else options.route
+    new_tables = _render(cluster, name, service_tag, vip, has_route=has_route)
+
+    def add() -> None:
+        cluster.add(new_tables)
+        cluster.await_in_service(name)
+
+    summary = f"virtual IP address {vip}" + (" and its VPC route" if has_route else "")
+    return VirtualAddress(vip, (Step(summary, add, detail=new_tables.lstrip()),), new_tables)
+
+
+def _render(cluster: Cluster, name: str, service_tag: str, vip: Address, *, has_route: bool) -> str:
+    device = _comm_device(cluster)
+    keys = {"kit": "ip", "depends_on": [service_tag], "address": ip_interface(vip), "device": device}
+    comment = "Clients connect to this address, which moves with the service."
+    text = tables.resource_table(
+        name, f"{name}-ip", comment, keys | ({} if has_route else {"announce": True})
+    )
+    if has_route:
+        route = {"kit": "route", "depends_on": [f"{name}-ip"]}
+        route |= {**conventions.route_parameters(cluster.name, vip), "device": device}
+        comment = (
+            "Routes the address to the active node, in the route tables that `kage aws setup` has tagged."
+        )
+        text += tables.resource_table(name, f"{name}-route", comment, route)
+    return text
+
+
+def _runs_on_aws(cluster: Cluster) -> bool:
+    """Return whether the configuration uses AWS, or has the preset that `kage init` chooses on AWS."""
+    values = cluster.values
+    return "arbiter" in values or "aws" in values or values["cluster"].get("preset") == "conservative"
+
+
+def _comm_device(cluster: Cluster) -> str:
+    """Return the network device that has this node's address on the preferred comm path."""
+    path = min(cluster.values["comm_path"].values(), key=lambda table: table.get("priority", 0))
+    address = ip_address(path[cluster.me])
+    if holders := Links().view(address, "").holders:
+        return holders[0].device
+    raise StepError(
+        f"no network device has this node's address {address}",
+        "add --no-vip, and configure the virtual IP address with `kage config apply`",
+    )

@@ -1,0 +1,186 @@
+"""The running cluster as `kage protect` inspects and changes it, through the local agent."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+import tomllib
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from agent.api.analysis.lookup import find_hierarchy
+from agent.api.client import AgentClient
+from agent.api.reports import HierarchyView
+from agent.api.reports.configuration import APPLIED_WITHIN_S
+from agent.cli import exits
+from agent.cli.common.polling import Goal, Observation, recovered, wait
+from agent.cli.guided.protect import tables
+from agent.cli.guided.steps import Step, StepError
+from agent.cli.setup.config import follow_change
+from agent.cli.ui.terminal import ProgressLine
+from agent.config.errors import ConfigError
+from agent.config.load import digest_of, parse
+from agent.core.ids import NodeId, Tag
+from agent.executor.factory import KitFactory
+from agent.executor.probe import Probe, build_probes
+from recovery_kits.contract import Kit
+from recovery_kits.registry import kits
+
+Table = dict[str, Any]
+_SOURCE = "the new configuration"
+_TRIAL = "protect-trial"
+
+
+class RejectedError(StepError):
+    """A configuration change is active on no node, and will not become active."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The steps that protect a service, and what is needed to report the result."""
+
+    hierarchy: str
+    steps: Sequence[Step]
+    port: int | None  # The TCP port on which clients reach the service, if it is known.
+    notes: Sequence[str] = ()  # Shown before the plan.
+    closing_notes: Sequence[str] = ()  # Shown before the result.
+
+
+class Cluster:
+    """The cluster's nodes and active configuration. `nodes` are those that can run services, `me` first."""
+
+    def __init__(self, options: Namespace) -> None:
+        self.options, self.client = options, AgentClient(options.socket, APPLIED_WITHIN_S + 5)
+        self._status = self.client.status()
+        self.name, self.me = self._status.cluster, self._status.node
+        names = [node.name for node in self._status.nodes if not node.witness]
+        if self.me not in names:
+            raise StepError(
+                f"{self.me} cannot run services, because it is a witness or a worker",
+                f"run this command on {' or '.join(names)}",
+            )
+        self.nodes = sorted(names, key=lambda node: node != self.me)
+        self.text = self.client.config().text
+
+    @property
+    def values(self) -> Table:
+        """Return the active configuration as parsed TOML."""
+        return tomllib.loads(self.text)
+
+    def hierarchy(self, name: str) -> Table | None:
+        """Return the table of a hierarchy, or None if it does not exist."""
+        table: Table | None = self.values.get("hierarchy", {}).get(name)
+        return table
+
+    def resources(self, *kinds: str, of: str | None = None) -> list[tuple[str, str, Table]]:
+        """Return the hierarchy, tag and table of each resource with one of these kits, optionally
+        `of` one.
+        """
+        return [
+            (name, tag, resource)
+            for name, hierarchy in self.values.get("hierarchy", {}).items()
+            for tag, resource in hierarchy.get("resource", {}).items()
+            if resource["kit"] in kinds and of in {None, name}
+        ]
+
+    def view(self, name: str) -> HierarchyView | None:
+        """Return the current status of a hierarchy, or None if it does not exist."""
+        return find_hierarchy(self.client.status(), name)
+
+    def require_standbys(self) -> None:
+        """Raise StepError unless there is another node, and every node that can run services is up."""
+        if len(self.nodes) < 2:
+            raise StepError(
+                f"{self.me} is the only node that can run services", "add one with `kage node add`"
+            )
+        for node in self._status.nodes:
+            if node.name in self.nodes and node.standing not in {"self", "alive"}:
+                advice = "run `sudo kage join`" if node.standing == "never-heard" else "start the agent"
+                raise StepError(
+                    f"{node.name} is not reachable, so it cannot be checked; nothing was changed",
+                    f"{advice} on {node.name}, and wait until `kage status` shows that node",
+                )
+
+    def validate(self, text: str, *, fixable: Sequence[str], standby_command: str) -> None:
+        """Have every node validate a configuration, and raise StepError if one would reject it.
+
+        A problem that contains a text in `fixable` is ignored on this node, where the plan fixes it. On
+        another node, `standby_command` fixes it.
+        """
+        report = self.client.apply_config(text, dry_run=True, name=_SOURCE)
+        problems, unprepared, has_other_problem = list[str](), dict[str, None](), False
+        for line in () if report.accepted else report.text.splitlines():
+            prefix, _, problem = line.partition(": ")
+            if not any(part in problem for part in fixable):
+                problems.append(line)
+                has_other_problem = True
+            elif others := [node for node in prefix.split(", ") if node != self.me]:
+                problems.append(f"{', '.join(others)}: {problem}")
+                unprepared |= dict.fromkeys(others)
+        if problems:
+            advice = ["fix these problems on the nodes that report them"] if has_other_problem else []
+            advice += [f"on {' and '.join(unprepared)}, run `sudo {standby_command}`"] if unprepared else []
+            raise StepError(
+                "\n  ".join(["not every node can run the service; nothing was changed", *problems]),
+                "; ".join([*advice, "then run this command again"]),
+            )
+
+    def change(self, edit: Callable[[str], str]) -> None:
+        """Edit the active configuration and apply it on every node, as `kage config apply` does."""
+        before = self.client.config().text
+        text = edit(before)
+        report = self.client.apply_config(text, dry_run=False, instead_of=digest_of(before), name=_SOURCE)
+        if report.outcome == "pending":
+            following = Namespace(socket=self.options.socket, json=self.options.json, timeout=None)
+            report = follow_change(following, report, time.monotonic())
+        if not report.accepted:
+            raise RejectedError(report.text)
+        if report.outcome == "pending":
+            hint = "run `kage config wait`, and then the same command again"
+            raise StepError(report.text, hint, exits.TIMED_OUT)
+        self.text = text
+
+    def add(self, new_tables: str) -> None:
+        """Append tables to the configuration of every node."""
+        self.change(lambda text: tables.append(text, new_tables))
+
+    def await_goal(self, name: str, goal: Goal) -> None:
+        """Wait until a hierarchy reaches a goal. Raise StepError if it cannot."""
+        hint = "run the same command again to continue"
+        with ProgressLine(enabled=not self.options.json, interrupt_hint=hint) as progress:
+            result = wait(self.client, name, goal, timeout_s=None, on_progress=progress.update)
+        if not result.reached:
+            hint = "`kage events` shows what happened; fix the cause, and run the same command again"
+            raise StepError(result.text, hint, exits.TIMED_OUT if result.timed_out else exits.REFUSED)
+
+    def await_in_service(self, name: str) -> None:
+        """Wait until every resource of a hierarchy is in service."""
+
+        def evaluate(hierarchy: HierarchyView) -> Observation:
+            if hierarchy.held:
+                return Observation(
+                    blocker=f"{name} is out of service; start it with `kage in-service {name}`"
+                )
+            observations = (recovered(resource.tag)(hierarchy) for resource in hierarchy.resources)
+            return next((seen for seen in observations if not seen.reached), Observation(reached=True))
+
+        self.await_goal(name, evaluate)
+
+    @contextmanager
+    def trial(self, keys: Mapping[str, object]) -> Iterator[tuple[Kit[Any], Probe | None]]:
+        """Build the kit and the health check of a resource that is not configured, to inspect this host."""
+        trial = tables.hierarchy_table(_TRIAL, [self.me]) + tables.resource_table(_TRIAL, _TRIAL, "", keys)
+        try:
+            config = parse(tables.append(self.text, trial), Path(_SOURCE), kits(), None)
+        except ConfigError as error:
+            raise StepError(str(error), "nothing was changed", exits.USAGE) from error
+        with (
+            tempfile.TemporaryDirectory(prefix="kage-protect-") as directory,
+            closing(KitFactory(NodeId(self.me), config, Path(directory))) as factory,
+        ):
+            kit = factory.build(config)[Tag(_TRIAL)]
+            yield kit, build_probes(config, {Tag(_TRIAL): kit}).get(Tag(_TRIAL))

@@ -1,0 +1,208 @@
+"""Finds a database server that systemd runs, and describes what differs between the database products."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from pathlib import Path
+
+import msgspec
+
+from agent.cli import exits
+from agent.cli.guided.protect import host
+from agent.cli.guided.steps import StepError
+from agent.system.atomic_file import replace_file
+from recovery_kits.databases.kit import MissingPrerequisiteError
+from recovery_kits.databases.listeners import tcp_listeners
+from recovery_kits.linux.processes import Process
+from recovery_kits.mariadb.installation import MARIADB, MYSQL
+from recovery_kits.postgresql.installation import CONFIGS, find_installation
+from recovery_kits.postgresql.kit import PostgresqlKit
+
+_DEBIAN_UNIT = re.compile(r"postgresql@([^-]+)-(.+)\.service")
+_DEBIAN_FILES = ("start.conf", "pg_ctl.conf", "environment")  # Only Debian's tools read these.
+_AUTO_START = re.compile(r"^[ \t]*auto\b", re.MULTILINE)
+# The options of a MariaDB or MySQL server that the kit passes on, or that it does not need.
+_KNOWN_OPTIONS = ("--defaults-file=", "--basedir=", "--datadir=", "--pid-file=", "--user=", "--daemonize")
+
+
+@dataclass(frozen=True)
+class Engine:
+    """A database product that `kage protect` can move to a mirror."""
+
+    kit: str
+    title: str
+    processes: tuple[str, ...]
+    units: tuple[str, ...]  # Glob patterns.
+    port: int
+    essential: str  # An entry of the data directory without which the server refuses to start.
+
+
+ENGINES = {
+    engine.kit: engine
+    for engine in (
+        Engine(
+            "postgresql",
+            PostgresqlKit.program,
+            PostgresqlKit.names,
+            ("postgresql.service", "postgresql@*.service", "postgresql-[0-9]*.service"),
+            5432,
+            "global/pg_control",
+        ),
+        Engine(
+            "mariadb", MARIADB.name, MARIADB.servers, ("mariadb.service", "mariadb@*.service"), 3306, "mysql"
+        ),
+        Engine(
+            "mysql",
+            MYSQL.name,
+            MYSQL.servers,
+            ("mysql.service", "mysqld.service", "mysql@*.service", "mysqld@*.service"),
+            3306,
+            MYSQL.marker,
+        ),
+    )
+}
+
+
+class Server(msgspec.Struct, frozen=True, kw_only=True):
+    """A database server as it ran before its data was moved."""
+
+    kit: str
+    unit: str
+    data: str
+    config: str | None  # None if the server reads the system's option files.
+    port: int
+    listens_everywhere: bool
+
+    def resource_keys(self, data: Path) -> dict[str, object]:
+        """Return the keys of a resource that runs this server on the directory `data`."""
+        # The configuration of PostgreSQL moves with its data; see `move_postgresql_config`.
+        config = None if self.kit == "postgresql" else self.config
+        port = None if self.port == ENGINES[self.kit].port else self.port
+        return {"kit": self.kit, "data": data, "config": config, "port": port}
+
+
+def find_engine(service: str) -> Engine | None:
+    """Return the database product that a product name or a unit name refers to, or None."""
+    unit = _unit_name(service)
+    matching = (engine for engine in ENGINES.values() if any(fnmatch(unit, glob) for glob in engine.units))
+    return next(matching, None)
+
+
+def find_units(engine: Engine, service: str) -> list[str]:
+    """Return the units on this host that can run a server, or only the instance that `service` names."""
+    unit = _unit_name(service)
+    if "@" in unit or "-" in unit:
+        return [unit]
+    if engine.kit == "postgresql" and CONFIGS.is_dir():  # Debian's postgresql.service is only a wrapper.
+        clusters = sorted(file.parent for file in CONFIGS.glob("*/*/postgresql.conf"))
+        return [f"postgresql@{cluster.parent.name}-{cluster.name}.service" for cluster in clusters]
+    listing = ("--no-legend", "--plain", "--", *engine.units)
+    output = host.systemctl("list-units", "--all", *listing)
+    names = [line.split()[0] for line in output.splitlines() if line.strip()]
+    units = [host.show_unit(name) for name in (unit, *names)]
+    return sorted({properties["Id"] for properties in units if properties["LoadState"] == "loaded"})
+
+
+def find_server(engine: Engine, service: str) -> Server | None:
+    """Return the server that systemd runs on this host, or None. Raise StepError if there are several."""
+    pids = {unit: int(host.show_unit(unit)["MainPID"] or 0) for unit in find_units(engine, service)}
+    running = [unit for unit, pid in pids.items() if pid]
+    if len(running) > 1:
+        raise StepError(
+            f"several {engine.title} servers run on this node: {', '.join(running)}",
+            f"name one of them, as in: kage protect {running[0]} --mirror DISK",
+            exits.USAGE,
+        )
+    return _inspect(engine, running[0], pids[running[0]]) if running else None
+
+
+def starts_at_boot(unit: str) -> bool:
+    """Return whether systemd or Debian's start.conf starts a database server at boot."""
+    start = _start_conf(unit)
+    if start is None:
+        return host.starts_at_boot(unit)
+    return bool(_AUTO_START.search(start.read_text())) or host.show_unit(unit)["UnitFileState"] == "enabled"
+
+
+def disable(unit: str) -> None:
+    """Keep a database server from starting at boot."""
+    if (start := _start_conf(unit)) is not None:
+        replace_file(start, _AUTO_START.sub("manual", start.read_text()).encode(), mode=0o644)
+        host.systemctl("daemon-reload")
+    host.disable(unit)
+
+
+def move_postgresql_config(server: Server, copy: Path, *, listen_everywhere: bool) -> None:
+    """Put a PostgreSQL server's configuration in a copy of its data directory, so that all nodes share it."""
+    data, config = Path(server.data), Path(server.config or "")
+    owner = data.stat()
+    if config.parent != data:
+        for source in sorted(config.parent.rglob("*")):
+            target = copy / source.relative_to(config.parent)
+            if source.name in _DEBIAN_FILES:
+                continue
+            if source.is_dir():
+                target.mkdir(exist_ok=True)
+            else:
+                shutil.copy2(source, target)
+            os.chown(target, owner.st_uid, owner.st_gid)
+    directories = "|".join(re.escape(str(directory)) for directory in (config.parent, data))
+    paths = rf"data_directory\b|external_pid_file\b|(hba|ident)_file[ \t=]+'({directories})/pg_\2\.conf'"
+    text = config.read_text(errors="surrogateescape")
+    text = re.sub(rf"^[ \t]*({paths})", r"# Disabled by kage protect: \1", text, flags=re.MULTILINE)
+    if listen_everywhere:
+        text += "\nlisten_addresses = '*'  # Added by kage protect, for the virtual IP address.\n"
+    (copy / "postgresql.conf").write_text(text, errors="surrogateescape")
+
+
+def _inspect(engine: Engine, unit: str, pid: int) -> Server:
+    process = Path(f"/proc/{pid}")
+    data, argv = (process / "cwd").readlink(), (process / "cmdline").read_text().strip("\0").split("\0")
+    if not (data / engine.essential).exists() or (engine.kit == "mariadb" and (data / MYSQL.marker).exists()):
+        actual = "mariadb" if (data / MARIADB.marker).exists() else "mysql"
+        raise StepError(
+            f"{unit} does not run {engine.title} in {data}",
+            "" if engine.kit == "postgresql" else f"try: kage protect {actual} --mirror DISK",
+        )
+    if engine.kit == "postgresql":
+        config: str | None = str(_postgresql_config(unit, data))
+    elif unknown := [option for option in argv[1:] if not option.startswith(_KNOWN_OPTIONS)]:
+        raise StepError(
+            f"{unit} starts the server with {unknown[0]}, which the cluster would not use",
+            "move that setting to the server's option file on every node, and restart the server",
+        )
+    else:
+        config = next((item.partition("=")[2] for item in argv if item.startswith("--defaults-file=")), None)
+    listeners = tcp_listeners(Process(pid, tuple(argv)))
+    return Server(
+        kit=engine.kit,
+        unit=unit,
+        data=str(data),
+        config=config,
+        port=min((port for _, port in listeners), default=engine.port),
+        listens_everywhere=any(address.is_unspecified for address, _ in listeners),
+    )
+
+
+def _postgresql_config(unit: str, data: Path) -> Path:
+    if (data / "standby.signal").exists():
+        raise StepError(f"{unit} is a replica of another server", "run this command on the primary server")
+    start = _start_conf(unit)
+    try:
+        return find_installation(data, None, start and start.with_name("postgresql.conf"), None).config
+    except MissingPrerequisiteError as error:
+        raise StepError(error.problem, "see examples/postgresql/by-hand.md") from error
+
+
+def _start_conf(unit: str) -> Path | None:
+    match = _DEBIAN_UNIT.fullmatch(unit)
+    path = CONFIGS / match[1] / match[2] / "start.conf" if match else None
+    return path if path is not None and path.exists() else None
+
+
+def _unit_name(service: str) -> str:
+    return service if service.endswith(".service") else f"{service}.service"

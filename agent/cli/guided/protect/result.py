@@ -1,0 +1,146 @@
+"""Waits for evidence that a protected service is healthy and that its standbys are ready, and reports it."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from agent.api.reports import ShortfallView, StandbyView
+from agent.cli import exits
+from agent.cli.guided.protect.address import configured_addresses
+from agent.cli.guided.protect.cluster import Cluster, Plan
+from agent.cli.guided.steps import StepError
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json_line, print_line
+from agent.config.model import Address
+from agent.core.phrases import message
+from agent.i18n import in_english
+from agent.runtime.readiness import DELAY
+
+POLL_INTERVAL_S = 2.0
+CONNECT_TIMEOUT_S = 5.0
+# A standby may need this long for its next probe, or for an extended lease to end.
+SETTLE_S = 60.0
+_STRAY = "the service also runs on this standby"
+
+
+def report_result(cluster: Cluster, plan: Plan) -> int:
+    """Print where the service runs and whether its standbys are ready, and return the exit code."""
+    name, options = plan.hierarchy, cluster.options
+    cluster.await_in_service(name)
+    standbys, resync = _await_standbys(cluster, name, is_repeated=all(step.done for step in plan.steps))
+    view = cluster.view(name)
+    if view is None or view.owner is None:
+        raise StepError(f"{name} is no longer in service", "`kage status` shows the reason")
+    owner, address = view.owner, next(iter(configured_addresses(cluster, name)), None)
+    faults = [
+        f"{resource.tag}: {state.why or state.state}"
+        for resource in view.resources
+        if (state := resource.nodes[owner]).why or state.state not in {"ISP", "ISU"}
+    ]
+    if address is not None and plan.port is not None and owner == cluster.me:
+        faults += _connection_faults(address, plan.port)
+    unready = [standby for standby in standbys if not standby.ready]
+    problems = [*faults, *([resync] if resync else _describe_standbys(unready))]
+    problems += [] if standbys else [f"{name} has no standby; add one with `kage extend {name} NODE`"]
+    place = f"runs on {owner}" if faults else f"is healthy on {owner}" + (f" at {address}" if address else "")
+    states = [f"{standby.node} is {'ready' if standby.ready else 'not ready'}" for standby in standbys]
+    text = "; ".join([f"{name} {place}", *states]) + "."
+    text += "" if problems else f" Test it: kage switchover {name}"
+    if options.json:
+        result = {"hierarchy": name, "owner": owner, "address": address and str(address), "text": text}
+        print_json_line({**result, "ready": not problems, "problems": problems, "notes": plan.closing_notes})
+    else:
+        print_line("\n".join([*(f"Note: {note}" for note in plan.closing_notes), text]))
+    if not problems:
+        return exits.OK
+    hint = (
+        "the resync continues; `kage mirror status` shows it"
+        if resync
+        else "fix this, then run the same command again"
+    )
+    print_error("\n  ".join([f"{name} is not fully protected yet", *problems]), hint)
+    return exits.TIMED_OUT if resync else exits.REFUSED
+
+
+def _await_standbys(cluster: Cluster, name: str, *, is_repeated: bool) -> tuple[list[StandbyView], str]:
+    """Poll the standbys until they are ready or waiting cannot help. Also describe an unfinished resync."""
+    deadline_s = time.monotonic() + cluster.options.timeout / 1_000
+    settled_at_s = time.monotonic() + SETTLE_S
+    hint = f"`kage ready {name}` shows when the standbys can take over"
+    with ProgressLine(enabled=not cluster.options.json, interrupt_hint=hint) as progress:
+        while True:
+            if resync := _describe_resync(cluster, name):
+                settled_at_s = time.monotonic() + SETTLE_S
+            is_late = time.monotonic() >= min(deadline_s, settled_at_s)
+            if is_late or not resync:
+                views = [view for view in cluster.client.ready() if view.hierarchy == name]
+                standbys = [_with_strays(cluster, name, item) for view in views for item in view.standbys]
+                if is_late or not any(_may_become_ready(item, is_repeated=is_repeated) for item in standbys):
+                    return standbys, resync
+            progress.update(resync or "waiting until the standbys are ready")
+            time.sleep(POLL_INTERVAL_S)
+
+
+def _with_strays(cluster: Cluster, name: str, standby: StandbyView) -> StandbyView:
+    """Count a unit that has been running on a standby all along as a shortfall.
+
+    The agent only suspects such a stray, because it has never seen the check fail on that node.
+    """
+    warnings = cluster.client.status().warnings
+    strays = [
+        ShortfallView(
+            about=tag,
+            problem=_STRAY,
+            remedy=f"on {standby.node}, run `sudo kage protect {resource.get('unit')} --standby`",
+        )
+        for _, tag, resource in cluster.resources("systemd", of=name)
+        if in_english(message("stray-suspected", tag=tag, node=standby.node, hierarchy=name)) in warnings
+    ]
+    return replace(standby, ready=False, shortfalls=[*strays, *standby.shortfalls]) if strays else standby
+
+
+def _may_become_ready(standby: StandbyView, *, is_repeated: bool) -> bool:
+    """Return whether a standby lacks only what time can bring, such as the result of its next check.
+
+    Before a repeated run, the operator may have stopped a stray, which the standby's next probe reveals.
+    """
+    passing = {standby.node, DELAY, "quorum"}
+    return not standby.ready and all(
+        item.about in passing or (is_repeated and item.problem == _STRAY) for item in standby.shortfalls
+    )
+
+
+def _describe_resync(cluster: Cluster, name: str) -> str:
+    if not cluster.resources("mirror", of=name):
+        return ""
+    legs = [
+        mirror.leg(node)
+        for mirror in cluster.client.mirrors()
+        for node in mirror.nodes
+        if mirror.hierarchy == name
+    ]
+    return "; ".join(
+        f"the data is being copied to {leg.node} ({leg.percent or 0:.0f} %)"
+        for leg in legs
+        if leg is not None and leg.state in {"copying", "queued"}
+    )
+
+
+def _describe_standbys(standbys: Sequence[StandbyView]) -> Iterator[str]:
+    for standby in standbys:
+        for shortfall in standby.shortfalls:
+            yield f"{standby.node}: {shortfall.about}: {shortfall.problem} ({shortfall.remedy})"
+        if standby.why_unknown:
+            yield f"{standby.node}: {standby.why_unknown}"
+
+
+def _connection_faults(address: Address, port: int) -> list[str]:
+    try:
+        socket.create_connection((str(address), port), CONNECT_TIMEOUT_S).close()
+    except OSError as error:
+        remedy = "configure the service on every node to listen on all addresses, and restart it"
+        return [f"cannot connect to port {port} of {address}: {error.strerror or error} ({remedy})"]
+    return []

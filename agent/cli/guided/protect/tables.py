@@ -1,0 +1,96 @@
+"""Renders the commented TOML tables that `kage protect` appends, and parses its `--check` and `--mirror`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from agent.cli import exits
+from agent.cli.guided.steps import StepError
+from agent.config.toml.positions import quoted, show_key
+
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+
+
+def hierarchy_table(name: str, nodes: Sequence[str]) -> str:
+    """Return the table of a new hierarchy."""
+    comment = (
+        "Added by `kage protect`. These resources run together on one of the nodes, preferably the first."
+    )
+    return _table(comment, ("hierarchy", name), {"nodes": list(nodes)})
+
+
+def resource_table(hierarchy: str, tag: str, comment: str, keys: Mapping[str, object]) -> str:
+    """Return the table of a resource. Keys whose value is None or an empty list are omitted."""
+    return _table(comment, ("hierarchy", hierarchy, "resource", tag), keys)
+
+
+def append(text: str, tables: str) -> str:
+    """Return a configuration text with further tables at its end."""
+    return text + ("" if text.endswith("\n") else "\n") + tables
+
+
+def default_name(unit: str) -> str:
+    """Return the name of a unit's hierarchy, such as "app" for app.service."""
+    return re.sub(r"[^A-Za-z0-9_-]+", "-", unit.rpartition(".")[0]).strip("-")
+
+
+def parse_check(url: str) -> dict[str, object]:
+    """Convert a URL such as http://:8000/health into the keys of a `health-check` table."""
+    try:
+        parts = urlsplit(url)
+        port = _DEFAULT_PORTS.get(parts.scheme) if parts.port is None else parts.port
+        address = None if parts.hostname in {None, "localhost"} else ip_address(parts.hostname or "")
+    except ValueError as error:
+        raise _invalid_check(url) from error
+    path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+    is_tcp = parts.scheme == "tcp" and path == "/"
+    if not (is_tcp or parts.scheme in _DEFAULT_PORTS) or not port or not parts.netloc or "@" in parts.netloc:
+        raise _invalid_check(url)
+    if address is not None and not address.is_loopback:
+        raise StepError(
+            f"--check {url} names one host, but every node must check its own instance of the service",
+            f"omit the host, as in {parts.scheme}://:{port}/; docs/how-to/health-checks.md shows how to set "
+            "an address for each node",
+            exits.USAGE,
+        )
+    keys: dict[str, object] = {"check": parts.scheme, "address": address and str(address), "port": port}
+    return {key: value for key, value in keys.items() if value} | ({} if is_tcp else {"path": path})
+
+
+def parse_disks(argument: str, nodes: Sequence[str]) -> dict[str, str]:
+    """Return each node's disk, given either one path for all nodes or a list of NODE=PATH."""
+    if argument.startswith("/") and "," not in argument:
+        return dict.fromkeys(nodes, argument)
+    pairs = [item.partition("=")[::2] for item in argument.split(",")]
+    if sorted(node for node, _ in pairs) != sorted(nodes) or not all(disk[:1] == "/" for _, disk in pairs):
+        raise StepError(
+            f"--mirror {argument} does not name one disk for each node",
+            "use one absolute path for all nodes, or --mirror "
+            + ",".join(f"{node}=/dev/disk/by-id/DISK" for node in nodes),
+            exits.USAGE,
+        )
+    return {node: dict(pairs)[node] for node in nodes}
+
+
+def _invalid_check(url: str) -> StepError:
+    return StepError(
+        f"--check {url} is not a valid health check",
+        "use http://:PORT/PATH, https://:PORT/PATH or tcp://:PORT",
+        exits.USAGE,
+    )
+
+
+def _table(comment: str, path: tuple[str, ...], keys: Mapping[str, object]) -> str:
+    lines = [f"{key} = {_literal(value)}" for key, value in keys.items() if value not in (None, [])]
+    return "\n".join(["", f"# {comment}", f"[{show_key(path)}]", *lines, ""])
+
+
+def _literal(value: object) -> str:
+    if isinstance(value, dict):
+        return "{ " + ", ".join(f"{key} = {_literal(item)}" for key, item in value.items()) + " }"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(_literal, value)) + "]"
+    return str(value).lower() if isinstance(value, int) else quoted(str(value))

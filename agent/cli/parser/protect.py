@@ -1,0 +1,79 @@
+"""Parser of `kage protect`, which adds a systemd service or a database to the running cluster."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, BooleanOptionalAction
+
+from agent.cli.parser.builder import CommandGroup, add_state_dir, add_timeout
+from agent.cli.parser.guided import add_plan_options
+from agent.cli.parser.values import address
+
+
+def _protect(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "protect",
+        "guided.protect.command:protect",
+        "make a systemd service or a database on this node highly available",
+    )
+    parser.add_argument(
+        "service",
+        metavar="SERVICE",
+        help="a systemd unit such as app.service, or postgresql, mariadb or mysql",
+    )
+    parser.add_argument(
+        "--check",
+        metavar="URL",
+        help="the unit's health check: http://:PORT/PATH, https://:PORT/PATH or tcp://:PORT",
+    )
+    parser.add_argument(
+        "--hierarchy",
+        metavar="NAME",
+        help=(
+            "the hierarchy to create, or an existing one for a unit to "
+            "join (default: named after the service)"
+        ),
+    )
+    _add_address_options(parser)
+    parser.add_argument(
+        "--mirror",
+        metavar="DISK",
+        help="move the database to a new mirror on this blank disk of every node, or on NODE=DISK,NODE=DISK",
+    )
+    parser.add_argument(
+        "--erase-unrecognised",
+        metavar="NODE,…",
+        help=(
+            "with --mirror, erase these nodes' disks if their content is "
+            "unrecognised, as on new encrypted volumes"
+        ),
+    )
+    parser.add_argument(
+        "--standby",
+        action="store_true",
+        help="only prepare this node as a standby: stop and disable its own instance of the service",
+    )
+    add_plan_options(parser)
+    add_timeout(parser, "10min")
+    add_state_dir(parser)
+
+
+def _add_address_options(parser: ArgumentParser) -> None:
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument(
+        "--vip",
+        type=address,
+        metavar="ADDRESS",
+        help="the virtual IP address (default: the one given to `kage init`)",
+    )
+    choice.add_argument("--no-vip", action="store_true", help="add no virtual IP address")
+    parser.add_argument(
+        "--route",
+        action=BooleanOptionalAction,
+        help=(
+            "whether to add a VPC route to the virtual IP address (default: "
+            "yes if the cluster is set up for AWS)"
+        ),
+    )
+
+
+SUBCOMMANDS = (_protect,)

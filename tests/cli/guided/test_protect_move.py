@@ -1,0 +1,227 @@
+"""Tests that the move of a database's files loses nothing, wherever it is interrupted."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from agent.cli.guided.protect import host, tree_copy
+from agent.cli.guided.protect.cluster import RejectedError
+from agent.cli.guided.protect.engines import Server, move_postgresql_config
+from agent.cli.guided.protect.move import Move, load_record
+from agent.cli.guided.protect.tree_copy import TreeCopy
+from agent.cli.guided.steps import StepError
+
+
+class KilledError(BaseException):
+    """Stands for SIGKILL. Once it has been raised, no further program runs."""
+
+
+def contents(root: Path) -> dict[Path, object]:
+    return {
+        path.relative_to(root): (
+            path.lstat().st_mode,
+            path.readlink() if path.is_symlink() else path.is_file() and path.read_bytes(),
+        )
+        for path in root.rglob("*")
+    }
+
+
+class Database:
+    """A fake server, which commits a row whenever a program runs while it is up."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.data, self.rows, self.is_up, self.is_active = folder / "main", 0, True, False
+        (self.data / "global").mkdir(parents=True)
+        (self.data / "global/pg_control").write_text("control")
+        (folder / "mirror").mkdir()
+        server = Server(
+            kit="postgresql",
+            unit="db.service",
+            data=str(self.data),
+            config=None,
+            port=1,
+            listens_everywhere=True,
+        )
+        self.move = Move(server=server, target=folder / "mirror/data", record=folder / "record.json")
+        self.calls_left = float("inf")
+        self._commit()
+        monkeypatch.setattr(host, "run", self._run)
+
+    def start(self) -> None:
+        self.is_up = self.move.essential.exists()
+        self._commit()
+
+    def run_move(self, activate: Callable[[], None] | None = None) -> None:
+        self.move.run(
+            adapt=lambda _: None,
+            verify=lambda _: self._commit(),
+            activate=activate or self._activate,
+            on_progress=lambda _: None,
+        )
+
+    def _activate(self) -> None:
+        self._run("apply")
+        self.is_active = True
+
+    def _commit(self) -> None:
+        if self.is_up:
+            self.rows += 1
+            (self.data / "rows").write_text(str(self.rows))
+
+    def _run(self, *argv: str) -> str:
+        self.calls_left -= 1
+        if self.calls_left < 0:
+            raise KilledError
+        self._commit()
+        if "stop" in argv:
+            self.is_up = False
+        elif "start" in argv:
+            self.start()
+        return ""
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_move_that_is_killed_at_any_step_is_completed_by_the_next_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_restarted: bool
+) -> None:
+    for calls in count():
+        database = Database(tmp_path / str(calls), monkeypatch)
+        database.calls_left = calls
+        with suppress(KilledError):
+            database.run_move()
+        was_killed = not database.is_active
+        assert not (database.move.essential.exists() and database.move.target.exists())
+        if was_killed:
+            database.calls_left = float("inf")
+            if is_restarted:
+                database.start()
+            database.run_move()
+        assert (database.is_active, database.is_up) == (True, False)
+        assert load_record(database.move.record) == database.move.server
+        for directory in (database.move.target, database.data):
+            assert (directory / "rows").read_text() == str(database.rows)
+        if not was_killed:
+            break
+    assert calls > 4
+
+
+def test_rejected_change_puts_the_original_back_in_service(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject() -> None:
+        raise RejectedError("no quorum")
+
+    database = Database(tmp_path, monkeypatch)
+    with pytest.raises(RejectedError):
+        database.run_move(reject)
+    assert database.is_up
+    database.run_move()
+    assert (database.move.target / "rows").read_text() == str(database.rows)
+
+
+def test_failed_copy_starts_the_original_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fill_disk(_: TreeCopy) -> None:
+        raise OSError("No space left on device")
+
+    database = Database(tmp_path, monkeypatch)
+    monkeypatch.setattr(TreeCopy, "copy_idle", fill_disk)
+    with pytest.raises(OSError, match="No space"):
+        database.run_move()
+    assert (database.is_up, database.is_active) == (True, False)
+
+
+def test_completed_copy_is_not_overwritten_after_the_original_was_reinstated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database = Database(tmp_path, monkeypatch)
+    database.run_move()
+    moved = contents(database.move.target)
+    database.move.retired.rename(database.move.essential)
+    database.start()
+    with pytest.raises(StepError, match="left from an earlier move"):
+        database.run_move()
+    assert (contents(database.move.target), database.is_up) == (moved, True)
+
+
+def scramble(root: Path, chance: random.Random) -> None:
+    """Create, rewrite, replace and delete random entries of a tree."""
+    for _ in range(12):
+        directories = [root, *(path for path in sorted(root.rglob("*")) if path.is_dir())]
+        path, kind = chance.choice(directories) / chance.choice("abcd"), chance.randrange(5)
+        if path.is_dir():
+            shutil.rmtree(path)
+        elif kind or path.is_symlink():
+            path.unlink(missing_ok=True)
+        if kind < 2:
+            path.write_bytes(chance.randbytes(8))
+            path.chmod(chance.choice((0o600, 0o640)))
+        elif kind == 2:
+            path.mkdir()
+        elif kind == 3:
+            path.symlink_to("missing")
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_second_pass_yields_an_exact_copy(tmp_path: Path, seed: int) -> None:
+    chance, source, target = random.Random(seed), tmp_path / "source", tmp_path / "target"
+    for root in (source, target):
+        root.mkdir()
+        scramble(root, chance)
+    copy = TreeCopy(source, target, lambda _: None)
+    copy.copy_live()
+    scramble(source, chance)
+    scramble(target, chance)
+    copy.copy_idle()
+    assert contents(target) == contents(source)
+
+
+def test_second_pass_skips_only_unchanged_files_that_are_not_mapped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = tmp_path / "source"
+    source.mkdir()
+    for name in ("cold", "hot", "mapped"):
+        (source / name).write_text(name)
+    monkeypatch.setattr(tree_copy, "TIMESTAMP_MARGIN_NS", -1_000_000_000)
+    copy, copied, copy_file = (
+        TreeCopy(source, tmp_path / "target", lambda _: None),
+        set[str](),
+        shutil.copyfile,
+    )
+
+    def record(old: Path, new: Path, **_: bool) -> None:
+        copied.add(old.name)
+        copy_file(old, new)
+
+    copy.copy_live([source / "mapped"])
+    (source / "hot").write_text("changed")
+    monkeypatch.setattr(shutil, "copyfile", record)
+    copy.copy_idle()
+    assert copied == {"hot", "mapped"}
+
+
+def test_postgresql_configuration_stops_referring_to_the_old_directories(tmp_path: Path) -> None:
+    data, etc, copy = (tmp_path / name for name in ("data", "etc", "copy"))
+    for directory in (data, etc / "conf.d", copy):
+        directory.mkdir(parents=True)
+    for name in ("conf.d/tuning.conf", "pg_hba.conf", "start.conf"):
+        (etc / name).write_text(name)
+    kept = ["ident_file = '/etc/shared/pg_ident.conf'", "include_dir = 'conf.d'"]
+    settings = [f"data_directory = '{data}'", f"hba_file = '{etc}/pg_hba.conf'", *kept]
+    (etc / "postgresql.conf").write_text("\n".join(settings))
+    config = str(etc / "postgresql.conf")
+    server = Server(
+        kit="postgresql", unit="", data=str(data), config=config, port=1, listens_everywhere=False
+    )
+    for _ in range(2):
+        move_postgresql_config(server, copy, listen_everywhere=True)
+    lines = [line.partition("#")[0].strip() for line in (copy / "postgresql.conf").read_text().splitlines()]
+    assert list(filter(None, lines)) == [*kept, "listen_addresses = '*'"]
+    assert set(map(str, contents(copy))) == {"conf.d", "conf.d/tuning.conf", "pg_hba.conf", "postgresql.conf"}

@@ -1,0 +1,112 @@
+"""Tests `kage protect UNIT` on two hosts with systemd, whose service is already running."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from collections.abc import Iterator
+
+import pytest
+
+from tests.machines.machine import wait_until
+from tests.support.capabilities import SYSTEMD, require
+from tests.systemd.applications import CURL, WEB_SERVER
+from tests.systemd.systemd_container import TIMEOUT_S
+from tests.systemd.unit_cluster import CLUSTER_TABLES, Cluster
+
+VIP = "10.1.0.10"
+UNIT = "[Service]\nExecStart={}\n[Install]\nWantedBy=multi-user.target"
+FILES = {
+    "/srv/app/server": WEB_SERVER.replace("PLACE", "/srv/app").replace("PORT", "8000"),
+    "/etc/systemd/system/app.service": UNIT.format("/srv/app/server"),
+    "/srv/worker/worker.service": UNIT.format("/bin/sleep infinity"),
+}
+CONFIG = CLUSTER_TABLES.replace('"20s"', '"6s"') + f"\n# Virtual IP for `kage protect`: {VIP}\n"
+PROTECT_APP = "app.service --check http://:8000/"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Provide a cluster without hierarchies. app.service is enabled and running on both nodes."""
+    require(SYSTEMD)
+    started = Cluster(tmp_path_factory.mktemp("protect"), CONFIG, FILES)
+    try:
+        started.start()
+        for box in started.boxes.values():
+            box.run("systemctl", "enable", "--now", "app.service")
+        wait_until(
+            lambda: '"alive"' in started.boxes["db-01"].run("kage", "nodes", "--json"), TIMEOUT_S, "up"
+        )
+        yield started
+    finally:
+        started.stop()
+
+
+def protect(cluster: Cluster, arguments: str, *, node: str = "db-01", code: int = 0) -> str:
+    """Run `kage protect`, assert its exit code, and return all of its output."""
+    output = cluster.boxes[node].run("sh", "-c", f"kage protect {arguments} 2>&1; echo $?")
+    text, _, actual = output.rpartition("\n")
+    print(f"$ kage protect {arguments}\n{text}")
+    assert actual == str(code), output
+    return text
+
+
+def hierarchies(cluster: Cluster) -> dict[str, dict[str, dict[str, object]]]:
+    text = cluster.boxes["db-02"].run("cat", "/etc/kagemusha/cluster.toml")
+    return dict(tomllib.loads(text).get("hierarchy", {}))
+
+
+def test_running_unit_is_adopted_without_restart_once_the_standby_is_prepared(cluster: Cluster) -> None:
+    active, standby = cluster.boxes.values()
+    pid = active.unit_property("app.service", "MainPID")
+    refusal = protect(cluster, f"{PROTECT_APP} --yes", code=1)
+    assert "on db-02, run `sudo kage protect app.service --standby`" in refusal
+    protect(cluster, "app.service --standby --yes", node="db-02")
+    assert standby.unit_property("app.service", "ActiveState") == "inactive"
+    assert "127.0.0.1:8001" in protect(cluster, "app.service --check http://:8001/ --yes", code=1)
+    assert "is not replicated" in protect(cluster, f"{PROTECT_APP} --dry-run")
+    assert (hierarchies(cluster), active.unit_property("app.service", "UnitFileState")) == ({}, "enabled")
+
+    result = f"app is healthy on db-01 at {VIP}; db-02 is ready. Test it: kage switchover app"
+    assert protect(cluster, f"{PROTECT_APP} --yes").endswith(result)
+    assert active.unit_property("app.service", "MainPID") == pid
+    assert active.unit_property("app.service", "UnitFileState") == "disabled"
+    plan, report = map(json.loads, protect(cluster, f"{PROTECT_APP} --json").splitlines())
+    assert all(step["done"] for step in plan["steps"])
+    assert (report["ready"], report["text"]) == (True, result)
+
+
+@pytest.mark.long
+def test_second_service_joins_the_hierarchy_and_moves_with_it(cluster: Cluster) -> None:
+    active, standby = cluster.boxes.values()
+    protect(cluster, "app.service --standby --yes", node="db-02")
+    protect(cluster, f"{PROTECT_APP} --yes")
+    assert "db-01 is the active node of app" in protect(cluster, "app --standby --yes", code=1)
+    assert "worker.service does not exist on db-01" in protect(cluster, "worker --yes", code=1)
+    active.run("systemctl", "enable", "--now", "/srv/worker/worker.service")
+    pid = active.unit_property("worker.service", "MainPID")
+    assert "--hierarchy app" in protect(cluster, "worker --yes", code=2)
+    missing = protect(cluster, "worker --hierarchy app --yes", code=1)
+    assert "db-02: worker-service: the unit worker.service does not exist" in missing
+    standby.run("systemctl", "link", "/srv/worker/worker.service")
+    protect(cluster, "worker --hierarchy app --yes")
+    assert active.unit_property("worker.service", "MainPID") == pid
+
+    active.run("kage", "switchover", "app")
+    assert standby.run("sh", "-c", f"{CURL} http://{VIP}:8000/") == "it serves"
+    assert standby.unit_property("worker.service", "ActiveState") == "active"
+    assert active.unit_property("worker.service", "ActiveState") == "inactive"
+
+
+@pytest.mark.long
+def test_unit_that_runs_on_both_nodes_keeps_running_where_the_command_is_run(cluster: Cluster) -> None:
+    for box in cluster.boxes.values():
+        box.path("/etc/systemd/system/twin.service").write_text(UNIT.format("/bin/sleep infinity"))
+        box.run("systemctl", "start", "twin.service")
+    pid = cluster.boxes["db-02"].unit_property("twin.service", "MainPID")
+    report = protect(cluster, "twin --no-vip --yes", node="db-02", code=1)
+    assert "twin is healthy on db-02; db-01 is not ready." in report
+    assert "on db-01, run `sudo kage protect twin.service --standby`" in report
+    protect(cluster, "twin --standby --yes")
+    assert "db-01 is ready" in protect(cluster, "twin --no-vip --yes", node="db-02")
+    assert cluster.boxes["db-02"].unit_property("twin.service", "MainPID") == pid
