@@ -179,7 +179,7 @@ def _print_next_steps(cluster: NewCluster, config: Config, options: Namespace) -
 
 
 def _aws_setup_command(cluster: NewCluster) -> str:
-    addresses = [*cluster.nodes.values(), *(cluster.witnesses or {}).values()]
-    command = f"kage aws setup {cluster.name} --nodes {','.join(map(str, addresses))}"
+    command = f"kage aws setup {cluster.name} --nodes {','.join(map(str, cluster.nodes.values()))}"
+    command += "".join(f" --witness {address}" for address in (cluster.witnesses or {}).values())
     command += f" --vip {cluster.vip}" if cluster.vip is not None else ""
-    return command + (f" --cluster-port {cluster.port}" if cluster.port != CLUSTER_PORT else "")
+    return command + (f" --port {cluster.port}" if cluster.port != CLUSTER_PORT else "")

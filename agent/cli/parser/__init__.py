@@ -23,7 +23,6 @@ from agent.cli.parser import (
     admin,
     demo,
     guided,
-    guided_aws,
     lab,
     mirrors,
     operate,
@@ -46,7 +45,7 @@ __all__ = [
     "suggest",
 ]
 
-COMMAND_MODULES = (show, plan, operate, mirrors, guided, protect, guided_aws, setup, admin, lab, demo)
+COMMAND_MODULES = (show, plan, operate, mirrors, guided, protect, setup, admin, lab, demo)
 
 # argparse searches the disk for translations of the same three texts for every subcommand. Caching the
 # lookups halves the time needed to build the parser.

@@ -71,6 +71,70 @@ def _init(commands: CommandGroup) -> None:
     add_plan_options(parser)
 
 
+def _aws(commands: CommandGroup) -> None:
+    group = commands.add("aws", "guided.aws.setup:set_up", "prepare an AWS account for a cluster")
+    parser = commands.add_actions(group).add(
+        "setup",
+        "guided.aws.setup:set_up",
+        "add a cluster's arbiter, IAM policy and network settings to an AWS account; run this with an "
+        "administrator's credentials",
+    )
+    parser.add_argument(
+        "name", type=values.cluster_name, metavar="CLUSTER", help="the cluster's name, as in `kage init`"
+    )
+    parser.add_argument(
+        "--nodes",
+        type=values.addresses,
+        action="extend",
+        required=True,
+        metavar="ADDRESS,ADDRESS",
+        help="the private addresses of the nodes, by which their EC2 instances are found",
+    )
+    parser.add_argument(
+        "--vip",
+        type=values.address,
+        metavar="ADDRESS",
+        help="the virtual IP, which must be outside the VPC's CIDR blocks",
+    )
+    parser.add_argument(
+        "--witness",
+        type=values.addresses,
+        action="extend",
+        default=[],
+        metavar="ADDRESS",
+        help="the private address of a witness, if `kage init` was given one",
+    )
+    parser.add_argument(
+        "--route-tables",
+        type=lambda text: [table.strip() for table in text.split(",")],
+        action="extend",
+        default=[],
+        metavar="ID,ID",
+        help="the route tables of the clients' subnets (default: all that the VPC uses)",
+    )
+    parser.add_argument(
+        "--port",
+        type=values.port,
+        default=7400,
+        metavar="PORT",
+        help="the port between the nodes, as in `kage init` (default: %(default)s)",
+    )
+    parser.add_argument("--vpc", metavar="ID", help="the nodes' VPC, if several VPCs have their addresses")
+    parser.add_argument(
+        "--region",
+        type=values.region,
+        metavar="REGION",
+        help="the nodes' region (default: as for the AWS CLI)",
+    )
+    parser.add_argument("--profile", metavar="PROFILE", help="the AWS profile (default: as for the AWS CLI)")
+    parser.add_argument(
+        "--print-commands",
+        action="store_true",
+        help="print the equivalent AWS CLI commands, without changing anything",
+    )
+    add_plan_options(parser)
+
+
 def _join(commands: CommandGroup) -> None:
     parser = commands.add(
         "join", "guided.join:join", "join a cluster with an invitation from `kage init` or `kage node invite`"
@@ -103,4 +167,4 @@ def _add_no_start(parser: ArgumentParser) -> None:
     )
 
 
-SUBCOMMANDS: tuple[Callable[[CommandGroup], None], ...] = (_init, _join)
+SUBCOMMANDS: tuple[Callable[[CommandGroup], None], ...] = (_init, _aws, _join)

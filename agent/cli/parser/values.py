@@ -103,6 +103,20 @@ def address(text: str) -> IPv4Address | IPv6Address:
     return parsed
 
 
+def addresses(text: str) -> list[IPv4Address | IPv6Address]:
+    """Parse a comma-separated list of IP addresses."""
+    return [address(part) for part in text.split(",")]
+
+
+def cluster_name(text: str) -> str:
+    """Validate the name of a cluster."""
+    if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", text):
+        return text
+    raise ArgumentTypeError(
+        f'invalid cluster name "{text}": expected at most 63 letters, digits, "-", "_" or "."'
+    )
+
+
 def named_address(text: str) -> tuple[str, IPv4Address | IPv6Address]:
     """Parse `[NAME=]ADDRESS` into a node name, which is "" if it is omitted, and an IP address."""
     name, _, rest = text.rpartition("=")
