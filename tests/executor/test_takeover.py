@@ -31,6 +31,7 @@ from recovery_kits.filesystem.identity import source_identity
 from recovery_kits.filesystem.mounts import Mount
 from recovery_kits.registry import kits
 from tests.kits.fakes import ScriptedRunner
+from tests.support.capabilities import needs, program
 from tests.support.small_cluster import SCRIPT, cluster_toml
 
 DB, USER = Tag("db"), pwd.getpwuid(os.geteuid()).pw_name
@@ -152,6 +153,7 @@ def test_standby_may_lack_the_database_only_if_a_dependency_brings_it(
     assert [finding.problem for finding in found] == problems
 
 
+@needs(program("openssl"))
 def test_private_key_must_be_private_and_match_its_certificate(tmp_path: Path) -> None:
     def problems(key: str) -> list[str]:
         needed = NeededFile(

@@ -23,6 +23,7 @@ from agent.cli.parser import build_parser
 from agent.cli.parser.introspection import iter_subcommands
 from agent.cli.tools import completion
 from tests.api.fake_agent import FakeAgent
+from tests.support.capabilities import program, require
 
 TIMEOUT_S = 20.0
 
@@ -151,6 +152,7 @@ class Zsh:
 
 @pytest.fixture
 def zsh(tmp_path: Path, agent: FakeAgent, socket_path: Path) -> Iterator[Zsh]:
+    require(program("zsh"))
     shell = Zsh(tmp_path, socket_path)
     yield shell
     shell.close()

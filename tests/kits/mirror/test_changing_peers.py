@@ -27,6 +27,7 @@ from tests.kits.mirror.legs import DiskLeg, Image
 from tests.kits.mirror.nbd_servers import NbdSandbox
 from tests.kits.mirror.relay.helpers import CLUSTER_KEY, NODE_CREDENTIALS
 from tests.kits.mirror.server.helpers import TIMEOUT_S, known_processes, wait_for_processes
+from tests.support.capabilities import needs, program
 from tests.support.waiting import on_loop, until
 
 SOURCE, THIRD = "127.0.0.1", "127.0.0.3"
@@ -157,6 +158,7 @@ async def test_withdraw_serves_source_until_disconnect_then_stops_server(
     assert await known_processes(standby.place, standby.leg) == []
 
 
+@needs(program("ss"))
 @on_loop
 async def test_server_enables_tcp_keepalive_on_client_connection(standby: Standby) -> None:
     """Without TCP keepalive, the server of a node that was removed from the mirror would wait forever for a
