@@ -2,7 +2,7 @@
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-vpc demo-loopback demo-lab test test-slow test-lab test-mysql test-long test-fresh lab providers mysql terraform lint bench soak \
-	simulate search mutants docs reference packages audit release setup lock clean
+	ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
 SEEDS ?= 2000
@@ -44,20 +44,23 @@ BESIDE := nice -n 15 $(PYTEST) --durations 10 --timeout 1800 --numprocesses $$(n
 GUESTS := tests/lab tests/terraform
 IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS))
 
-test: setup-lint+test$(if $(ONLY),+slow) lint $(if $(findstring tests/lab,$(ONLY)),lab) ## Run lint, type checks and the quick tests (select with ONLY="tests/core -k lost")
+test: setup-lint+test$(if $(ONLY),+slow) $(if $(ONLY),lint,ruff) $(if $(findstring tests/lab,$(ONLY)),lab) ## Run lint, type checks and the quick tests (select with ONLY="tests/core -k lost")
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
-	$(call suite,quick)
+	$(call suite,quick,nice -n 15 $(PYTHON) -m mypy)
 endif
 
 test-slow: setup-test+slow ## Test the packages, the console in a browser, real servers and more clusters
-	$(call suite,slow)
+	$(call suite,slow,true)
 
-# Run one suite. Its CPU-bound tests run in the background while the others, which mostly wait, run in the foreground.
+# Run the suite $(1). Its CPU-bound tests and the command $(2) run in the background while the other tests, which
+# mostly wait, run in the foreground.
 define suite
 	@status=0; mkdir -p build; \
-	$(BESIDE) -m "$(1) and cpu_bound" tests/core tests/scenarios tests/simulation >build/$@.log 2>&1 & \
+	{ $(2) || status=1; \
+	  $(BESIDE) -m "$(1) and cpu_bound" tests/core tests/scenarios tests/simulation && exit $$status; \
+	} >build/$@.log 2>&1 & \
 	$(BY_TEST) -m "$(1) and not cpu_bound" $(IN_PROCESS) || status=1; \
 	$(BY_FILE) -m $(1) tests/cluster || status=1; \
 	wait $$! || status=1; cat build/$@.log; \
@@ -102,10 +105,12 @@ mysql: ## Fetch MySQL 8.0 and 8.4 from conda-forge (600 MB)
 terraform: setup-terraform ## Test the Terraform modules, and scan them with checkov
 	KAGE_CHECKOV=1 $(PYTEST) -m lab tests/terraform
 
-lint: setup-lint ## Check formatting, lint rules and types
+lint: ruff ## Check formatting, lint rules and types
+	$(PYTHON) -m mypy
+
+ruff: setup-lint
 	$(PYTHON) -m ruff format --check .
 	$(PYTHON) -m ruff check .
-	$(PYTHON) -m mypy
 
 bench: setup-bench ## Measure outages, cost and route changes
 	$(PYTHON) -m tests.bench

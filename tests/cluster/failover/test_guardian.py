@@ -24,7 +24,7 @@ from tests.machines.lab import NODES
 from tests.machines.leaks import HostState
 from tests.support.messages import english
 
-pytestmark = [pytest.mark.start_first, pytest.mark.quick, pytest.mark.cluster]
+pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 FREEZE_MS = 30_000
 
 

@@ -15,7 +15,7 @@ from tests.machines.lab import HIERARCHY, WITHOUT_QUORUM
 from tests.machines.network import Fault
 from tests.support.capabilities import ROOT, installed, require
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 MOVES = ("peer-lost", "ownership-sought", "failover-begun", "move-begun")
 NETWORKD = Path("/lib/systemd/systemd-networkd")
