@@ -17,6 +17,7 @@ import pytest
 
 from agent.api.transport.tokens import Role
 from tests.console.conftest import Node
+from tests.support.capabilities import program, require
 
 PAGE_TIMEOUT_S = 90
 CHECK_ALL = os.environ.get("KAGE_PAGES") == "all"
@@ -34,12 +35,10 @@ def launch_browser() -> Iterator[Any]:
     The sandbox is disabled because a container may lack the privileges for it. The tests open only the
     consoles.
     """
-    program = shutil.which("chromium")
-    if program is None:
-        pytest.skip("Debian's chromium is not installed")
+    require(program("chromium"))
     playwright = pytest.importorskip("playwright.sync_api")
     with playwright.sync_playwright() as running:
-        browser = running.chromium.launch(executable_path=program, args=["--no-sandbox"])
+        browser = running.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
         yield browser
         browser.close()
 

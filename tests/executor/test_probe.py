@@ -24,6 +24,7 @@ from agent.executor.http_response import (
 from agent.executor.probe import Probe
 from agent.process.runner import Runner
 from recovery_kits.contract import Aws, Check, Run, Tools
+from tests.support.capabilities import needs, program
 from tests.support.health_server import health_server, response
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop
@@ -89,6 +90,7 @@ async def test_request_has_configured_path_host_and_body() -> None:
     assert request.endswith("Content-Length: 5\r\n\r\npïng".encode())
 
 
+@needs(program("openssl"))
 @on_loop
 async def test_https_verifies_certificate_only_with_authority(tmp_path: Path) -> None:
     certificate, key = tmp_path / "server.pem", tmp_path / "server.key"

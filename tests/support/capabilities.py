@@ -166,7 +166,7 @@ MOUNTS = Requirement(
 NAMESPACES = Requirement(
     "network namespaces",
     _probe_namespaces,
-    *map(program, ("unshare", "nsenter", "ip", "nft", "perl", "hostname")),
+    *map(program, ("unshare", "nsenter", "ip", "nft", "kill", "perl", "hostname")),
 )
 USER_NAMESPACES = Requirement("unprivileged user namespaces", _probe_user_namespaces)
 LOOP_DEVICES = Requirement("loop devices", lambda: _attempt("losetup", "--find"), MOUNTS)

@@ -12,8 +12,10 @@ import pytest
 from agent.cli import exits
 from agent.cli.main import main
 from recovery_kits.registry import BUILT_IN
+from tests.support.capabilities import OCF_AGENTS, needs
 
 
+@needs(OCF_AGENTS)
 def test_kit_list_includes_built_in_kits_and_installed_ocf_agents(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["kit", "list", "--json"]) == exits.OK
     names = {each["name"] for each in json.loads(capsys.readouterr().out)}
@@ -36,6 +38,7 @@ def test_kit_show_prints_parameters_and_example(kind: str, capsys: pytest.Captur
     assert any(each["kit"] == kind and known & each.keys() for each in resources)
 
 
+@needs(OCF_AGENTS)
 def test_kit_show_prints_ocf_metadata_and_example_toml(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
