@@ -1839,7 +1839,7 @@ NAMES = {
     },
     "recovery_kits.haproxy.configuration": {
         "ProxyPlace": "ProxyInstance",
-        "REPLACED_ENDS_S": "OLD_WORKER_TIMEOUT_S",
+        "REPLACED_ENDS_S": "recovery_kits.haproxy.parameters:OLD_WORKER_TIMEOUT_S",
         "write": "render_config",
     },
     "recovery_kits.haproxy.discovery": {

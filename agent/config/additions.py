@@ -22,11 +22,14 @@ NEW_KITS: Mapping[str, int] = {
 NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "cluster": {"forced": 3},
     "hierarchy.*": {"unverified_paths": 3, "waits_for": 3, "avoid": 3},
+    "kit haproxy": {"reload_grace": 3},
     "pool.*": {"vpcs": 3},
     "resource": {"health-check": 3},
 }
 # The kinds that the `notices` key of a destination can name.
 NEW_NOTICE_KINDS: Mapping[str, int] = {
+    "certificate-expiring": 3,
+    "certificate-rejected": 3,
     "config-missed": 3,
     "members-excluded": 3,
     "node-removed": 3,

@@ -250,6 +250,8 @@ class Kind(Enum):
     CLASS_LATE = "class-late"
     CLASS_IN_TIME = "class-in-time"
     MEMBERS_EXCLUDED = "members-excluded"
+    CERTIFICATE_REJECTED = "certificate-rejected"
+    CERTIFICATE_EXPIRING = "certificate-expiring"
     POOL_CHANGED = "pool-changed"
     POOL_SHORT = "pool-short"
     WORKER_LOST = "worker-lost"

@@ -203,7 +203,14 @@ class KitFactory:
         else:
             severity = (
                 Severity.WARNING
-                if event in {"member-down", "class-late", "members-excluded"}
+                if event
+                in {
+                    "member-down",
+                    "class-late",
+                    "members-excluded",
+                    "certificate-rejected",
+                    "certificate-expiring",
+                }
                 else Severity.INFO
             )
             self._emit(Kind(event), severity, text, tag)

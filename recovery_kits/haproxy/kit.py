@@ -4,8 +4,7 @@ Invariants:
 - A takeover does not have to start HAProxy. On a standby it already runs and checks its backends, with its
   ports closed.
 - `remove` returns only when all ports are closed. If that cannot be confirmed, HAProxy is killed.
-- A change to the configuration or to a certificate reloads HAProxy, and the old worker processes have one
-  minute to finish their connections. A configuration that HAProxy rejects is not applied.
+- No change closes a connection before `reload_grace` has elapsed. See `updates.updater`.
 - Unhealthy backends are not a failure of the load balancer, because a failover would not repair them.
 """
 
@@ -15,7 +14,6 @@ import asyncio
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any
 
@@ -37,17 +35,16 @@ from recovery_kits.haproxy.configuration import ProxyInstance, render_config
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.proxy import PROGRAM, Proxy
 from recovery_kits.haproxy.runtime_state import VERBS, ServedPools
-from recovery_kits.haproxy.setup import ProxySetup, build_setup, referenced_files
+from recovery_kits.haproxy.setup import referenced_files
+from recovery_kits.haproxy.updates.updater import ProxyUpdater
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
 POLL_INTERVAL_S = (
     1.0  # Interval between polls of the backends' states and of changed certificates or error pages.
 )
-RESPONSE_TIMEOUT_S = (
-    2.0  # HAProxy is killed if it takes longer to respond while its ports are being switched.
-)
-# The configuration is passed on stdin, so that the check does not depend on a disk that could hang.
-_CHECK_CONFIG_SCRIPT = f'printf %s "$1" | {PROGRAM} -c -L "$2" -f /dev/stdin'
+# HAProxy is killed if it takes longer to respond while its ports are being switched. A quick check waits
+# twice as long.
+RESPONSE_TIMEOUT_S = 2.0
 _ALERT = re.compile(r"^\[ALERT\]\s+\(\d+\) : (?:config : )?(?:parsing \[.*?\] ?: )?(.*)$", re.MULTILINE)
 
 
@@ -58,6 +55,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
     brings, looks_at = (), ()
     summary = "an HAProxy load balancer in front of a pool of backends"
     Parameters = HaproxyParameters
+    default_check_interval_ms = 5_000  # A frozen HAProxy is then replaced within 15 s.
 
     def __init__(self, parameters: HaproxyParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -68,6 +66,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
         )
         self._proxy = Proxy(self._instance, parameters.listen, tools)
         self._pools = ServedPools(parameters.pool, self._instance, self._proxy, tools)
+        self._updater = ProxyUpdater(parameters, self._instance, self._proxy, tools)
 
     @classmethod
     def touches(cls, parameters: HaproxyParameters) -> tuple[Thing, ...]:
@@ -104,10 +103,10 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
         Raise `WorksInPart` if HAProxy serves clients but could not load the current configuration.
         """
-        await self._kill_if_hung()
+        await self._kill_if_hung("restore")
         config_error = None
         try:
-            await self._start_or_reload("restore")
+            await self._update("restore")
         except KitError as error:
             config_error = error  # HAProxy may still be running with its previous configuration.
         try:
@@ -133,6 +132,8 @@ class HaproxyKit(Kit[HaproxyParameters]):
                 self.tools.report_forced_stop(
                     "HAProxy did not confirm that its ports were closed, so it was killed"
                 )
+        else:
+            await self._kill_old_workers()
         try:
             await self._proxy.drop_clients()
         except (CommandFailed, OSError) as error:
@@ -146,10 +147,10 @@ class HaproxyKit(Kit[HaproxyParameters]):
     async def quick_check(self) -> Check:
         """Check that HAProxy responds on its admin socket and listens on all configured ports.
 
-        This method has no timeout of its own. The agent detects a hung HAProxy through the check timeout.
+        An HAProxy that does not respond has failed, even if the agent's check timeout is longer.
         """
         try:
-            if await self._proxy.running_fingerprint() is None:
+            if not await self._is_running():
                 return Check.failed("HAProxy is not running")
         except OSError as error:
             health = Check.unknown if is_resource_exhaustion(error) else Check.failed
@@ -173,29 +174,33 @@ class HaproxyKit(Kit[HaproxyParameters]):
     async def attend(self) -> None:
         """Keep the active HAProxy up to date until cancelled.
 
-        Each iteration discovers and polls the backends, completes the Auto Scaling lifecycle hooks of drained
-        instances, and reloads HAProxy if its configuration, certificates or error pages have changed.
+        Each iteration discovers the backends, applies changes to HAProxy, polls the backends, and completes
+        the Auto Scaling lifecycle hooks of drained instances.
         """
         hooks = self._pools.hooks(self.parameters.lifecycle_hook)
         while True:
             await self._discover_backends("attend")
-            desired, running = await self._desired_and_running("attend")
-            if running is not None:  # If HAProxy has exited, the next quick check reports it.
-                with self._as_kit_error("attend"):
+            update_error = None
+            try:
+                await self._update("attend", may_start=False)
+            except KitError as error:
+                update_error = error  # The backends are still polled while HAProxy rejects a change.
+            with self._as_kit_error("attend"):
+                # If HAProxy has exited, the next quick check reports it.
+                if await self._proxy.running_fingerprint() is not None:
                     await self._pools.poll(emit_events=True)
                     await self._pools.complete_hooks(hooks)
-                # Reload last, so that the backends are still polled while HAProxy rejects the configuration.
-                if running != desired.fingerprint:
-                    await self._reload("attend", desired)
-                    continue  # Poll again immediately, because a reload loses the run-time settings.
+            if update_error is not None:
+                raise update_error
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def stand_by(self) -> None:
         """Keep HAProxy running and up to date on a standby node, with its ports closed, until cancelled."""
         may_be_open = True  # A previous call may have been cancelled before it closed the ports.
+        await self._kill_if_hung("stand-by")  # The agent calls this method again after a command timed out.
         while True:
             await self._discover_backends("stand-by")
-            may_be_open |= await self._start_or_reload("stand-by")
+            may_be_open |= await self._update("stand-by")
             if may_be_open and not await self._close_ports():
                 await self._kill("stand-by")
             else:
@@ -207,16 +212,18 @@ class HaproxyKit(Kit[HaproxyParameters]):
     async def withdraw(self) -> None:
         """Kill the standby HAProxy after the resource has been removed from this node's configuration."""
         await self._kill("withdraw")
+        await self._updater.delete_certificates()
 
     async def validate(self) -> list[Finding]:
-        """Check the HAProxy installation, the generated configuration, the lifecycle hook and discovery."""
+        """Check the HAProxy installation, configuration, certificates, lifecycle hook and discovery."""
         if find_program(PROGRAM) is None:
             return [Finding("HAProxy is not installed", "apt-get install haproxy")]
+        text = await asyncio.to_thread(
+            render_config, self.parameters, self._instance, fingerprint="none", with_files=False
+        )
         try:
-            await self._check_config(
-                "validate",
-                render_config(self.parameters, self._instance, fingerprint="none", with_files=False),
-            )
+            with self._as_kit_error("validate"):
+                await self._proxy.check_config(text.encode())
         except KitError as error:
             return [
                 Finding(
@@ -227,6 +234,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
             ]
         hooks = self._pools.hooks(self.parameters.lifecycle_hook).values()
         findings = [finding for hook in hooks for finding in await hook.findings()]
+        findings += await self._updater.certificate_findings()
         return [*findings, *await self._pools.discovery_findings()]
 
     async def reach(self) -> Mapping[str, bool]:
@@ -256,50 +264,40 @@ class HaproxyKit(Kit[HaproxyParameters]):
         files = await asyncio.to_thread(lambda: list(referenced_files(self.parameters)))
         return (Same("program", program), *(Same("file", str(file)) for file in files))
 
-    async def _start_or_reload(self, action: str) -> bool:
-        """Start or reload HAProxy unless it already runs with the current configuration.
-
-        Return True if HAProxy was started or reloaded, either of which opens its ports.
-        """
-        desired, running = await self._desired_and_running(action)
-        if running == desired.fingerprint:
-            return False
-        if running is not None:
-            await self._reload(action, desired)
-            return True
+    async def _update(self, action: str, *, may_start: bool = True) -> bool:
+        """Bring HAProxy up to date. Return True if it was started or reloaded, which opens its ports."""
         with self._as_kit_error(action):
-            await self._proxy.start(desired)
-        return True
+            rules = await asyncio.to_thread(self._pools.rule_states)
+            return await self._updater.update(await self._pools.resolved_pool(), rules, may_start=may_start)
 
     async def _discover_backends(self, action: str) -> None:
         with self._as_kit_error(action):
             await self._pools.discover_backends()
 
-    async def _desired_and_running(self, action: str) -> tuple[ProxySetup, str | None]:
-        """Return the desired HAProxy setup and the running one's fingerprint (None if HAProxy is down)."""
-        with self._as_kit_error(action):
-            secrets = self.tools.secrets(self.kind)
-            rules = await asyncio.to_thread(self._pools.rule_states)
-            # The resolved pool lists its backends instead of naming an Auto Scaling group, so it would fail
-            # validation together with `lifecycle_hook`. HAProxy's configuration does not use the hook.
-            resolved_pool = await self._pools.resolved_pool()
-            parameters = replace(self.parameters, pool=resolved_pool, lifecycle_hook=None)
-            desired = await asyncio.to_thread(build_setup, parameters, self._instance, secrets, rules)
-            return desired, await self._proxy.running_fingerprint()
+    async def _is_running(self) -> bool:
+        """Return whether HAProxy is running. Raise TimeoutError if it does not respond."""
+        query = asyncio.create_task(self._proxy.running_fingerprint())
+        try:
+            # There are two waits, so that a pause of the agent itself cannot use up all of the time.
+            for _ in range(2):
+                if (await asyncio.wait([query], timeout=RESPONSE_TIMEOUT_S))[0]:
+                    return query.result() is not None
+        finally:
+            query.cancel()
+        raise TimeoutError(f"no response within {2 * RESPONSE_TIMEOUT_S:g} s")
 
-    async def _reload(self, action: str, setup: ProxySetup) -> None:
-        with self._as_kit_error(action):
-            await self._proxy.write_auxiliary_files(setup)
-        await self._check_config(action, setup.text)
-        with self._as_kit_error(action):
-            await self._proxy.reload(setup)
+    async def _kill_old_workers(self) -> None:
+        try:
+            await self._proxy.kill_old_workers()
+        except OSError:
+            await self._kill("remove")
 
-    async def _kill_if_hung(self) -> None:
+    async def _kill_if_hung(self, action: str) -> None:
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._proxy.running_fingerprint()
         except TimeoutError:
-            await self._kill("restore")
+            await self._kill(action)
         except OSError:
             pass  # The next command to HAProxy reports this error.
 
@@ -317,14 +315,6 @@ class HaproxyKit(Kit[HaproxyParameters]):
     async def _kill(self, action: str) -> None:
         with self._as_kit_error(action):
             await self._proxy.kill()
-
-    async def _check_config(self, action: str, text: str) -> None:
-        """Validate a configuration with `haproxy -c`.
-
-        Raise KitError with HAProxy's message if it is invalid.
-        """
-        with self._as_kit_error(action):
-            await self.tools.run("sh", "-c", _CHECK_CONFIG_SCRIPT, "sh", text, self.tools.node)
 
     @contextmanager
     def _as_kit_error(self, action: str) -> Iterator[None]:

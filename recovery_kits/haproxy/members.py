@@ -29,6 +29,24 @@ _STATES: dict[str, BackendState] = {  # Keyed by the first word of HAProxy's `st
 # The `svname` values of summary rows. Both can occur for one pool, because a frontend may have the same name.
 _SUMMARY_ROWS = {"FRONTEND", "BACKEND"}
 _CHECK_PASSED = {"L4OK", "L6OK", "L7OK", "L7OKC"}  # The `check_status` values of a passed health check.
+# The columns of `show stat` that are read. There are about 200, and a pool may have thousands of rows.
+_COLUMNS = {
+    "svname",
+    "status",
+    "check_status",
+    "check_desc",
+    "last_chk",
+    "weight",
+    "uweight",
+    "qcur",
+    "scur",
+    "slim",
+    "stot",
+    "ttime",
+    "rtime",
+    "hrsp_5xx",
+}
+AWAITING_CHECK = "waiting for its health check"  # The reason of a backend that is down but has not failed.
 
 
 @dataclass(frozen=True)
@@ -67,9 +85,21 @@ def parse_stats(pool: str, output: str, drains: Mapping[str, BackendState]) -> P
 
     A backend in `drains` that is down is reported as "drained", because it may have been stopped on purpose.
     """
-    rows = [row for row in csv.DictReader(output.lstrip("# ").splitlines()) if row["pxname"] == pool]
+    rows = _rows(pool, output)
     members = tuple(_parse_backend(row, drains) for row in rows if row["svname"] not in _SUMMARY_ROWS)
     return PoolStats(members, next((_number(row["qcur"]) for row in rows if row["svname"] == "BACKEND"), 0))
+
+
+def _rows(pool: str, output: str) -> list[dict[str, str]]:
+    """Return a pool's rows of `show stat`, without the servers that `updates.servers` adds or removes."""
+    header, *lines = output.lstrip("# ").splitlines() or [""]
+    columns = [(position, name) for position, name in enumerate(header.split(",")) if name in _COLUMNS]
+    records = csv.reader(line for line in lines if line.startswith(f"{pool},"))
+    rows = (
+        {name: record[position] if position < len(record) else "" for position, name in columns}
+        for record in records
+    )
+    return [row for row in rows if row["uweight"] != "0" or row["svname"] in _SUMMARY_ROWS]
 
 
 def with_old_workers(pool: str, stats: PoolStats, outputs: Sequence[str]) -> PoolStats:
@@ -96,6 +126,8 @@ def _parse_backend(row: Mapping[str, str], drains: Mapping[str, BackendState]) -
     if state == "down" and row["svname"] in drains:
         state = "drained"
     down_reason = ": ".join(filter(None, (row["check_desc"], row["last_chk"]))) if state == "down" else ""
+    if state == "down" and _last_check(row) in {"INI", *_CHECK_PASSED}:
+        down_reason = AWAITING_CHECK
     return BackendStats(
         name=row["svname"],
         state=state,
@@ -128,7 +160,7 @@ def parse_check_results(pool: str, output: str) -> Mapping[str, bool] | None:
     does not check, such as drained ones, are omitted. One failed check counts as a failure, although HAProxy
     keeps a backend "up" until the third.
     """
-    rows = [row for row in csv.DictReader(output.lstrip("# ").splitlines()) if row["pxname"] == pool]
+    rows = _rows(pool, output)
     checks = {row["svname"]: _last_check(row) for row in rows if row["check_status"]}
     monitored = {row["svname"] for row in rows if not row["status"].startswith("MAINT")}
     if not rows or "INI" in checks.values():
@@ -139,7 +171,8 @@ def parse_check_results(pool: str, output: str) -> Mapping[str, bool] | None:
 def for_reporting(previous: PoolStats, current: PoolStats) -> PoolStats:
     """Return `current` for event reporting: a backend that was down and is now drained still counts as down.
 
-    Draining a failed backend therefore does not produce a recovery event.
+    Draining a failed backend therefore does not produce a recovery event. A backend that is waiting for its
+    health check, because it is new or its drain has ended, is omitted unless it was down before.
     """
     down = {backend.name: backend for backend in previous.members if backend.state == "down"}
     members = (
@@ -147,6 +180,7 @@ def for_reporting(previous: PoolStats, current: PoolStats) -> PoolStats:
         if backend.name in down and backend.state == "drained"
         else backend
         for backend in current.members
+        if backend.why != AWAITING_CHECK or backend.name in down
     )
     return replace(current, members=tuple(members))
 
@@ -193,10 +227,20 @@ def drain_commands(pool: str, stats: PoolStats, drains: Mapping[str, BackendStat
     commands = list[str]()
     for backend in stats.members:
         desired = drains.get(backend.name)
-        if desired is None and backend.state in {"draining", "drained"}:
-            commands.append(f"set server {pool}/{backend.name} state ready")
-        elif desired is not None and backend.state != desired:
-            commands.append(
-                f"set server {pool}/{backend.name} state {'drain' if desired == 'draining' else 'maint'}"
-            )
+        if desired == backend.state or (desired is None and backend.state not in {"draining", "drained"}):
+            continue
+        target, state = f"{pool}/{backend.name}", {None: "ready", "draining": "drain"}.get(desired, "maint")
+        is_unchecked = backend.state == "drained"
+        commands.append(
+            leave_maintenance(target, state) if is_unchecked else f"set server {target} state {state}"
+        )
     return commands
+
+
+def leave_maintenance(target: str, state: str) -> str:
+    """Return the commands that move the server `POOL/NAME` from maintenance to `state`, but leave it down.
+
+    HAProxy does not check a server in maintenance, and would assume that it is healthy afterwards.
+    """
+    changes = dict.fromkeys(("state drain", "health down", f"state {state}"))
+    return ";".join(f"set server {target} {change}" for change in changes)

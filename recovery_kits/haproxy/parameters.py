@@ -11,7 +11,10 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.config.schema.balancer_pools import Pool
+from agent.config.tables import DAY_MS
 from agent.config.toml.host_port import HostPort
+
+OLD_WORKER_TIMEOUT_S = 3_600  # The default of `reload_grace`.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,7 +40,15 @@ class HaproxyParameters:
             "this is set, every port except 80 uses TLS. A renewed certificate is loaded within seconds."
         ),
     ] = None
-
+    reload_grace_ms: Annotated[
+        int,
+        Meta(
+            description="How long open connections, such as WebSockets and downloads, may continue after a "
+            "change that reloads HAProxy, or after their backend is removed from the pool.",
+            ge=1_000,
+            le=7 * DAY_MS,
+        ),
+    ] = OLD_WORKER_TIMEOUT_S * 1_000
     peer_port: Annotated[
         int,
         Meta(

@@ -4,16 +4,19 @@ Invariants:
 - Each command uses its own connection, which is half-closed after the command. HAProxy would otherwise wait
   indefinitely for the rest of an incomplete line.
 - The running configuration is identified by the fingerprint that HAProxy reports, and not by the file on
-  disk, which HAProxy may not have loaded.
+  disk, which HAProxy may not have loaded. A random token after the fingerprint identifies each load.
 - If HAProxy's state cannot be determined, the kit kills HAProxy, which guarantees that it serves no clients.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import pwd
 import re
-from collections.abc import Collection
+import secrets
+import tempfile
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -23,23 +26,23 @@ from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy.configuration import USER, ProxyInstance
 from recovery_kits.haproxy.setup import ProxySetup
+from recovery_kits.haproxy.updates.server_state import EMPTY_STATE, render_state_file
 from recovery_kits.linux import processes
 from recovery_kits.linux.sockets import listening
 
 PROGRAM = "haproxy"
+_MEMORY_DIRECTORY = "/dev/shm"  # noqa: S108 (unlike a disk, it cannot hang)
 _KILL_TIMEOUT_S = 5.0
-_RELOAD_TIMEOUT_S = 10.0
+_RELOAD_TIMEOUT_S = 60.0  # Thousands of backends with TLS take many seconds to load.
+_COMMAND_TIMEOUT_S = 30.0
+_MAX_LINE_BYTES = 8_000  # A line of commands must fit into one of HAProxy's 16 KiB buffers.
 _OLD_WORKERS_TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.02
 # In about 1 of 800 attempts, HAProxy 2.6 reports a port as closed but still accepts connections on it.
 _MAX_ATTEMPTS = 3
-_EMPTY_STATE = "1\n"  # An empty server state file, which contains only the format version.
-_RUNNING_FINGERPRINT = re.compile(
-    r"^description: (.*)$", re.MULTILINE
-)  # The fingerprint in `show info` output.
-_WRITTEN_FINGERPRINT = re.compile(
-    r"^    description '(.*)'$", re.MULTILINE
-)  # The fingerprint in haproxy.cfg.
+_RUNNING_DESCRIPTION = re.compile(r"^description: (.*)$", re.MULTILINE)  # In the output of `show info`.
+_WRITTEN_DESCRIPTION = re.compile(r"^    description '(.*)'$", re.MULTILINE)  # In haproxy.cfg.
+_CURRENT_WORKER = re.compile(r"^Pid: (\d+)$", re.MULTILINE)
 _WORKER = re.compile(r"^(\d+)\s+worker\s", re.MULTILINE)
 
 
@@ -52,16 +55,22 @@ class Proxy:
 
     async def running_fingerprint(self) -> str | None:
         """Return the fingerprint of HAProxy's running configuration, or None if HAProxy is not running."""
-        try:
-            info = await self.execute("show info")
-        except (FileNotFoundError, ConnectionRefusedError, ConnectionResetError):
-            return None
-        match = _RUNNING_FINGERPRINT.search(info)
-        return match[1] if match else ""
+        description = await self._running_description()
+        return None if description is None else description.partition(" ")[0]
 
     async def execute(self, command: str) -> str:
         """Send a Runtime API command to HAProxy's current worker process, and return the response."""
         return await _send_command(self._instance.admin_socket, command)
+
+    async def execute_all(self, commands: Iterable[str]) -> str:
+        """Send Runtime API commands in order over few connections, and return the concatenated responses."""
+        lines = list[str]()
+        for command in commands:
+            if lines and len(lines[-1]) + len(command) < _MAX_LINE_BYTES:
+                lines[-1] += f";{command}"
+            else:
+                lines.append(command)
+        return "".join([await self.execute(line) for line in lines])
 
     async def execute_on_old_workers(self, command: str) -> list[str]:
         """Send a Runtime API command to each old HAProxy worker process, and return the responses.
@@ -77,40 +86,60 @@ class Proxy:
                     responses.append(await _send_command(master, f"@!{pid} {command}"))
         return responses
 
+    async def kill_old_workers(self) -> None:
+        """Kill the worker processes that reloads have replaced, and with them their connections."""
+        # The master's `show proc` is not used, because the master does not respond just after a reload.
+        async with asyncio.timeout(_OLD_WORKERS_TIMEOUT_S):
+            match = _CURRENT_WORKER.search(await self.execute("show info"))
+        if match is None:
+            raise OSError("HAProxy did not report the PID of its worker process")
+        await asyncio.to_thread(self._kill_all_but, int(match[1]))
+
+    async def check_config(self, content: bytes) -> None:
+        """Validate a configuration with `haproxy -c`. Raise CommandFailed if it is invalid."""
+        directory = _MEMORY_DIRECTORY if os.access(_MEMORY_DIRECTORY, os.W_OK) else None
+        with tempfile.NamedTemporaryFile(prefix="kagemusha-", suffix=".cfg", dir=directory) as file:
+            file.write(content)
+            file.flush()
+            await self._tools.run(PROGRAM, "-c", "-L", self._tools.node, "-f", file.name)
+
     async def start(self, setup: ProxySetup) -> None:
         """Start HAProxy with `setup`, and return once it is listening.
 
         Raise CommandFailed with HAProxy's error output if it does not start, or OSError on a system error.
         """
         await self.kill()  # An unresponsive instance may still be running.
-        await self.write_auxiliary_files(setup)
-        await asyncio.to_thread(self._write_config, setup, _EMPTY_STATE)
+        await asyncio.to_thread(self._write_auxiliary_files, setup)
+        await asyncio.to_thread(self._write_config, setup.render(_new_description(setup)), EMPTY_STATE)
         instance = self._instance
         master = f"{instance.master_socket},mode,600,level,admin"
         argv = (PROGRAM, "-W", "-D", "-L", self._tools.node, "-f", str(instance.configuration), "-S", master)
         await self._tools.start(*argv)
 
-    async def write_auxiliary_files(self, setup: ProxySetup) -> None:
-        """Write the auxiliary files that the configuration in `setup` refers to. Raise OSError on failure."""
-
-        def work() -> None:
-            for file, text in setup.files.items():
-                replace_file(file, text.encode())
-
-        await asyncio.to_thread(work)
-
     async def reload(self, setup: ProxySetup) -> None:
         """Reload HAProxy without dropping connections, and return once its new worker process is listening.
 
-        The caller must call `write_auxiliary_files` first. Raise TimeoutError if the new worker process does
-        not start, in which case the previous one keeps serving.
+        Raise CommandFailed if HAProxy rejects the configuration, or TimeoutError if the new worker process
+        does not start. In both cases, the previous one keeps serving.
         """
-        state = await self.execute("show servers state")
-        await asyncio.to_thread(self._write_config, setup, state)
+        description = _new_description(setup)
+        content = setup.render(description)
+        await asyncio.to_thread(self._write_auxiliary_files, setup)
+        await self.check_config(content)
+        state = await asyncio.to_thread(
+            render_state_file, await self.execute("show servers state"), setup.pools
+        )
+        await asyncio.to_thread(self._write_config, content, state)
         await _send_command(self._instance.master_socket, "reload")
         async with asyncio.timeout(_RELOAD_TIMEOUT_S):
-            while await self.running_fingerprint() != setup.fingerprint:  # noqa: ASYNC110 (HAProxy does not signal a reload)
+            while await self._running_description() != description:  # noqa: ASYNC110 (HAProxy does not signal a reload)
                 await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async def record(self, setup: ProxySetup) -> None:
+        """Write the files of a setup that was applied through the Runtime API, so that they match HAProxy."""
+        if (description := await self._loaded_description()) is not None:
+            await asyncio.to_thread(self._write_auxiliary_files, setup)
+            await asyncio.to_thread(self._write_config, setup.render(description), EMPTY_STATE)
 
     async def kill(self) -> None:
         """Kill all processes of this HAProxy instance and wait until they exit. Raise OSError on failure."""
@@ -147,8 +176,21 @@ class Proxy:
 
         False means that HAProxy is not running, or that a reload may be pending.
         """
-        fingerprint = await self.running_fingerprint()
-        return fingerprint is not None and fingerprint == await asyncio.to_thread(self._written_fingerprint)
+        return await self._loaded_description() is not None
+
+    async def _loaded_description(self) -> str | None:
+        """Return the description of the running configuration if it is the one that was written last."""
+        running = await self._running_description()
+        is_loaded = running is not None and running == await asyncio.to_thread(self._written_description)
+        return running if is_loaded else None
+
+    async def _running_description(self) -> str | None:
+        try:
+            info = await self.execute("show info")
+        except (FileNotFoundError, ConnectionRefusedError, ConnectionResetError):
+            return None
+        match = _RUNNING_DESCRIPTION.search(info)
+        return match[1] if match else ""
 
     async def _switch_frontend(
         self, command: str, opposite: str, expected_closed: Collection[HostPort]
@@ -166,17 +208,35 @@ class Proxy:
                 return True
         return False
 
+    def _kill_all_but(self, worker: int) -> None:
+        """Kill the processes of this instance, except for the current `worker` and the master."""
+        master = int(Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[1])
+
+        def is_old(process: processes.Process) -> bool:
+            return process.pid not in {worker, master} and self._is_own(process)
+
+        processes.kill_all(PROGRAM, is_old, _KILL_TIMEOUT_S, _worker_uids())
+
     def _is_own(self, process: processes.Process) -> bool:
         return str(self._instance.configuration) in process.argv
 
-    def _written_fingerprint(self) -> str | None:
-        match = _WRITTEN_FINGERPRINT.search(self._instance.configuration.read_text())
+    def _written_description(self) -> str | None:
+        match = _WRITTEN_DESCRIPTION.search(self._instance.configuration.read_text())
         return match[1] if match else None
 
-    def _write_config(self, setup: ProxySetup, state: str) -> None:
-        self._instance.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._instance.state.write_text(state)
-        self._instance.configuration.write_text(setup.text)
+    def _write_auxiliary_files(self, setup: ProxySetup) -> None:
+        for file, content in setup.files.items():
+            replace_file(file, content)
+        for file in set(self._instance.certificates.glob("[!.]*")) - setup.files.keys():
+            file.unlink(missing_ok=True)
+
+    def _write_config(self, content: bytes, state: str) -> None:
+        replace_file(self._instance.state, state.encode())
+        replace_file(self._instance.configuration, content)
+
+
+def _new_description(setup: ProxySetup) -> str:
+    return f"{setup.fingerprint} {secrets.token_hex(4)}"
 
 
 def _worker_uids() -> list[int]:
@@ -192,6 +252,9 @@ async def _send_command(socket: Path, command: str) -> str:
     try:
         writer.write(f"{command}\n".encode())
         writer.write_eof()
-        return (await reader.read()).decode(errors="replace")
+        async with asyncio.timeout(_COMMAND_TIMEOUT_S):
+            return (await reader.read()).decode(errors="replace")
+    except TimeoutError as error:
+        raise TimeoutError(f"no response on {socket} within {_COMMAND_TIMEOUT_S:g} s") from error
     finally:
         writer.close()

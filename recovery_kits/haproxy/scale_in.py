@@ -17,14 +17,11 @@ from typing import NamedTuple
 from agent.aws import AwsError
 from recovery_kits.contract import Finding, Permission, Tools
 from recovery_kits.haproxy import discovery
-from recovery_kits.haproxy.configuration import OLD_WORKER_TIMEOUT_S
 from recovery_kits.haproxy.discovery import TERMINATING_WAIT, DiscoveredBackend
 from recovery_kits.haproxy.members import BackendStats
 from recovery_kits.haproxy.parameters import HaproxyParameters
 
-# The idle period before an instance is released. It equals the maximum lifetime of an HAProxy worker process
-# that a reload has replaced, whose requests may be missing from the statistics.
-IDLE_S: float = OLD_WORKER_TIMEOUT_S
+IDLE_S = 60.0  # The idle period before an instance is released.
 SESSION_IDLE_S = 600.0  # The idle period with session affinity, after which the sessions count as ended.
 _TERMINATING = "autoscaling:EC2_INSTANCE_TERMINATING"
 _GROUP_ARN_PREFIX = "arn:{partition}:autoscaling:{region}:{account}:autoScalingGroup:*:autoScalingGroupName/"

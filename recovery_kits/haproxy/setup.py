@@ -1,37 +1,42 @@
 """Builds everything that HAProxy needs on a node: the configuration, its auxiliary files and a fingerprint.
 
 Invariants:
-- The fingerprint covers the configuration and the files that it refers to, except for the on/off states of
-  the rules. A renewed certificate or error page therefore causes a reload, just as a new backend does.
+- The fingerprint covers everything that only a reload can change. It omits what the Runtime API changes: the
+  backends, the certificates and the on/off states of the rules.
 - Load balancers on different nodes never communicate without TLS.
 """
 
 from __future__ import annotations
 
-import functools
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from recovery_kits.haproxy.certificates.selection import ListEntry, entry_files
 from recovery_kits.haproxy.configuration import ProxyInstance, render_config
+from recovery_kits.haproxy.configuration.backend import ServerList, list_servers
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.mirror.certificates import credentials
 
-_FINGERPRINT_PLACEHOLDER = (
-    "its mark"  # Stands in for the fingerprint while the text is hashed, so changing it causes a reload.
-)
-# Cached because the setup is rebuilt every second.
-_credentials = functools.lru_cache(maxsize=2)(credentials)
+_PLACEHOLDER = "<description>"  # Stands in for the description, which contains the fingerprint.
 
 
 @dataclass(frozen=True)
 class ProxySetup:
     """A complete HAProxy configuration with its fingerprint and auxiliary files, ready to be loaded."""
 
-    text: str
+    text: str  # The configuration, with a placeholder for its description.
     fingerprint: str  # The fingerprint that HAProxy reports while it runs this configuration.
-    files: Mapping[Path, str] = field(default_factory=dict, repr=False)  # Auxiliary files: path -> contents.
+    files: Mapping[Path, bytes] = field(
+        default_factory=dict, repr=False
+    )  # Auxiliary files: path -> contents.
+    pools: Mapping[str, ServerList] = field(default_factory=dict)
+    certificates: Sequence[ListEntry] = ()
+
+    def render(self, description: str) -> bytes:
+        """Return the contents of haproxy.cfg, with the description that HAProxy reports in `show info`."""
+        return self.text.replace(_PLACEHOLDER, description, 1).encode()
 
 
 def build_setup(
@@ -39,6 +44,8 @@ def build_setup(
     instance: ProxyInstance,
     secrets: tuple[bytes, ...],
     rules: Mapping[str, bool],
+    *,
+    certificates: Sequence[ListEntry] = (),
 ) -> ProxySetup:
     """Build the HAProxy setup for the current parameters. Performs blocking disk I/O and may raise OSError.
 
@@ -51,25 +58,55 @@ def build_setup(
             raise OSError(
                 "the cluster key is unavailable, so the load balancers cannot synchronize session affinity"
             )
-        peer_credentials = _credentials(secrets)
+        peer_credentials = credentials(secrets)
         files |= {
             instance.peer_key: peer_credentials.certificate + peer_credentials.private_key,
             instance.trusted_peers: peer_credentials.trusted,
         }
-    modified_times = [(str(file), file.stat().st_mtime_ns) for file in referenced_files(parameters)]
-    text = render_config(parameters, instance, fingerprint=_FINGERPRINT_PLACEHOLDER)
-    hashed = f"{text}{modified_times}{files.get(instance.trusted_peers)}"
-    fingerprint = hashlib.sha256(hashed.encode()).hexdigest()[:16]
-    return ProxySetup(text.replace(_FINGERPRINT_PLACEHOLDER, fingerprint, 1), fingerprint, files)
+    if certificates:
+        lines = (f"{entry.line(instance.certificates)}\n" for entry in certificates)
+        files[instance.certificate_list] = "".join(lines)
+    text = render_config(parameters, instance, fingerprint=_PLACEHOLDER)
+    pools = {pool.name: list_servers(pool.settings) for pool in parameters.pool.with_others}
+    hashed = (
+        [line for line in text.splitlines() if not line.startswith("    server ")],
+        [pool.common_options for pool in pools.values()],
+        # HAProxy cannot turn a backup server into the primary one at run time.
+        [
+            pool.servers[0].name
+            for pool in pools.values()
+            if pool.servers and pool.settings.balance == "first-alive"
+        ],
+        # OCSP responses and the other extra files of a certificate are loaded only from disk.
+        [entry.digest for entry in certificates if entry.certificate.extras],
+        modification_times(parameters),
+        files.get(instance.trusted_peers),
+    )
+    fingerprint = hashlib.sha256(repr(hashed).encode()).hexdigest()[:16]
+    contents = dict(entry_files(certificates, instance.certificates))
+    contents |= {path: content.encode() for path, content in files.items()}
+    return ProxySetup(text, fingerprint, contents, pools, certificates)
+
+
+def modification_times(parameters: HaproxyParameters) -> list[tuple[str, int]]:
+    """Return the modification time of each CA file and error page. Performs blocking disk I/O."""
+    return [(str(file), file.stat().st_mtime_ns) for file in _expand(_pool_files(parameters))]
 
 
 def referenced_files(parameters: HaproxyParameters) -> Iterator[Path]:
-    """Yield the operator's certificates, CA files and error pages that HAProxy reads, if they exist.
+    """Yield the operator's certificates, CA files and error pages, if they exist.
 
     A directory is expanded to the files in it. Performs blocking disk I/O.
     """
+    return _expand([parameters.certificates, *_pool_files(parameters)])
+
+
+def _pool_files(parameters: HaproxyParameters) -> list[Path | None]:
     pools = [pool.settings for pool in parameters.pool.with_others]
-    pool_files = (file for pool in pools for file in (pool.tls_authority, *pool.each_error_page().values()))
-    for path in (parameters.certificates, *pool_files):
+    return [file for pool in pools for file in (pool.tls_authority, *pool.each_error_page().values())]
+
+
+def _expand(paths: Sequence[Path | None]) -> Iterator[Path]:
+    for path in paths:
         if path is not None and path.exists():
             yield from sorted(file for file in path.iterdir() if file.is_file()) if path.is_dir() else [path]

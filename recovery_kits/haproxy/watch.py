@@ -112,13 +112,12 @@ class PoolMonitor:
         """
         name, output = self._pool.name, await self._proxy.execute("show stat")
         # Pass no drains, so that a backend that is down gets a drain command too. It may recover at any time.
-        before_drain = parse_stats(name, output, {})
+        before_drain = await asyncio.to_thread(parse_stats, name, output, {})
         drains = await asyncio.to_thread(self._desired_drains, before_drain.members)
         if commands := drain_commands(name, before_drain, drains):
-            for command in commands:
-                await self._proxy.execute(command)
+            await self._proxy.execute_all(commands)
             output = await self._proxy.execute("show stat")  # Include requests that arrived before the drain.
-        stats = parse_stats(name, output, drains)
+        stats = await asyncio.to_thread(parse_stats, name, output, drains)
         if stats.members:
             self._stats, self._old_worker_outputs = (
                 stats,
@@ -133,12 +132,13 @@ class PoolMonitor:
             commands += self._weights.commands(self._stats.members, now_s)
         if self._limits is not None:
             commands += self._limits.commands(self._stats, now_s)
-        for command in commands:
-            await self._proxy.execute(command)
+        await self._proxy.execute_all(commands)
 
     async def reach(self) -> Mapping[str, bool] | None:
         """Return whether each backend passed its last health check, or None if that is not known yet."""
-        return parse_check_results(self._pool.name, await self._proxy.execute("show stat"))
+        return await asyncio.to_thread(
+            parse_check_results, self._pool.name, await self._proxy.execute("show stat")
+        )
 
     @property
     def backends(self) -> Sequence[BackendStats]:

@@ -14,9 +14,18 @@ from agent.core.model import Limits
 from recovery_kits.sdk.replicas import NOT_REPLICATED, Replicas
 
 # The load balancer events that `Tools.tell_pool` emits: a backend ("member") or a whole pool has gone down or
-# come back, or a request class has started or stopped missing its response time target.
+# come back, or a request class has started or stopped missing its response time target, or a
+# certificate needs attention.
 PoolEvent = Literal[
-    "member-down", "member-up", "pool-down", "pool-up", "class-late", "class-in-time", "members-excluded"
+    "member-down",
+    "member-up",
+    "pool-down",
+    "pool-up",
+    "class-late",
+    "class-in-time",
+    "members-excluded",
+    "certificate-rejected",
+    "certificate-expiring",
 ]
 
 

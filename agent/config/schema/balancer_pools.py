@@ -6,6 +6,7 @@ the pool by name: `pool = "shop"`.
 
 from __future__ import annotations
 
+import functools
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -395,7 +396,7 @@ class PoolTable:
 
     def each_member(self) -> tuple[PoolMember, ...]:
         """Return the backends in `members`, in file order. Raise BadParameter for an invalid entry."""
-        return tuple(map(_parse_member, self.members))
+        return _parse_members(self.members)
 
 
 def _name_of(text: str) -> str:
@@ -435,6 +436,13 @@ class Pool:
             if uses_default_name and served is not self
             else settings.cookie
         )
+
+
+@functools.lru_cache(
+    maxsize=32
+)  # A load balancer needs the members every second, and there may be thousands.
+def _parse_members(texts: tuple[str, ...]) -> tuple[PoolMember, ...]:
+    return tuple(map(_parse_member, texts))
 
 
 def _parse_member(text: str) -> PoolMember:

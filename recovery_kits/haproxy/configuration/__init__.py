@@ -19,7 +19,6 @@ from recovery_kits.haproxy import requests
 from recovery_kits.haproxy.configuration.backend import backend_directives, server_directives
 from recovery_kits.haproxy.configuration.frontend import frontend_directives
 from recovery_kits.haproxy.configuration.global_section import (
-    OLD_WORKER_TIMEOUT_S,
     PEERS_SECTION,
     USER,
     default_directives,
@@ -29,7 +28,7 @@ from recovery_kits.haproxy.configuration.global_section import (
 from recovery_kits.haproxy.configuration.instance import ProxyInstance
 from recovery_kits.haproxy.parameters import HaproxyParameters
 
-__all__ = ["OLD_WORKER_TIMEOUT_S", "USER", "ProxyInstance", "render_config"]
+__all__ = ["USER", "ProxyInstance", "render_config"]
 
 _EMPTY_FILE = Path("/dev/null")
 
@@ -44,11 +43,13 @@ def render_config(
     they exist.
     """
     pool = parameters.pool.settings
+    rules_map = instance.rules if with_files else _EMPTY_FILE
+    certificate_list = instance.certificate_list if with_files and parameters.certificates else None
     return "\n".join(
         [
             "# Written by Kagemusha from cluster.toml, and again at each change.",
             "global",
-            *_indented(global_directives(instance, fingerprint)),
+            *_indented(global_directives(parameters, instance, fingerprint)),
             "defaults",
             *_indented(default_directives(pool)),
             *(
@@ -57,7 +58,7 @@ def render_config(
                 else []
             ),
             f"frontend {instance.frontend}",
-            *_indented(frontend_directives(parameters, instance.rules if with_files else _EMPTY_FILE)),
+            *_indented(frontend_directives(parameters, rules_map, certificate_list)),
             *(
                 line
                 for served in parameters.pool.with_others

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 
 from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.toml.host_port import HostPort
 from recovery_kits.haproxy import requests
 from recovery_kits.haproxy.configuration.error_pages import error_page_directives, error_page_options
 from recovery_kits.haproxy.configuration.global_section import PEERS_SECTION
@@ -25,6 +28,36 @@ _CHECKS = {
     "redis": "redis-check",
     "smtp": "smtpchk",
 }
+_MAX_ID = (1 << 20) - 1  # HAProxy's consistent hash ignores the higher bits of a server's ID.
+
+
+@dataclass(frozen=True)
+class Server:
+    """One member of a pool as HAProxy knows it."""
+
+    name: str
+    at: HostPort
+    weight: int
+    options: str  # In the syntax of haproxy.cfg.
+
+
+@dataclass(frozen=True)
+class ServerList:
+    """The servers of one pool. They can change without a reload, whereas `common_options` cannot."""
+
+    settings: PoolTable
+    servers: tuple[Server, ...]
+    common_options: str
+
+    @property
+    def cuts_sessions(self) -> bool:
+        """Return whether HAProxy closes a server's connections when it goes down or enters maintenance."""
+        return "on-marked-down shutdown-sessions" in self.common_options
+
+    @property
+    def has_dynamic_cookies(self) -> bool:
+        """Return whether HAProxy identifies each server by a cookie that it derives from the address."""
+        return self.settings.affinity is not None and not self.settings.is_remembered
 
 
 def backend_directives(pool: Pool, cookie: str, cluster: str) -> Iterator[str]:
@@ -39,12 +72,13 @@ def server_options(pool: PoolTable, *, is_first: bool) -> Iterator[str]:
 
     The result is used both in haproxy.cfg and in the Runtime API's `add server`. That command ignores
     `default-server` and accepts only the keywords that section 9.3 of the management guide lists for it.
+    It does not derive the options of the health check from the others, so `check-ssl` is explicit.
     """
     yield "check inter 2s fastinter 500ms fall 3 rise 2 on-marked-down shutdown-sessions"
     if pool.requests_at_once is not None:
         yield f"maxconn {INITIAL_LIMIT if pool.requests_at_once == 'auto' else pool.requests_at_once}"
     if pool.tls_authority is not None:
-        yield f"ssl verify required ca-file {quoted(pool.tls_authority)}"
+        yield f"ssl check-ssl verify required ca-file {quoted(pool.tls_authority)}"
         if pool.tls_name is not None:
             yield f"verifyhost {pool.tls_name} sni str({pool.tls_name}) check-sni {pool.tls_name}"
     if pool.slow_start_ms is not None:
@@ -53,12 +87,37 @@ def server_options(pool: PoolTable, *, is_first: bool) -> Iterator[str]:
         yield "backup"
 
 
+def list_servers(pool: PoolTable) -> ServerList:
+    """Return the server for each member of a pool."""
+    members, scale = pool.each_member(), weight_scale(pool)
+    first, other = (" ".join(server_options(pool, is_first=is_first)) for is_first in (True, False))
+    ids = _stable_ids(member.name for member in members) if pool.balance == "client" else {}
+    servers = list[Server]()
+    for member in members:
+        options = (other if servers else first) + (f" id {ids[member.name]}" if ids else "")
+        servers.append(Server(member.name, member.at, member.weight * scale, options))
+    return ServerList(pool, tuple(servers), first)
+
+
 def server_directives(pool: PoolTable) -> Iterator[str]:
     """Yield the `server` line of each member of a pool."""
-    scale = weight_scale(pool)
-    for position, member in enumerate(pool.each_member()):
-        options = " ".join(server_options(pool, is_first=not position))
-        yield f"server {quoted(member.name)} {quoted(member.at)} weight {member.weight * scale} {options}"
+    for server in list_servers(pool).servers:
+        yield f"server {quoted(server.name)} {quoted(server.at)} weight {server.weight} {server.options}"
+
+
+def _stable_ids(names: Iterable[str]) -> dict[str, int]:
+    """Derive a unique ID from each server's name.
+
+    Consistent hashing places a server by its ID. HAProxy's own IDs depend on the order in which servers were
+    added, so the nodes would send the same client to different servers.
+    """
+    names_by_id = dict[int, str]()
+    for name in sorted(names):
+        server_id = zlib.crc32(name.encode()) % _MAX_ID + 1
+        while server_id in names_by_id:
+            server_id = server_id % _MAX_ID + 1
+        names_by_id[server_id] = name
+    return {name: server_id for server_id, name in names_by_id.items()}
 
 
 def _settings(pool: PoolTable) -> Iterator[str]:

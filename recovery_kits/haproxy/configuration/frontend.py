@@ -14,12 +14,12 @@ from recovery_kits.haproxy.quoting import quoted
 _PLAIN_HTTP_PORT = 80  # The port that never uses TLS.
 
 
-def frontend_directives(parameters: HaproxyParameters, rules_map: Path) -> Iterator[str]:
+def frontend_directives(
+    parameters: HaproxyParameters, rules_map: Path, certificate_list: Path | None
+) -> Iterator[str]:
     """Yield the directives of the `frontend` section. `rules_map` lists which rules are enabled."""
     for endpoint in parameters.listen:
-        yield " ".join(
-            ["bind", str(endpoint), "transparent", *_bind_options(endpoint, parameters.certificates)]
-        )
+        yield " ".join(["bind", str(endpoint), "transparent", *_bind_options(endpoint, certificate_list)])
     pool = parameters.pool
     yield f"timeout client {max(served.settings.answer_within_ms for served in pool.with_others)}ms"
     if pool.settings.protocol == "http":
@@ -34,8 +34,8 @@ def frontend_directives(parameters: HaproxyParameters, rules_map: Path) -> Itera
     yield f"default_backend {pool.name}"
 
 
-def _bind_options(endpoint: HostPort, certificates: Path | None) -> Iterator[str]:
+def _bind_options(endpoint: HostPort, certificate_list: Path | None) -> Iterator[str]:
     if ":" in endpoint.host:
         yield "v6only"
-    if certificates is not None and endpoint.port != _PLAIN_HTTP_PORT:
-        yield f"ssl crt {quoted(certificates)}"
+    if certificate_list is not None and endpoint.port != _PLAIN_HTTP_PORT:
+        yield f"ssl crt-list {quoted(certificate_list)}"

@@ -11,18 +11,22 @@ from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.quoting import quoted
 
 USER = "haproxy"  # The user and group to which HAProxy drops privileges after it has bound its ports.
-OLD_WORKER_TIMEOUT_S = 60  # After a reload, an old worker process exits after this time at the latest.
+MAX_OLD_WORKERS = 20  # An old worker process is terminated once it has outlived this many reloads.
 PEERS_SECTION = "kagemusha"  # The name of the `peers` section.
 
 
-def global_directives(instance: ProxyInstance, fingerprint: str) -> Iterator[str]:
+def global_directives(
+    parameters: HaproxyParameters, instance: ProxyInstance, fingerprint: str
+) -> Iterator[str]:
     """Yield the directives of the `global` section."""
     yield f"description {quoted(fingerprint)}"
     yield f"stats socket {quoted(instance.admin_socket)} mode 600 level admin expose-fd listeners"
     yield f"server-state-file {quoted(instance.state)}"
     yield f"user {USER}"
     yield f"group {USER}"
-    yield f"hard-stop-after {OLD_WORKER_TIMEOUT_S}s"
+    yield f"hard-stop-after {parameters.reload_grace_ms}ms"
+    yield f"mworker-max-reloads {MAX_OLD_WORKERS}"
+    yield "max-spread-checks 500ms"  # The longest delay until the first health check of a server.
 
 
 def default_directives(pool: PoolTable) -> Iterator[str]:

@@ -37,6 +37,16 @@ class ProxyInstance:
         return self.directory / "peers.pem"
 
     @property
+    def certificates(self) -> Path:
+        """Return the directory with the validated certificates that HAProxy presents to clients."""
+        return self.directory / "certificates"
+
+    @property
+    def certificate_list(self) -> Path:
+        """Return the path of the `crt-list`, which assigns the certificates to host names."""
+        return self.directory / "crt-list"
+
+    @property
     def rules(self) -> Path:
         """Return the path of the HAProxy map file that lists each rule as "on" or "off"."""
         return self.directory / "rules"

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from agent.config.schema.balancer_pools import Pool
 from agent.config.schema.rules import Rule
 from recovery_kits.haproxy.quoting import quoted
 from recovery_kits.haproxy.requests import SORRY, path_condition
+
+_NETWORKS_PER_LINE = 50  # HAProxy accepts 64 words in a line.
 
 
 def routing_directives(pool: Pool, rules_map: Path) -> Iterator[str]:
@@ -24,6 +26,12 @@ def routing_directives(pool: Pool, rules_map: Path) -> Iterator[str]:
             unless_routed = " !{ var(txn.pool) -m found }"
 
 
+def _source_conditions(networks: Sequence[object]) -> Iterator[str]:
+    """Yield ACL tests for client networks. HAProxy looks up the networks of one test in a single tree."""
+    for start in range(0, len(networks), _NETWORKS_PER_LINE):
+        yield f"src {' '.join(map(str, networks[start : start + _NETWORKS_PER_LINE]))}"
+
+
 def _rule(rule: Rule, pool: Pool, rules_map: Path) -> Iterator[str]:
     """Yield the ACLs for a rule's conditions, followed by the `http-request` directive for its response."""
     settings = rule.settings
@@ -31,7 +39,7 @@ def _rule(rule: Rule, pool: Pool, rules_map: Path) -> Iterator[str]:
         "paths": [path_condition(path) for path in settings.paths],
         "hosts": [f"req.hdr(host),host_only -i {host}" for host in settings.hosts],
         "methods": [f"method {method}" for method in settings.methods],
-        "clients": [f"src {network}" for network in settings.clients],
+        "clients": list(_source_conditions(settings.clients)),
         "busy": [] if settings.busy_above is None else [f"be_conn({pool.name}) gt {settings.busy_above}"],
     }
     for key, tests in conditions.items():

@@ -22,7 +22,10 @@ COLUMNS += "check_status"
 
 def pool_stats(drains: Mapping[str, BackendState] = MappingProxyType({}), /, **states: str) -> PoolStats:
     """Build the statistics of a pool with the backends `ABC`. Backends that are not in `states` are up."""
-    rows = [f"shop,{name},,0,5,{states.get(name, 'UP')},1,Layer4 timeout,,7,6,,,1,L4OK" for name in ABC]
+    checks = {name: "L4TOUT" if states.get(name, "").startswith("DOWN") else "L4OK" for name in ABC}
+    rows = [
+        f"shop,{name},,0,5,{states.get(name, 'UP')},1,Layer4 timeout,,7,6,,,1,{checks[name]}" for name in ABC
+    ]
     stats = "\n".join(
         [f"# {COLUMNS}", "web,FRONTEND,,0,9,OPEN,,,,,,,,", *rows, "shop,BACKEND,4,0,9,UP,3,,,7,6,,,3", ""]
     )
@@ -111,7 +114,7 @@ def test_draining_failed_backend_does_not_emit_up_notice() -> None:
 def test_drain_commands_reconcile_haproxy_with_operator_overrides() -> None:
     assert drain_commands("shop", pool_stats(a="DRAIN", b="MAINT"), {"b": "draining", "c": "drained"}) == [
         "set server shop/a state ready",
-        "set server shop/b state drain",
+        "set server shop/b state drain;set server shop/b health down",
         "set server shop/c state maint",
     ]
     assert drain_commands("shop", pool_stats(a="DRAIN", c="MAINT"), {"a": "draining", "c": "drained"}) == []

@@ -101,8 +101,8 @@ def test_configured_value_is_quoted_as_one_haproxy_argument() -> None:
 
 def test_every_port_except_80_uses_tls() -> None:
     assert "bind 10.1.0.20:80 transparent" in lines()
-    assert "bind 10.1.0.20:443 transparent ssl crt '/tls'" in lines(port=443)
-    assert "bind [fd00::1]:443 transparent v6only ssl crt '/tls'" in lines("fd00::1", 443)
+    assert "bind 10.1.0.20:443 transparent ssl crt-list '/run/crt-list'" in lines(port=443)
+    assert "bind [fd00::1]:443 transparent v6only ssl crt-list '/run/crt-list'" in lines("fd00::1", 443)
 
 
 def test_first_alive_marks_later_backends_as_backup() -> None:
