@@ -1445,7 +1445,7 @@ NAMES = {
     "agent.pools.rolling": {
         "AWAY_FOR_MS": "UNREACHABLE_TIMEOUT_MS",
         "Look": "PoolObservation",
-        "STARTS_WITHIN_MS": "START_TIMEOUT_MS",
+        "STARTS_WITHIN_MS": "HEALTH_CHECK_MS",
         "go_on": "advance",
         "ran": "handle_program_exit",
     },
@@ -1643,7 +1643,7 @@ NAMES = {
         "CALM_S": "IDLE_INTERVAL_S",
         "CHECKED_S": "HEALTH_CHECK_DELAY_S",
         "HOLDS_FOR_S": "PLACEMENT_TTL_S",
-        "LEAVES_WITHIN_S": "DRAIN_TIMEOUT_S",
+        "LEAVES_WITHIN_S": "agent.pools.drain:REQUEST_TIMEOUT_S",
         "NEW_FOR_S": "STATUS_TTL_S",
     },
     "agent.services.pools.commands": {
@@ -1874,6 +1874,7 @@ NAMES = {
     "recovery_kits.haproxy.scale_in": {
         "Hook": "LifecycleHook",
         "QUIET_S": "IDLE_S",
+        "SESSION_IDLE_S": "agent.pools.drain:SESSION_IDLE_S",
         "to_drain": "leaving_backends",
     },
     "recovery_kits.haproxy.setup": {"files_of": "referenced_files", "setup_of": "build_setup"},

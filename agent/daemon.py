@@ -354,8 +354,10 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     await _import_in_thread("agent.api.views.facade")
     await _import_in_thread("agent.api.server")
     await _import_in_thread("agent.services.connections.tracker")
+    await _import_in_thread("agent.services.pools.override_sync")
     from agent.api.server import serve, serve_console
     from agent.services.connections.tracker import ConnectionTracker
+    from agent.services.pools.override_sync import OverrideSync
 
     services = build_services(agent, reloader)
     backend, runtime = build_backend(agent, services), socket_path.parent
@@ -374,6 +376,7 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
         jobs.append(restartable("health", services.health.run))
         connections = ConnectionTracker(agent.context, lambda: agent.kits, agent.report_changed)
         jobs.append(restartable("connections", connections.run))
+        jobs.append(restartable("balancer overrides", OverrideSync(agent.context, lambda: agent.kits).run))
     async with asyncio.TaskGroup() as group:
         agent.supervisor.start(group, *jobs)
 

@@ -23,7 +23,13 @@ NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "cluster": {"forced": 3},
     "hierarchy.*": {"unverified_paths": 3, "waits_for": 3, "avoid": 3},
     "kit haproxy": {"reload_grace": 3},
-    "pool.*": {"vpcs": 3},
+    "pool.*": {
+        "vpcs": 3,
+        "approval_timeout": 3,
+        "drain_request_timeout": 3,
+        "drain_session_timeout": 3,
+        "roll_health_timeout": 3,
+    },
     "resource": {"health-check": 3},
 }
 # The kinds that the `notices` key of a destination can name.

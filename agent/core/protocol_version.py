@@ -55,6 +55,8 @@ DRILL_UNDO_VERSION = 3  # the first version with the RPC `drill-undo` (`agent.se
 TAKEOVER_NEEDS_VERSION = 3  # the first version with the RPC `takeover-needs` (`agent.runtime.readiness`)
 TARGET_CHECK_VERSION = 3  # the first version with the RPC `check-access` (`agent.runtime.move_targets`)
 FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
+OVERRIDE_SYNC_VERSION = 3  # the first version with the RPC `balancer-overrides` (`pools.override_sync`)
+POOL_MAINTENANCE_VERSION = 3  # the first version that stores the maintenance of a pool (`agent.pools.state`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
 
 _T = TypeVar("_T")

@@ -31,6 +31,8 @@ class PoolSpec:
     # The minimum interval between load-driven changes; None derives it from the start time.
     change_every_ms: int | None = None
     answer_within_ms: int = 900_000  # a proposal without a response is rejected after this time
+    # How long a rolling update waits for an instance to serve clients; None derives it from the resources.
+    roll_health_timeout_ms: int | None = None
 
     @property
     def name(self) -> HierarchyId:
@@ -67,6 +69,7 @@ class Worker:
     shares: Mapping[HierarchyId, float] = field(default_factory=dict)
     memory_free_mib: int | None = None
     resting: bool = False  # in maintenance: it gets no new instances and keeps its existing ones
+    vacates: bool = False  # in maintenance with `--move`: its instances move to other workers
     instances: Mapping[HierarchyId, InstanceState] = field(default_factory=dict)
     why: Mapping[HierarchyId, str] = field(default_factory=dict)  # the reason for each failed instance
     # The duration of each pool's last start.

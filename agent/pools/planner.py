@@ -6,6 +6,7 @@ Invariants:
 - No instance is stopped if that would leave fewer than the pool's minimum, or before its replacement works.
 - An instance starts on a node where it recently failed only if the pool would otherwise be below its minimum
   and no other node is free.
+- Nothing changes in a pool that is in maintenance.
 - Unknown values cause no change: an unknown load is neither high nor low.
 """
 
@@ -43,6 +44,7 @@ class ChangeReason(Enum):
     IDLE = "idle"
     BALANCE = "balance"
     MOST = "most"
+    MAINTENANCE = "maintenance"
 
 
 @dataclass(frozen=True)
@@ -142,6 +144,8 @@ def describe_shortage(spec: PoolSpec, pool_state: PoolState, view: PlannerInput)
         pool_state.mode_at(spec, view.at_ms) is Mode.MANUAL,
     )
     minimum, running = len(pool_state.runs) if is_manual else spec.least, len(pool.working)
+    if pool_state.maintenance is not None:
+        return None
     if pool_state.stopped or running >= minimum or set(spec.after).difference(view.in_service):
         return None
     if not is_manual and any(pool.urgent_changes()):
@@ -202,7 +206,7 @@ def still_needed(
         for node in spec.nodes
         if node not in excluded and workers[node].instances.get(spec.name) is InstanceState.UP
     ]
-    if pool_state.stopped or not others:
+    if pool_state.is_down or not others:
         return []
     up = [node for node in pool_state.runs if node in workers and _is_up(spec, as_served(workers[node]))]
     return [node for node in others if len(up) < spec.least or node not in pool_state.met]
@@ -221,7 +225,7 @@ def reject_change(pool_state: PoolState, change: Change, until_ms: int) -> PoolS
 def apply_change(pool_state: PoolState, change: Change, at_ms: int) -> PoolState:
     """Return the pool state with `change` applied."""
     # The old instance stops once the new one is up.
-    moves = change.why is ChangeReason.BALANCE and change.start is not None
+    moves = change.why in (ChangeReason.BALANCE, ChangeReason.MAINTENANCE) and change.start is not None
     runs = [node for node in pool_state.runs if moves or node != change.stop]
     if change.start is not None and change.start not in runs:
         runs.append(change.start)
@@ -253,14 +257,22 @@ class _PoolPlanner:
 
     def changes(self) -> Iterator[Change]:
         spec, pool_state, at_ms = self._spec, self._pool_state, self._view.at_ms
-        if pool_state.stopped or pool_state.mode_at(spec, at_ms) is Mode.MANUAL:
+        if pool_state.stopped or pool_state.maintenance or pool_state.mode_at(spec, at_ms) is Mode.MANUAL:
             return
         if set(spec.after).difference(self._view.in_service):
             return  # Running instances keep running.
         urgent = list(self.urgent_changes())
         yield from urgent
-        if urgent or pool_state.is_rolling or not self._is_settled():
+        if urgent or pool_state.is_rolling:
             return
+        if (evacuation := self._evacuation()) is not None:
+            yield evacuation
+        elif self._is_settled():
+            yield from self._scaling_changes()
+
+    def _scaling_changes(self) -> Iterator[Change]:
+        """Yield at most one change that completes a move, or adapts the pool to its maximum or its load."""
+        spec, pool_state, at_ms = self._spec, self._pool_state, self._view.at_ms
         if pool_state.leaving in self._placed and len(self._placed) > spec.least:
             yield Change(spec.name, ChangeReason.BALANCE, stop=pool_state.leaving)
             return
@@ -275,6 +287,25 @@ class _PoolPlanner:
             yield Change(spec.name, ChangeReason.IDLE, stop=self._least_needed())
         elif (move := self._find_rebalancing_move(free)) is not None:
             yield Change(spec.name, ChangeReason.BALANCE, start=move[1], stop=move[0])
+
+    def _evacuation(self) -> Change | None:
+        """Return the next step that moves an instance off a worker in maintenance with `--move`, if any.
+
+        The instance stops once its replacement is up. Without a free worker, it stops only if the pool keeps
+        its minimum size.
+        """
+        spec, workers, leaving = self._spec, self._view.workers, self._pool_state.leaving
+        vacating = [node for node in self.working if workers[node].vacates]
+        if not vacating:
+            return None
+        node = leaving if leaving is not None and leaving in vacating else vacating[0]
+        others = [other for other in self.working if other != node]
+        if (node != leaving or len(others) < spec.least) and (free := self.free()):
+            return Change(spec.name, ChangeReason.MAINTENANCE, start=free[0], stop=node)
+        up = [other for other in others if _is_up(spec, workers[other])]
+        if len(up) >= spec.least and others[-1] in up:  # The last one is the replacement.
+            return Change(spec.name, ChangeReason.MAINTENANCE, stop=node)
+        return None
 
     def _change_interval_ms(self) -> int:
         """Return the minimum interval between load-driven changes.

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
+from agent.pools.state import PoolMaintenance
+
+# The control commands with which an agent reads and merges a load balancer's drains and rule switches.
+EXPORT, MERGE = "export-overrides", "merge-overrides"
+
 
 class InstanceView(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a pool's instance on one of the nodes that may run it."""
@@ -16,6 +21,8 @@ class InstanceView(msgspec.Struct, frozen=True, kw_only=True):
     cpu: float | None = None
     memory_free_mib: int | None = None
     member: str = ""  # its backend name in the load balancers; "" if it is in none
+    drain: str = ""  # the stage of the instance's drain: "sessions", "requests" or "done"; "" if none
+    in_maintenance: bool = False  # whether the worker is in maintenance
 
 
 class PoolShown(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,6 +39,7 @@ class PoolShown(msgspec.Struct, frozen=True, kw_only=True):
     left: int = 0  # the number of nodes that the rolling update has yet to process
     halted: bool = False
     planned_by: str = ""  # the coordinator node; "" if there is none, in which case nothing is changed
+    maintenance: PoolMaintenance | None = None
 
 
 class PolicyStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,13 +64,15 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
 
     pool: str
     # "start", "stop", "mode", "roll" or "end-roll". With "hierarchy-out", `pool` names a hierarchy that `kage
-    # out-of-service --all` stops.
+    # out-of-service --all` stops. "maintenance" applies to the worker `node` if `pool` is empty.
     do: str
     node: str | None = None  # restricts the command to the instance on this node
     mode: str | None = None
-    for_s: float | None = None
+    for_s: float | None = None  # for maintenance, 0 ends it and None keeps its end or uses the default
     program: str = ""  # for a rolling update: the program to run between stopping and starting an instance
     settle_s: float = 60.0  # for a rolling update: how long each restarted instance must stay up
     with_all: bool = False  # part of `kage out-of-service --all`, so `kage in-service --all` starts it again
     term: int = 0  # for "hierarchy-out": the hierarchy's term once it has stopped
     user: str = ""  # the operator's name; "" if unknown
+    why: str = ""  # for maintenance: the operator's reason
+    vacate: bool = False  # for maintenance: stop the pool's instances, or move the worker's elsewhere

@@ -4,7 +4,8 @@ Invariants:
 - The update never leaves fewer instances up than the pool's minimum. If necessary, it starts a temporary
   extra instance on another node.
 - An instance that fails its load balancer's health check does not count as up, and is updated first.
-- The update halts at the first failure and reports the node.
+- The update halts at the first failure and reports the node. An instance that does not serve clients within
+  the health timeout has failed. The timeout does not restart if the instance is healthy only briefly.
 - The program runs on every node of the pool, or an instance started later would have the old version. Nodes
   without an instance come last, because they may have to replace an instance that the program breaks.
 - All progress is stored in `PoolState`, so the next coordinator can resume the update.
@@ -22,7 +23,8 @@ from agent.pools.state import PoolState, Roll, Step
 
 # How long a worker may be unreachable during its turn, because the program may reboot it.
 UNREACHABLE_TIMEOUT_MS = 900_000
-START_TIMEOUT_MS = 3_600_000
+# The default health timeout exceeds the start timeouts by this much, for the load balancer's checks.
+HEALTH_CHECK_MS = 30_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,6 +53,12 @@ class Halt:
         return replace(self.pool_state, roll=replace(self.roll, halted=reason))
 
 
+def health_timeout_ms(spec: PoolSpec) -> int:
+    """Return how long a rolling update waits for an instance to start and to serve clients."""
+    start_ms = sum(resource.limits.restore_ms for resource in spec.hierarchy.resources)
+    return spec.roll_health_timeout_ms or start_ms + HEALTH_CHECK_MS
+
+
 def advance(spec: PoolSpec, pool_state: PoolState, observation: PoolObservation) -> PoolState | Halt:
     """Advance the pool's rolling update if a step is due, and return the new pool state or a `Halt`."""
     roll = pool_state.roll
@@ -74,10 +82,15 @@ def advance(spec: PoolSpec, pool_state: PoolState, observation: PoolObservation)
             message("halt-stuck" if roll.step is Step.STOP else "halt-failed", node=roll.now),
         )
     if roll.step in (Step.START, Step.SETTLE) and roll.now not in pool_state.runs:
-        return _finish_turn(pool_state, roll)  # The instance was replaced in the meantime.
-    if roll.step is Step.START and state is not InstanceState.UP and elapsed_ms > START_TIMEOUT_MS:
-        return Halt(pool_state, roll, message("halt-no-start", node=roll.now))
+        return _finish_turn(pool_state, roll, observation.at_ms)  # The instance was replaced in the meantime.
+    is_overdue = roll.waited_ms + elapsed_ms > health_timeout_ms(spec)
+    if roll.step is Step.START and state is not InstanceState.UP and is_overdue:
+        return Halt(pool_state, roll, _unhealthy(spec, roll.now))
     return _next_step(pool_state, roll, state, observation.at_ms)
+
+
+def _unhealthy(spec: PoolSpec, node: NodeId) -> Phrase:
+    return message("halt-unhealthy", node=node, seconds=health_timeout_ms(spec) // 1_000)
 
 
 def _next_step(pool_state: PoolState, roll: Roll, state: InstanceState, at_ms: int) -> PoolState:
@@ -89,9 +102,10 @@ def _next_step(pool_state: PoolState, roll: Roll, state: InstanceState, at_ms: i
                 else _start_instance(pool_state, roll, at_ms)
             )
         case Step.START, InstanceState.UP:
-            return _enter_step(pool_state, roll, Step.SETTLE, at_ms)
+            waited_ms = roll.waited_ms + at_ms - roll.since_ms
+            return _enter_step(pool_state, replace(roll, waited_ms=waited_ms), Step.SETTLE, at_ms)
         case Step.SETTLE, InstanceState.UP if at_ms - roll.since_ms >= roll.settle_ms:
-            return _finish_turn(pool_state, roll)
+            return _finish_turn(pool_state, roll, at_ms)
         # The instance is being recovered locally.
         case Step.SETTLE, InstanceState.STARTING | InstanceState.DOWN:
             return _enter_step(pool_state, roll, Step.START, at_ms)
@@ -105,7 +119,9 @@ def handle_program_exit(pool_state: PoolState, node: NodeId, error: str, at_ms: 
         return pool_state
     if error:
         return Halt(pool_state, roll, message("halt-program", node=node, why=error))
-    return _finish_turn(pool_state, roll) if roll.is_spare else _start_instance(pool_state, roll, at_ms)
+    return (
+        _finish_turn(pool_state, roll, at_ms) if roll.is_spare else _start_instance(pool_state, roll, at_ms)
+    )
 
 
 def _next_turn(
@@ -129,7 +145,7 @@ def _next_turn(
     # The update may repair these instances.
     unhealthy = [node for node in remaining if node in observation.down and node in reachable]
     if not unhealthy and len(up) < len(pool_state.runs):
-        return replace(pool_state, roll=roll)  # Wait until all instances are up.
+        return _await_instances(spec, pool_state, roll, observation)
     if unhealthy or len(up) > spec.least:
         selected = (unhealthy or remaining)[0]
         rest = tuple(node for node in pool_state.runs if node != selected)
@@ -140,12 +156,28 @@ def _next_turn(
         return replace(
             pool_state,
             runs=(*pool_state.runs, observation.free[0]),
-            roll=replace(roll, extra=observation.free[0]),
+            roll=replace(roll, extra=observation.free[0], since_ms=observation.at_ms),
         )
     suggestion = message("add-a-node")
     if pool_state.not_on:
         suggestion = message("free-a-node", pool=spec.name, node=pool_state.not_on[0])
     return Halt(pool_state, roll, message("halt-no-room", least=spec.least, remedy=suggestion))
+
+
+def _await_instances(
+    spec: PoolSpec, pool_state: PoolState, roll: Roll, observation: PoolObservation
+) -> PoolState | Halt:
+    """Wait between two turns until all instances are up, or halt the update if one takes too long."""
+    roll = replace(roll, since_ms=roll.since_ms or observation.at_ms)
+    elapsed_ms = observation.at_ms - roll.since_ms
+    for node in pool_state.runs:
+        worker = observation.workers.get(node)
+        if worker is None or not worker.heard:
+            if elapsed_ms > UNREACHABLE_TIMEOUT_MS:
+                return Halt(pool_state, roll, message("node-lost", node=node))
+        elif worker.instances.get(spec.name) is not InstanceState.UP and elapsed_ms > health_timeout_ms(spec):
+            return Halt(pool_state, roll, _unhealthy(spec, node))
+    return replace(pool_state, roll=roll)
 
 
 def _next_spare(pool_state: PoolState, roll: Roll, observation: PoolObservation) -> PoolState | Halt:
@@ -174,9 +206,11 @@ def _enter_step(pool_state: PoolState, roll: Roll, step: Step, at_ms: int) -> Po
     return replace(pool_state, roll=replace(roll, step=step, since_ms=at_ms))
 
 
-def _finish_turn(pool_state: PoolState, roll: Roll) -> PoolState:
+def _finish_turn(pool_state: PoolState, roll: Roll, at_ms: int) -> PoolState:
     left = tuple(node for node in roll.left if node != roll.now)
-    return replace(pool_state, roll=replace(roll, now=None, left=left, is_spare=False))
+    return replace(
+        pool_state, roll=replace(roll, now=None, left=left, is_spare=False, since_ms=at_ms, waited_ms=0)
+    )
 
 
 def _start_instance(pool_state: PoolState, roll: Roll, at_ms: int) -> PoolState:

@@ -31,8 +31,18 @@ class Roll:
     is_spare: bool = False  # whether that node has no instance assigned, so that only the program runs
     step: Step = Step.STOP
     since_ms: int = 0  # when the current step started
+    waited_ms: int = 0  # how long the node's instance failed to serve clients before the current step
     extra: NodeId | None = None  # the node that runs a temporary extra instance during the update
     halted: str = ""  # the reason why the update halted, or ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PoolMaintenance:
+    """A period in which the cluster does not place, replace, recover or restart a pool's instances."""
+
+    until_ms: int  # Unix time
+    why: str = ""  # the reason that the operator gave
+    stops: bool = False  # whether the instances are drained and stay stopped until the maintenance ends
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +67,7 @@ class PoolState:
     # Changes that operators rejected (`Change.rejection_key`), and until when.
     denied: tuple[tuple[str, int], ...] = ()
     roll: Roll | None = None  # the current rolling update
+    maintenance: PoolMaintenance | None = None
 
     def pruned(self, nodes: Collection[NodeId], at_ms: int) -> PoolState:
         """Return a copy without expired entries and without references to nodes that are not in `nodes`."""
@@ -75,7 +86,18 @@ class PoolState:
             failed_on=tuple(entry for entry in self.failed_on if entry[0] in nodes and entry[1] > at_ms),
             denied=tuple(entry for entry in self.denied if entry[1] > at_ms),
             roll=roll,
+            maintenance=self.maintenance if self.maintenance and self.maintenance.until_ms > at_ms else None,
         )
+
+    @property
+    def is_down(self) -> bool:
+        """Return whether no instance may run, because the pool is stopped or stopped for maintenance."""
+        return self.stopped or (self.maintenance is not None and self.maintenance.stops)
+
+    @property
+    def wanted(self) -> tuple[NodeId, ...]:
+        """Return the nodes that should run an instance now."""
+        return () if self.is_down else self.runs
 
     @property
     def is_rolling(self) -> bool:

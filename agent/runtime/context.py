@@ -18,6 +18,7 @@ from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
 
@@ -56,6 +57,11 @@ class ServiceContext:
         names = [spec.name for spec in self.config.cluster.hierarchies]
         checks = (self.check_target(name, None) for name in names if self.cluster.owner_of(name) == node)
         return "; ".join(filter(None, await asyncio.gather(*checks)))
+
+    @property
+    def protocol_version(self) -> int:
+        """Return the lowest last known protocol version among the voters."""
+        return min(map(self.cluster.protocol_version, self.peers), default=CURRENT_VERSION)
 
     @property
     def peers(self) -> list[NodeId]:

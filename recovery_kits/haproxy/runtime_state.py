@@ -1,7 +1,7 @@
 """Manages the run-time state of one load balancer's pools and rules through HAProxy's Runtime API.
 
 Invariant: an operator's drain or rule override is stored on each node that receives it, and survives a
-restart of HAProxy, the agent or the host.
+restart of HAProxy, the agent or the host. Nodes that missed it merge it later (`EXPORT` and `MERGE`).
 """
 
 from __future__ import annotations
@@ -14,25 +14,36 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
+import msgspec
+
 from agent.config.schema.balancer_pools import Pool
 from agent.core.admin.routing import PLACED
+from agent.decoding import decode_json
+from agent.pools.reports import EXPORT, MERGE
 from recovery_kits.contract import Finding
 from recovery_kits.haproxy.configuration import ProxyInstance
 from recovery_kits.haproxy.discovery import DiscoveredBackend
 from recovery_kits.haproxy.members import BackendStats
-from recovery_kits.haproxy.overrides import Override, OverrideStore
+from recovery_kits.haproxy.overrides import ENDED, Override, OverrideStore
 from recovery_kits.haproxy.proxy import Proxy
 from recovery_kits.haproxy.scale_in import LifecycleHook
 from recovery_kits.haproxy.watch import Drain, Placement, PoolMonitor
 from recovery_kits.sdk.tools import Tools
 
-VERBS = ("drain", "end-drain", "rule", PLACED)
+VERBS = ("drain", "end-drain", "rule", PLACED, EXPORT, MERGE)
 
 
 class RuleOverride(Override, frozen=True, kw_only=True):
     """An operator's override that enables or disables a rule, regardless of the configuration."""
 
     on: bool
+
+
+class _Replicated(msgspec.Struct):
+    """The overrides that the load balancers on different nodes exchange."""
+
+    drains: dict[str, Drain] = {}
+    rules: dict[str, RuleOverride] = {}
 
 
 class ServedPools:
@@ -84,8 +95,7 @@ class ServedPools:
         """
         for monitor in self._monitors.values():
             await monitor.poll(emit_events=emit_events)
-        if self._pool.rules:
-            await self._apply_rule_states(await asyncio.to_thread(self.rule_states))
+        await self._apply_rule_states()
 
     def hooks(self, name: str | None) -> Mapping[str, LifecycleHook]:
         """Create a handler for the lifecycle hook `name` in each Auto Scaling group, keyed by group name.
@@ -93,12 +103,9 @@ class ServedPools:
         Several pools may share a group. Return {} if `name` is None.
         """
         pools = [pool.settings for pool in self._pool.with_others if pool.settings.group]
-        with_affinity = {settings.group for settings in pools if settings.affinity}
         return {
-            settings.group: LifecycleHook(
-                name, settings.group, self._tools, has_affinity=settings.group in with_affinity
-            )
-            for settings in pools
+            settings.group: LifecycleHook(name, settings.group, self._tools, limits=settings.drain_limits)
+            for settings in sorted(pools, key=lambda settings: settings.drain_limits.total_s)  # Longest wins.
             if name
         }
 
@@ -137,38 +144,71 @@ class ServedPools:
     async def control(self, verb: str, arguments: Mapping[str, str]) -> str:
         """Execute one of the control commands in `VERBS`, and return a confirmation for the operator.
 
-        `arguments["name"]` is the backend or rule. For `PLACED`, which the coordinator of managed pools
-        sends, it lists the backends that have an instance, and the result is the pool's statistics as JSON.
+        `arguments["name"]` is the backend or rule, and `arguments["version"]` the time of the command.
+        `PLACED`, `EXPORT` and `MERGE` come from the agent's services, and their results are JSON or empty.
         """
+        if verb == EXPORT:
+            return await asyncio.to_thread(self._export)
+        if verb == MERGE:
+            await asyncio.to_thread(self._merge, arguments["overrides"])
+            await self._apply_overrides()
+            return ""
         name, for_s = arguments["name"], arguments.get("for_s")
         until = None if for_s is None else time.time() + float(for_s)
         if verb == PLACED:
-            pool = arguments.get("pool", self._pool.name)
-            if pool not in self._monitors:
-                raise OSError(f"the load balancer on {self._tools.node} does not serve the pool {pool}")
-            unknown = tuple(arguments.get("unknown", "").split())
-            await self._monitors[pool].apply_placement(
-                Placement(members=tuple(name.split()), unknown=unknown, until=until)
-            )
-            return json.dumps(self._monitors[pool].details())
+            return await self._place(arguments, until)
+        version = int(arguments.get("version") or time.time() * 1_000)  # Earlier releases send none.
         if verb == "rule":
-            on = arguments["on"] == "yes"
-            await asyncio.to_thread(self._rule_overrides.store, name, RuleOverride(on=on, until=until))
-            confirmation = f"rule {name} is now {'on' if on else 'off'}"
-        else:
-            drain = Drain(now=arguments.get("now") == "yes", until=until) if verb == "drain" else None
+            switch = RuleOverride(on=arguments["on"] == "yes", until=until, version=version)
+            await asyncio.to_thread(self._rule_overrides.store, name, switch)
+            confirmation = f"rule {name} is now {'on' if switch.on else 'off'}"
+        elif verb == "drain":
+            drain = Drain(now=arguments.get("now") == "yes", until=until, version=version)
             await asyncio.to_thread(self._drains.store, name, drain)
-            confirmation = (
-                f"backend {name} is set to drain and receives no new clients"
-                if drain
-                else f"backend {name} is no longer drained and receives requests again"
-            )
-        if await self._proxy.running_fingerprint() is not None:
-            await self.poll(emit_events=False)
+            confirmation = f"backend {name} is set to drain and receives no new clients"
+        else:
+            await asyncio.to_thread(self._drains.store, name, Drain(until=ENDED, version=version))
+            confirmation = f"backend {name} is no longer drained and receives requests again"
+        await self._apply_overrides()
         return confirmation
 
-    async def _apply_rule_states(self, desired: Mapping[str, bool]) -> None:
-        """Enable or disable rules in HAProxy's rule map so that it matches `desired`, without a reload."""
+    async def _place(self, arguments: Mapping[str, str], until: float | None) -> str:
+        """Apply the coordinator's placement of a managed pool, and return the pool's statistics as JSON."""
+        pool = arguments.get("pool", self._pool.name)
+        if pool not in self._monitors:
+            raise OSError(f"the load balancer on {self._tools.node} does not serve the pool {pool}")
+        members, unknown, diverted = (
+            tuple(arguments.get(key, "").split()) for key in ("name", "unknown", "diverted")
+        )
+        await self._monitors[pool].apply_placement(
+            Placement(members=members, unknown=unknown, diverted=diverted, until=until)
+        )
+        return json.dumps(self._monitors[pool].details())
+
+    def _export(self) -> str:
+        overrides = _Replicated(self._drains.replicated(), self._rule_overrides.replicated())
+        return msgspec.json.encode(overrides).decode()
+
+    def _merge(self, exported: str) -> None:
+        try:
+            overrides = decode_json(exported, type=_Replicated)
+        except msgspec.DecodeError as error:
+            raise OSError(f"another node sent overrides that this version cannot read: {error}") from error
+        self._drains.merge(overrides.drains)
+        self._rule_overrides.merge(overrides.rules)
+
+    async def _apply_overrides(self) -> None:
+        """Apply the stored drains and rule overrides to HAProxy, if it is running."""
+        if await self._proxy.running_fingerprint() is not None:
+            for monitor in self._monitors.values():
+                await monitor.apply_drains()
+            await self._apply_rule_states()
+
+    async def _apply_rule_states(self) -> None:
+        """Enable or disable rules in HAProxy's rule map according to `rule_states`, without a reload."""
+        if not self._pool.rules:
+            return
+        desired = await asyncio.to_thread(self.rule_states)
         lines = (await self._proxy.execute(f"show map {self._instance.rules}")).splitlines()
         current = dict(line.split()[1:3] for line in lines if line)  # A line is "0x55d0c3a1 closed off".
         for name, on in desired.items():

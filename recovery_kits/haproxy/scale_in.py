@@ -4,25 +4,25 @@ Invariants:
 - Leaving backends are neither drained nor released while no other backend is healthy. The hook's own timeout
   terminates their instances.
 - Only the configured hook is completed, and only by the active load balancer.
-- A hook is completed only after the instance has had no request in any pool for an idle period. If a request
-  may have been missed, the idle period starts again.
+- A hook is completed only after the instance's drain (`agent.pools.drain`) is done in every pool.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
 
 from agent.aws import AwsError
+from agent.pools.drain import DrainLimits, Stage
 from recovery_kits.contract import Finding, Permission, Tools
 from recovery_kits.haproxy import discovery
 from recovery_kits.haproxy.discovery import TERMINATING_WAIT, DiscoveredBackend
 from recovery_kits.haproxy.members import BackendStats
 from recovery_kits.haproxy.parameters import HaproxyParameters
 
-IDLE_S = 60.0  # The idle period before an instance is released.
-SESSION_IDLE_S = 600.0  # The idle period with session affinity, after which the sessions count as ended.
+# How long a drain must stay done before its instance is released. During a reload of HAProxy, a poll can miss
+# the requests of the replaced worker process.
+IDLE_S = 5.0
 _TERMINATING = "autoscaling:EC2_INSTANCE_TERMINATING"
 _GROUP_ARN_PREFIX = "arn:{partition}:autoscaling:{region}:{account}:autoScalingGroup:*:autoScalingGroupName/"
 # The AWS error code if the lifecycle action was already completed, has timed out or does not exist.
@@ -65,28 +65,20 @@ def permissions(parameters: HaproxyParameters) -> Iterator[Permission]:
         )
 
 
-class _IdlePeriod(NamedTuple):
-    """The period during which the backends of one instance have received no requests."""
-
-    totals: tuple[int, ...]  # The request count of each backend since HAProxy's last reload.
-    since_s: float  # The start of the period, in monotonic seconds.
-
-
 class LifecycleHook:
     """Completes one load balancer's termination lifecycle hook in one Auto Scaling group.
 
-    Idle periods are valid only while `poll` is called regularly, so create a new object after an
-    interruption.
+    The object relies on regular calls of `poll`, so create a new one after an interruption.
     """
 
-    def __init__(self, name: str, group: str, tools: Tools, *, has_affinity: bool) -> None:
-        self._name, self._group, self._tools, self._has_affinity = name, group, tools, has_affinity
-        self._idle_periods: dict[str, _IdlePeriod] = {}  # Keyed by instance ID.
+    def __init__(self, name: str, group: str, tools: Tools, *, limits: DrainLimits) -> None:
+        self._name, self._group, self._tools, self._limits = name, group, tools, limits
+        self._done_since_s: dict[str, float] = {}  # Since when each instance's drain has been done.
         self._completed = set[str]()  # The instances whose lifecycle action needs no further call.
         self._retry_at_s = 0.0  # The earliest monotonic time for another call after a failure.
 
     async def poll(self, backends: Sequence[tuple[DiscoveredBackend, BackendStats]]) -> None:
-        """Update the idle periods, and complete the hook for at most one sufficiently idle instance.
+        """Complete the hook for at most one instance whose drain is done.
 
         `backends` must contain the backends of all pools that use this Auto Scaling group. Makes at most one
         AWS call.
@@ -98,22 +90,13 @@ class LifecycleHook:
             if discovered.state == TERMINATING_WAIT
         }
         self._completed &= waiting.keys()
-        idle = {
-            instance: tuple(backend.total for backend in instance_backends)
+        self._done_since_s = {
+            instance: self._done_since_s.get(instance, now)
             for instance, instance_backends in waiting.items()
-            if all(map(_is_idle, instance_backends)) and instance not in self._completed
+            if instance not in self._completed
+            and all(backend.drain == Stage.DONE.value for backend in instance_backends)
         }
-        self._idle_periods = {
-            instance: period
-            if (period := self._idle_periods.get(instance)) is not None and period.totals == totals
-            else _IdlePeriod(totals, now)
-            for instance, totals in idle.items()
-        }
-        due = [
-            instance
-            for instance, period in self._idle_periods.items()
-            if now - period.since_s >= self._required_idle_s(waiting[instance])
-        ]
+        due = [instance for instance, since_s in self._done_since_s.items() if now - since_s >= IDLE_S]
         if due and now >= self._retry_at_s:
             await self._complete(due[0], waiting[due[0]][0].name)
 
@@ -134,9 +117,7 @@ class LifecycleHook:
             return [Finding(str(error), remedy, certain=not error.unanswered, note=True)]
         hooks = {entry["LifecycleHookName"]: entry for entry in response["LifecycleHooks"]}
         hook = hooks.get(self._name, {})
-        min_timeout_s = round(
-            discovery.REFRESH_INTERVAL_S + (SESSION_IDLE_S if self._has_affinity else IDLE_S)
-        )
+        min_timeout_s = round(discovery.REFRESH_INTERVAL_S + self._limits.total_s + IDLE_S)
         if hook.get("LifecycleTransition") != _TERMINATING:
             problem = f"the Auto Scaling group {group} has no termination lifecycle hook named {self._name}"
         elif hook["HeartbeatTimeout"] < min_timeout_s:
@@ -148,17 +129,10 @@ class LifecycleHook:
             return []
         remedy = (
             f"aws autoscaling put-lifecycle-hook --auto-scaling-group-name {group} --lifecycle-hook-name "
-            f"{self._name} --lifecycle-transition {_TERMINATING} --heartbeat-timeout 1800 "
-            "--default-result CONTINUE"
+            f"{self._name} --lifecycle-transition {_TERMINATING} "
+            f"--heartbeat-timeout {min(max(1_800, min_timeout_s), 7_200)} --default-result CONTINUE"
         )
         return [Finding(problem, remedy, note=True)]
-
-    def _required_idle_s(self, backends: Sequence[BackendStats]) -> float:
-        """Return how many seconds the backends of one instance must be idle before the hook is completed."""
-        may_have_sessions = self._has_affinity and any(
-            backend.state in {"draining", "closing"} for backend in backends
-        )
-        return SESSION_IDLE_S if may_have_sessions else IDLE_S
 
     async def _complete(self, instance: str, backend: str) -> None:
         try:
@@ -183,7 +157,3 @@ class LifecycleHook:
                 f"backend {backend} is drained; completed the lifecycle hook so that {instance} can terminate"
             )
         self._completed.add(instance)
-
-
-def _is_idle(backend: BackendStats) -> bool:
-    return backend.state != "up" and not backend.under_way and not backend.waiting

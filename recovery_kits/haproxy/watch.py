@@ -9,7 +9,10 @@ from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any
 
+import msgspec
+
 from agent.config.schema.balancer_pools import Pool
+from agent.pools.drain import DrainProgress, Stage, Traffic
 from recovery_kits.contract import Finding
 from recovery_kits.haproxy.classes import ClassStats, ClassTracker
 from recovery_kits.haproxy.classes import parse_counts as read_counts
@@ -45,6 +48,7 @@ class Placement(Override, frozen=True, kw_only=True):
 
     members: tuple[str, ...]
     unknown: tuple[str, ...] = ()  # The subset of `members` whose worker nodes have not reported yet.
+    diverted: tuple[str, ...] = ()  # The draining backends whose sessions the coordinator has diverted.
 
 
 class PoolMonitor:
@@ -72,6 +76,8 @@ class PoolMonitor:
         ] = ()  # The `show stat` outputs of HAProxy's old worker processes.
         self._reported = PoolStats()  # The pool's state as of the last computed events.
         self._ever_healthy = set[str]()  # The backends that have passed a health check at least once.
+        self._progress: dict[str, DrainProgress] = {}  # The drains that this load balancer runs, by backend.
+        self._is_serving = False  # Whether this load balancer was the active one at the last poll.
         self._class_tracker = ClassTracker()
         self._classes: Sequence[ClassStats] = ()
         self._weights = PoolWeights(pool) if pool.settings.weights == "dynamic" else None
@@ -82,11 +88,12 @@ class PoolMonitor:
 
         If `emit_events` is true, also emit events for changes in the health of backends and request classes.
         """
+        self._is_serving = emit_events
         if emit_events and (warning := self.discovery.warning) != self._emitted_warning:
             self._emitted_warning = warning
             if warning is not None:
                 self._tools.tell_pool("members-excluded", f"Discovery: {warning.problem}; {warning.remedy}.")
-        if not await self._apply_drains():
+        if not await self.apply_drains():
             return  # The pool was renamed, and HAProxy has not loaded the new configuration yet.
         await self._adapt(time.monotonic())
         name, previous, self._reported = (
@@ -105,15 +112,16 @@ class PoolMonitor:
         for event, text in events if emit_events else ():
             self._tools.tell_pool(event, text)
 
-    async def _apply_drains(self) -> bool:
+    async def apply_drains(self) -> bool:
         """Apply the desired drains to HAProxy, and store the pool's resulting statistics.
 
         Return False if HAProxy has no backends for the pool.
         """
+        read_at_s = time.monotonic()
         name, output = self._pool.name, await self._proxy.execute("show stat")
         # Pass no drains, so that a backend that is down gets a drain command too. It may recover at any time.
         before_drain = await asyncio.to_thread(parse_stats, name, output, {})
-        drains = await asyncio.to_thread(self._desired_drains, before_drain.members)
+        drains = await self._desired_drains(before_drain.members)
         if commands := drain_commands(name, before_drain, drains):
             await self._proxy.execute_all(commands)
             output = await self._proxy.execute("show stat")  # Include requests that arrived before the drain.
@@ -123,7 +131,16 @@ class PoolMonitor:
                 stats,
                 await self._proxy.execute_on_old_workers("show stat"),
             )
+            self._advance_drains(read_at_s)
         return bool(stats.members)
+
+    def _advance_drains(self, read_at_s: float) -> None:
+        """Advance each drain with the last statistics. A standby has no clients and uses only the time."""
+        limits, now_s = self._pool.settings.drain_limits, time.monotonic()
+        for backend in self.backends if self._progress else ():
+            if backend.name in self._progress:
+                traffic = _traffic(backend, read_at_s) if self._is_serving else None
+                self._progress[backend.name] = self._progress[backend.name].advance(limits, traffic, now_s)
 
     async def _adapt(self, now_s: float) -> None:
         """Adjust the backends' dynamic weights and concurrency limits in HAProxy, if the pool uses them."""
@@ -143,7 +160,12 @@ class PoolMonitor:
     @property
     def backends(self) -> Sequence[BackendStats]:
         """Return the backends' statistics from the last poll, including old HAProxy processes' requests."""
-        return with_old_workers(self._pool.name, self._stats, self._old_worker_outputs).members
+        return [
+            replace(backend, drain=self._progress[backend.name].stage.value)
+            if backend.name in self._progress
+            else backend
+            for backend in with_old_workers(self._pool.name, self._stats, self._old_worker_outputs).members
+        ]
 
     def details(self) -> Mapping[str, Any]:
         """Return the statistics of the pool's backends and request classes from the last poll."""
@@ -157,43 +179,68 @@ class PoolMonitor:
         """Store a managed pool's placement, and drain the backends that have no instance."""
         await asyncio.to_thread(self._store_placement, placement)
         if await self._proxy.running_fingerprint() is not None:
-            await self._apply_drains()
+            await self.apply_drains()
 
     def _store_placement(self, placement: Placement) -> None:
         """Store a placement on disk, unless an identical one remains valid for at least half as long."""
         stored = self._placements.active().get(self._pool.name)
         assert placement.until is not None, placement
         halfway = (placement.until + time.time()) / 2
-        is_same = stored is not None and (stored.members, stored.unknown) == (
-            placement.members,
-            placement.unknown,
-        )
+        is_same = stored == msgspec.structs.replace(placement, until=stored.until if stored else None)
         if stored is None or not is_same or (stored.until or 0) < halfway:
             self._placements.store(self._pool.name, placement)
 
-    def _desired_drains(self, backends: Sequence[BackendStats]) -> Mapping[str, BackendState]:
+    async def _desired_drains(self, backends: Sequence[BackendStats]) -> Mapping[str, BackendState]:
         """Return the desired state, "draining" or "drained", of each backend that should get no new clients.
 
-        A backend is drained if it has no instance, is in a scheduled drain window, was drained by an
-        operator, or is leaving its Auto Scaling group.
+        This load balancer runs the drain procedure for the backends that an operator has drained or that are
+        leaving their Auto Scaling group. The coordinator runs it for the instances of a managed pool. A
+        backend in a scheduled drain window keeps its sessions, because it is not going to stop.
         """
-        unplaced = self._without_instance(backends)
-        requested = self._drains.active().items()
-        scheduled = self._pool.settings.drained_at(datetime.now(UTC))
-        drains: dict[str, BackendState] = dict.fromkeys([*unplaced, *scheduled], "draining")
-        drains |= {name: "drained" if drain.now else "draining" for name, drain in requested}
-        leaving: dict[str, BackendState] = dict.fromkeys(
-            leaving_backends(backends, self.discovery.stored_backends(), drains), "draining"
+        requested, placement, discovered = await asyncio.to_thread(
+            lambda: (
+                self._drains.active(),
+                self._placements.active().get(self._pool.name),
+                self.discovery.stored_backends(),
+            )
         )
-        return leaving | drains
+        scheduled = self._pool.settings.drained_at(datetime.now(UTC))
+        closed = {*self._without_instance(backends, placement), *scheduled, *requested}
+        leaving = leaving_backends(backends, discovered, closed)
+        self._progress = {
+            name: self._progress.get(name) or self._begin_drain(requested.get(name))
+            for name in (*requested, *leaving)
+        }
+        stages = dict.fromkeys(placement.diverted if placement else (), Stage.REQUESTS)
+        stages |= {name: progress.stage for name, progress in self._progress.items() if progress.diverts}
+        drains: dict[str, BackendState] = dict.fromkeys(closed | leaving, "draining")
+        for backend in backends:
+            is_forced = backend.name in requested and requested[backend.name].now
+            if is_forced or (backend.name in stages and self._may_divert(backend, stages[backend.name])):
+                drains[backend.name] = "drained"
+        return drains
 
-    def _without_instance(self, backends: Sequence[BackendStats]) -> list[str]:
-        """Return the backends of a managed pool on which no instance runs, according to the stored placement.
+    def _begin_drain(self, requested: Drain | None) -> DrainProgress:
+        """Start a drain. An operator's drain counts from the command, so that it resumes after a restart."""
+        now_s = time.monotonic()
+        age_s = max(0.0, time.time() - requested.version / 1_000) if requested and requested.version else 0.0
+        return DrainProgress(since_s=now_s - age_s).advance(self._pool.settings.drain_limits, None, now_s)
+
+    def _may_divert(self, backend: BackendStats, stage: Stage) -> bool:
+        """Return whether to divert a backend's sessions now, by putting it in HAProxy's maintenance state.
+
+        In a pool that cuts the connections of a failed backend, that state cuts them too, so it must wait.
+        """
+        settings = self._pool.settings
+        would_cut = backend.under_way > 0
+        return settings.affinity is not None and (stage is Stage.DONE or not would_cut)
+
+    def _without_instance(self, backends: Sequence[BackendStats], placement: Placement | None) -> list[str]:
+        """Return the backends of a managed pool on which no instance runs, according to the placement.
 
         If the placement is missing or unknown for a backend, assume that the backend has no instance if it is
         down and has never passed a health check.
         """
-        placement = self._placements.active().get(self._pool.name)
         self._ever_healthy |= {backend.name for backend in backends if backend.answers}
         never_healthy = [
             backend.name
@@ -208,3 +255,12 @@ class PoolMonitor:
             if backend.name not in placement.members
         ]
         return [*unplaced, *(name for name in never_healthy if name in placement.unknown)]
+
+
+def _traffic(backend: BackendStats, read_at_s: float) -> Traffic:
+    return Traffic(
+        read_at_s=read_at_s,
+        in_flight=backend.under_way + backend.waiting,
+        total=backend.total,
+        has_sessions=backend.state != "drained",
+    )

@@ -37,6 +37,7 @@ from agent.api.views.quorum import VoteForecast
 from agent.api.views.services import Services
 from agent.core.admin.routing import DETAILS
 from agent.core.messages import AskKit, Command
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.pools.reports import MonitoringStatus, Order, PoolShown
 from agent.pools.start_order import Together
 from agent.reconfig.history import Version, Versions
@@ -66,6 +67,7 @@ class FakeAgent:
         self.commands: list[Command] = []
         self.callers = list[str]()  # The user who sent each of `commands`.
         self.departed = False
+        self.lowest_protocol_version = CURRENT_VERSION
         self.unready_target = ""  # The reason with which the check of a move's target fails.
         self.forecast = VoteForecast()  # The effect of any departure or configuration change on the votes.
         self.drills = list[PlanWanted]()
@@ -105,6 +107,9 @@ class FakeAgent:
         if self.status_error:
             raise self.status_error
         return self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
+
+    def protocol_version(self) -> int:
+        return self.lowest_protocol_version
 
     def changes(self) -> object:
         return id(self.statuses[0])

@@ -22,7 +22,9 @@ def test_example_configuration_passes_offline_check(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["postgresql", "samba"])
 def test_storage_part_of_example_is_valid_on_its_own(name: str, tmp_path: Path) -> None:
-    assert f"sed '/^{SPLIT_MARKER}/,$d' /root/cluster.toml" in (EXAMPLES / "postgresql/by-hand.md").read_text()
+    assert (
+        f"sed '/^{SPLIT_MARKER}/,$d' /root/cluster.toml" in (EXAMPLES / "postgresql/by-hand.md").read_text()
+    )
     first = tmp_path / "cluster.toml"
     first.write_text((EXAMPLES / name / "cluster.toml").read_text().partition(SPLIT_MARKER)[0])
     assert list(load(first, kits()).resources) == ["mirror-data", "fs-data"]

@@ -212,3 +212,22 @@ def test_instances_running_before_pool_existed_are_adopted_once() -> None:
         "until it is on the page"
     )
     assert still_needed(SPEC, given_up, workers, lambda each: each) == []
+
+
+def test_instance_on_vacating_worker_stops_only_after_its_replacement_is_up() -> None:
+    vacating = Worker(node=ONE, instances=UP, resting=True, vacates=True)
+    state = PoolState(runs=(ONE, TWO))
+    assert plan_pool(state, planner_input(TWO, first=replace(vacating, vacates=False))) == []
+    (change,) = plan_pool(state, planner_input(TWO, first=vacating))
+    assert change == Change(SHOP, ChangeReason.MAINTENANCE, start=THREE, stop=ONE)
+    state = apply_change(state, change, 0)
+    assert plan_pool(state, planner_input(TWO, first=vacating)) == []
+    (change,) = plan_pool(state, planner_input(TWO, THREE, first=vacating))
+    assert apply_change(state, change, 0) == PoolState(runs=(TWO, THREE))
+
+
+def test_instance_on_vacating_worker_stops_without_replacement_only_above_minimum() -> None:
+    inputs = planner_input(TWO, THREE, first=Worker(node=ONE, instances=UP, resting=True, vacates=True))
+    state = PoolState(runs=(ONE, TWO, THREE))
+    assert plan_pool(state, inputs) == [Change(SHOP, ChangeReason.MAINTENANCE, stop=ONE)]
+    assert plan_pool(state, inputs, replace(SPEC, least=3)) == []

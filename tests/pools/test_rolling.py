@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
+from itertools import cycle
 
 import pytest
 
@@ -248,3 +250,31 @@ def test_pruning_drops_removed_nodes_and_expired_failures() -> None:
     assert page.pruned((TWO, THREE), 5) == PoolState(
         runs=(TWO,), not_on=(THREE,), failed_on=((THREE, 9),), roll=Roll(number=1, left=(TWO,))
     )
+
+
+def halted_after_ms(pool_state: PoolState, node: NodeId, states: Sequence[InstanceState]) -> int | None:
+    """Report `states` in a cycle for the instance on `node`, and return when the update halts, if it does."""
+    spec = replace(SPEC, roll_health_timeout_ms=20_000)
+    for at_ms, state in zip(range(1_000, 100_000, 1_000), cycle(states)):
+        workers = {
+            other: Worker(node=other, instances={SHOP: state if other == node else InstanceState.UP})
+            for other in NODES
+        }
+        pool_state = advance_update(spec, pool_state, PoolObservation(at_ms=at_ms, workers=workers, free=()))
+        if pool_state.roll is not None and pool_state.roll.halted:
+            assert pool_state.roll.halted == english("halt-unhealthy", node=node, seconds=20)
+            return at_ms
+    return None
+
+
+def test_update_halts_when_instance_misses_health_timeout() -> None:
+    starting, up = InstanceState.STARTING, InstanceState.UP
+    updated = PoolState(runs=NODES, roll=Roll(number=1, left=(ONE,), now=ONE, step=Step.START))
+    assert halted_after_ms(updated, ONE, [starting]) == 21_000
+    assert halted_after_ms(updated, ONE, [starting] * 19 + [up] * 99) is None
+    assert halted_after_ms(updated, ONE, [starting, starting, up]) == 32_000, "flapping extends nothing"
+
+
+def test_update_halts_when_extra_instance_never_serves_clients() -> None:
+    waiting = PoolState(runs=NODES, roll=Roll(number=1, left=(ONE, TWO), extra=THREE))
+    assert halted_after_ms(waiting, THREE, [InstanceState.STARTING]) == 22_000

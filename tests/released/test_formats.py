@@ -99,6 +99,24 @@ METHODS = {
     )
 }  # fmt: skip
 
+# The JSON fields that were added since the last release, by topic. Earlier releases ignore them.
+ADDED_FIELDS = {
+    "pool-agree": {"maintenance", "waited_ms"},
+    "pool-order": {"why", "vacate"},
+    "pool-report": {"vacates", "maintenance"},
+    "pool-show": {"drain", "in_maintenance", "maintenance"},
+}
+
+
+def without_additions(topic: str, body: bytes) -> bytes:
+    """Return an encoded request or response without the topic's `ADDED_FIELDS`."""
+    if not body or topic not in ADDED_FIELDS:
+        return body
+    added = ADDED_FIELDS[topic]
+    return msgspec.json.encode(
+        json.loads(body, object_hook=lambda fields: {key: fields[key] for key in fields if key not in added})
+    )
+
 
 def losses(document: bytes, hint: Any) -> list[str]:
     """Decode a document, encode it again, and list what was lost or changed."""
@@ -143,13 +161,14 @@ def test_rpc_method_reproduces_recorded_bytes(commit: str, topic: str) -> None:
         (method.request, found[f"{topic} request"]),
         (method.response, found[f"{topic} response"]),
     ):
-        assert codec.encode(codec.decode(body)) == body
+        assert without_additions(topic, codec.encode(codec.decode(body))) == body
 
 
 def test_worker_poll_shares_the_topic_of_worker_reports(commit: str) -> None:
     report = bodies(commit)["pool-report request"]
     assert (messages.POLL.topic, messages.POLL.request.encode(None)) == ("pool-report", b"")
-    assert messages.POLL.response.encode(messages.POLL.response.decode(report)) == report
+    encoded = messages.POLL.response.encode(messages.POLL.response.decode(report))
+    assert without_additions("pool-report", encoded) == report
 
 
 def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:

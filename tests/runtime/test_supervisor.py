@@ -37,6 +37,7 @@ from agent.services.drill_cleanup import DrillCleanup
 from agent.services.health_policies import HierarchyHealth
 from agent.services.name_collision import NameCollisionDetector
 from agent.services.pools.coordinator import Coordinator
+from agent.services.pools.override_sync import OverrideSync
 from agent.services.scheduled_events import ScheduledEventMonitor
 from agent.storage.notice_log import NoticeLog
 from agent.storage.state import StateWriter
@@ -77,6 +78,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "drills": (DrillCleanup, "run"),
     "health": (HierarchyHealth, "run"),
     "connections": (ConnectionTracker, "run"),
+    "balancer overrides": (OverrideSync, "run"),
 }
 
 

@@ -78,6 +78,9 @@ class _View(ClusterView):
     def node_maintenance(self, node: NodeId) -> None:
         return None
 
+    def hierarchy_maintenance(self, name: HierarchyId) -> None:
+        return None
+
     def local_hierarchies(self) -> dict[HierarchyId, LocalHierarchy]:
         instance = self._farm.instances[self._me]
         return {
@@ -169,7 +172,11 @@ class PoolSimulation:
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         spec = Hierarchy(name=SHOP, resources=(), nodes=WORKERS)
         heartbeat = Heartbeat(dead_after_ms=round(dead_s * 1_000))
-        self.pools = (PoolSpec(hierarchy=spec, least=min_size, most=max_size, mode=mode),)
+        self.pools = (
+            PoolSpec(
+                hierarchy=spec, least=min_size, most=max_size, mode=mode, roll_health_timeout_ms=330_000
+            ),
+        )
         cluster = Cluster(name="farm", nodes=VOTERS, paths=(), hierarchies=(), heartbeat=heartbeat)
         self._config = make_config(cluster, pools=self.pools, health=health_policies)
         monkeypatch.setattr(replication, "DiskRunner", _InstantDisk)

@@ -171,9 +171,11 @@ def _instance_problems(pool: PoolShown) -> Iterator[Problem]:
 
     states = [instance.state for instance in pool.instances]
     up = states.count("up")
+    if pool.maintenance:
+        yield problem("pool-in-maintenance", DEGRADED)
     if pool.stopped:
         yield problem("pool-stopped", DEGRADED)
-    elif up < pool.least:
+    elif up < pool.least and not (pool.maintenance and pool.maintenance.stops):
         state = DEGRADED if up else UNKNOWN if "unknown" in states else DOWN
         yield problem("pool-short", state, up=str(up), least=str(pool.least))
     if failed := [instance.node for instance in pool.instances if instance.state == "failed"]:

@@ -36,10 +36,7 @@ def unknown_name_message(status: StatusReport, name: str) -> str:
     if name in status.pools:
         return f"{name} is a pool, not a hierarchy. Use `kage pools` to show it and `kage pool` to control it"
     if name in status.workers:
-        return (
-            f"{name} is a worker node, which runs only pool instances. Use `kage pools` to show them, or run "
-            "`kage maintenance` on that node"
-        )
+        return f"{name} is a worker node, which runs only pool instances. Use `kage pools` to show them"
     import difflib  # noqa: PLC0415 (needed only on this error path)
 
     known = [hierarchy.name for hierarchy in status.hierarchies]

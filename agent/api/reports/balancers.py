@@ -13,6 +13,11 @@ BALANCERS = ("haproxy",)  # Recovery kits that have a backend pool.
 MEMBER_STATES = ("up", "down", "closing", "draining", "drained")
 
 
+def has_address(backend: str, address: str) -> bool:
+    """Return whether `address`, with or without a port, identifies the backend with the name `backend`."""
+    return address.replace("[", "").replace("]", "") in {backend, backend.rpartition(":")[0]}
+
+
 class PoolMemberView(msgspec.Struct, frozen=True, kw_only=True):
     """The status of one backend server, as seen by the load balancer on one node."""
 
@@ -25,6 +30,7 @@ class PoolMemberView(msgspec.Struct, frozen=True, kw_only=True):
     total: int = 0  # Requests since the load balancer started.
     answer_ms: int = 0  # Recent average response time.
     why: str = ""  # The reason why the backend is down.
+    drain: str = ""  # The stage of an operator's or a scale-in's drain: "sessions", "requests" or "done".
 
 
 class ClassView(msgspec.Struct, frozen=True, kw_only=True):

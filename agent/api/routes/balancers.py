@@ -2,12 +2,14 @@
 
 Invariants:
 - A backend is drained on every node, because any node may be the next to serve clients.
-- The response names every node on which a command failed.
+- The response names every node that missed a command. Such a node catches up with the others
+  (`agent.services.pools.override_sync`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -15,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.reports import AnswerReport, StatusReport
-from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport
+from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport, has_address
 from agent.api.routes.core_commands import CoreCommands
 from agent.api.routes.kit_queries import KitQueries
 from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get, console_post
@@ -23,6 +25,7 @@ from agent.api.transport.responses import HttpError, command_response, decode, r
 from agent.api.views.facade import Facade
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
+from agent.core.protocol_version import OVERRIDE_SYNC_VERSION
 from agent.decoding import decode_json
 
 MAX_DURATION_S = 366 * 86_400.0
@@ -123,7 +126,7 @@ class BalancerEndpoints:
     ) -> AnswerReport:
         """Run a kit subcommand once on every node of each load balancer that serves one of the given pools.
 
-        Return a rejection that names the failed nodes unless all nodes accepted the command.
+        Return a rejection that names the failed nodes, unless those are only standbys that will catch up.
         """
         if for_s is not None:
             if not 0 < for_s <= MAX_DURATION_S:
@@ -133,6 +136,7 @@ class BalancerEndpoints:
                     "omit for_s to keep the setting until you change it",
                 )
             arguments["for_s"] = str(for_s)
+        arguments["version"] = str(round(time.time() * 1_000))
         commands = [
             AskKit(
                 hierarchy=HierarchyId(pool.hierarchy),
@@ -145,13 +149,20 @@ class BalancerEndpoints:
             for node in (*pool.nodes, *pool.troubles)
         ]
         answers = await asyncio.gather(*map(self._core.command, commands))
-        results = zip(commands, answers, strict=True)
-        if refused := [
-            f"{command.node}: {answer.text}" for command, answer in results if not answer.accepted
-        ]:
-            text = f"the command failed on some nodes ({'; '.join(refused)}). Repeat the command later."
+        results = list(zip(commands, answers, strict=True))
+        missed = {command.node: answer.text for command, answer in results if not answer.accepted}
+        if not missed:
+            return answers[0]
+        failures = "; ".join(f"{node}: {text}" for node, text in missed.items())
+        stored = {command.tag: answer for command, answer in results if answer.accepted}
+        if (
+            any(pool.tag not in stored or pool.owner in missed for pool in pool_reports)
+            or self._core.protocol_version() < OVERRIDE_SYNC_VERSION
+        ):
+            text = f"the command failed on some nodes ({failures}). Repeat the command later."
             return AnswerReport(accepted=False, text=text)
-        return answers[0]
+        note = f"some nodes missed the command ({failures}). They will receive it from a peer."
+        return AnswerReport(accepted=True, text=f"{next(iter(stored.values())).text}\n{note}")
 
 
 def _empty_pool_warnings(pool_reports: Sequence[PoolReport], member: str) -> list[str]:
@@ -179,8 +190,7 @@ def _find_backend(pool_reports: Sequence[PoolReport], address: str) -> str:
     Raise `HttpError` unless exactly one backend matches.
     """
     names = {name for pool in pool_reports for name in _backend_names(pool)}
-    plain = address.replace("[", "").replace("]", "")
-    matches = sorted(name for name in names if plain in {name, name.rpartition(":")[0]})
+    matches = sorted(name for name in names if has_address(name, address))
     if len(matches) == 1:
         return matches[0]
     subject = "several backends have" if matches else "no backend has"

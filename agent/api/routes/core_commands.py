@@ -26,6 +26,10 @@ class CoreCommands:
         answer = await self._context.submit(command, current_caller())
         return AnswerReport(accepted=answer.accepted, text=answer.text)
 
+    def protocol_version(self) -> int:
+        """Return the lowest protocol version among the voting nodes, including those that are down."""
+        return self._context.protocol_version
+
     async def check_target(self, name: HierarchyId, node: NodeId) -> str:
         """Return the reason not to move a running hierarchy to `node`, or "" if there is none."""
         return await self._context.check_target(name, node)

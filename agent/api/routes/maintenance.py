@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
+from functools import partial
 
 import msgspec
 from starlette.requests import Request
@@ -11,22 +12,27 @@ from starlette.responses import Response
 
 from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.reports import AnswerReport, StatusReport
-from agent.api.routes.core_commands import CoreCommands
+from agent.api.routes.core_commands import CoreCommands, answer_report
 from agent.api.routes.openapi import Operation, TimeoutWrapper, post
+from agent.api.transport.caller import current_caller
 from agent.api.transport.responses import HttpError, command_response, decode, read_body
 from agent.api.views.facade import Facade
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Maintain, Maintenance, shorten_reason
+from agent.pools.reports import Order
+from agent.services.pools.commands import DEFAULT_MAINTENANCE_MS, MAINTENANCE
+from agent.services.pools.coordinator import Coordinator
+from agent.services.pools.worker import PoolWorker
 
 MAX_DURATION_MS = 366 * 86_400_000
-DEFAULT_DURATION_MS = 4 * 3_600_000
+DEFAULT_DURATION_MS = DEFAULT_MAINTENANCE_MS
 
 
 class MaintenanceBody(msgspec.Struct, forbid_unknown_fields=True):
     """The request body to start, change or end maintenance mode."""
 
-    # A hierarchy, a resource tag or a node. None means all hierarchies and, when ending maintenance, all
-    # nodes as well.
+    # A hierarchy, a resource tag, a managed pool, a node or a worker. None means all hierarchies and, when
+    # ending maintenance, everything else as well.
     name: str | None = None
     for_ms: int | None = 0  # 0 ends maintenance. None keeps the current expiry time, or defaults to 4 hours.
     why: str = ""
@@ -37,8 +43,8 @@ class MaintenanceBody(msgspec.Struct, forbid_unknown_fields=True):
 class MaintenanceEndpoints:
     """Request handler for maintenance mode (`/v1/maintenance`)."""
 
-    def __init__(self, reports: Facade, core: CoreCommands) -> None:
-        self._reports, self._core = reports, core
+    def __init__(self, reports: Facade, core: CoreCommands, pools: Coordinator | PoolWorker) -> None:
+        self._reports, self._core, self._pools = reports, core, pools
 
     def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operation for maintenance mode."""
@@ -52,7 +58,7 @@ class MaintenanceEndpoints:
         )
 
     async def change(self, request: Request) -> Response:
-        """Start, change or end maintenance mode for the nodes or hierarchies that the request selects."""
+        """Start, change or end maintenance mode for whatever the request selects."""
         body = decode(await read_body(request), MaintenanceBody, 'send {"name": "NAME", "for_ms": 3600000}')
         if not 0 <= (body.for_ms or 0) <= MAX_DURATION_MS:
             raise HttpError(
@@ -60,22 +66,44 @@ class MaintenanceEndpoints:
                 "the maintenance duration must be between 0 and one year",
                 "choose a duration of at most one year; you can extend the maintenance later",
             )
-        results = [
-            await self._core.command(Maintain(word=record))
-            for record in _maintenance_records(self._reports.status(), body)
-        ]
+        status = self._reports.status()
+        _check_options(status, body)
+        orders = await self._pool_orders(status, body)
+        records = [] if orders and body.name is not None else _maintenance_records(status, body)
+        results = [await self._core.command(Maintain(word=record)) for record in records]
+        results += [answer_report(await self._pools.execute(order)) for order in orders]
         texts = dict.fromkeys(result.text for result in results)
         return command_response(
             AnswerReport(accepted=all(result.accepted for result in results), text="; ".join(texts))
         )
 
+    async def _pool_orders(self, status: StatusReport, body: MaintenanceBody) -> list[Order]:
+        """Return a command for each managed pool or worker that the request selects.
 
-def _maintenance_records(status: StatusReport, body: MaintenanceBody) -> list[Maintenance]:
-    """Return a maintenance record for each node or hierarchy that the request selects.
+        On a worker, the name of a pool selects only the local instance, which is a hierarchy there.
+        """
+        if not status.workers:
+            return []
+        pools = [name for name in status.pools if name == body.name]
+        workers = [name for name in status.workers if name == body.name]
+        if body.name is None and body.for_ms == 0:
+            shown = await self._pools.show()
+            pools = [pool.name for pool in shown if pool.maintenance]
+            workers = sorted({view.node for pool in shown for view in pool.instances if view.in_maintenance})
+        order = partial(
+            Order,
+            do=MAINTENANCE,
+            for_s=body.for_ms and body.for_ms / 1_000,
+            why=body.why,
+            vacate=body.stop or body.move,
+            user=current_caller(),
+        )
+        return [*(order(pool=name) for name in pools), *(order(pool="", node=name) for name in workers)]
 
-    Raise `HttpError` if the name is unknown or the options do not apply to it.
-    """
-    is_node = any(view.name == body.name for view in status.nodes)
+
+def _check_options(status: StatusReport, body: MaintenanceBody) -> None:
+    """Raise `HttpError` if the request's options do not apply to the name that it selects."""
+    is_node = body.name in {*status.workers, *(view.name for view in status.nodes)}
     if is_node and body.stop:
         hint = (
             "`kage maintenance on NAME --stop` stops a hierarchy; for a node, "
@@ -85,9 +113,16 @@ def _maintenance_records(status: StatusReport, body: MaintenanceBody) -> list[Ma
     if body.move and not is_node:
         hint = "to move a hierarchy, run: kage in-service NAME --node NODE"
         raise HttpError(400, "the move option applies only to the maintenance of a node", hint)
-    if is_node:
+
+
+def _maintenance_records(status: StatusReport, body: MaintenanceBody) -> list[Maintenance]:
+    """Return a maintenance record for each node or hierarchy that the request selects.
+
+    Raise `HttpError` if the name is unknown.
+    """
+    if any(view.name == body.name for view in status.nodes):
         return [_maintenance_record(status, body, node=body.name)]
-    if body.name is None and not status.hierarchies:
+    if body.name is None and not status.hierarchies and (body.for_ms != 0 or not status.workers):
         raise HttpError(
             400, "no hierarchies are configured", "run `kage check` to inspect the configuration file"
         )

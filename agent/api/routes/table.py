@@ -30,7 +30,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *admin_auth.operations(with_timeout),
         *TaskEndpoints(services.tasks).operations(with_timeout),
         *HistoryEndpoints(backend).operations(with_timeout),
-        *MaintenanceEndpoints(reports, core).operations(with_timeout),
+        *MaintenanceEndpoints(reports, core, services.pools).operations(with_timeout),
         *PlanEndpoints(reports, services.drills).operations(with_timeout, guard, api.with_check_timeout),
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
         *BalancerEndpoints(reports, core).operations(with_timeout),

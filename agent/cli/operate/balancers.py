@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
-from agent.api.reports.balancers import ClassView, PoolMemberView, PoolReport
+from agent.api.reports.balancers import ClassView, PoolMemberView, PoolReport, has_address
 from agent.cli import exits
-from agent.cli.operate.pools import format_in_flight, format_weight
+from agent.cli.operate.pools import describe_drain, format_in_flight, format_weight
 from agent.cli.operate.pools import managed_pools_page as instances_page
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import print_json, print_response
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_response
 
+DRAIN_POLL_INTERVAL_S = 1.0  # The interval at which a load balancer advances its drains.
 STATE_STYLES = {"up": "green", "down": "bold red"}
 
 
@@ -49,7 +51,39 @@ def drain(options: Namespace) -> int:
     """Run `kage drain`: stop sending new clients to a backend, or resume doing so with `--end`."""
     client = AgentClient(options.socket)
     for_s = _seconds(options)
-    return _print_result(options, client.drain(options.member, end=options.end, now=options.now, for_s=for_s))
+    if options.wait and options.end:
+        print_error("--wait cannot be combined with --end", "ending a drain takes effect immediately")
+        return exits.USAGE
+    response = client.drain(options.member, end=options.end, now=options.now, for_s=for_s)
+    code = _print_result(options, response)
+    return _wait_until_drained(client, options) if response.accepted and options.wait else code
+
+
+def _wait_until_drained(client: AgentClient, options: Namespace) -> int:
+    """Poll until the drain is done on every active load balancer. The pool's settings limit the time."""
+    with ProgressLine(enabled=not options.json, interrupt_hint="the drain continues") as progress:
+        while True:
+            time.sleep(DRAIN_POLL_INTERVAL_S)
+            pools = client.pools()
+            stages = {
+                backend.drain
+                for pool in pools
+                for node, details in pool.nodes.items()
+                for backend in details.members
+                if has_address(backend.name, options.member)
+                # While the active load balancer does not respond, the standbys' time limits apply.
+                and (node == pool.owner or pool.owner not in pool.nodes)
+            }
+            if stages == {"done"}:
+                return exits.OK
+            if "" in stages or not stages:
+                break
+            progress.update(describe_drain(max(stages)))
+    print_error(
+        f"no load balancer reports the progress of the drain of {options.member}",
+        "the drain has ended, or an agent is too old; `kage pools` shows the current state",
+    )
+    return exits.REFUSED
 
 
 def switch_rule(options: Namespace) -> int:
@@ -143,5 +177,5 @@ def _backend_row(pool: PoolReport, backend: PoolMemberView, seen_by: str) -> lis
         Cell(str(backend.total)),
         Cell(format_in_flight(backend)),
         Cell(f"{backend.answer_ms} ms" if backend.total else "-"),
-        Cell("; ".join([*filter(None, [backend.why]), *others]), "yellow"),
+        Cell("; ".join([*filter(None, [backend.why, describe_drain(backend.drain)]), *others]), "yellow"),
     ]

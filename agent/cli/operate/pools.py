@@ -21,6 +21,16 @@ from agent.pools.reports import InstanceView, PoolShown
 
 STYLES = {"up": "green", "failed": "bold red", "lost": "bold red", "down": "dim"}
 ROLL_START_TIMEOUT_S = 3.0  # The pool coordinator runs twice a second.
+_DRAIN_STAGES = {
+    "sessions": "draining: waiting for sessions",
+    "requests": "draining: waiting for requests in flight",
+    "done": "drained and ready to stop",
+}
+
+
+def describe_drain(stage: str) -> str:
+    """Describe the stage of a drain, or return "" if there is none."""
+    return _DRAIN_STAGES.get(stage, stage)
 
 
 def show_managed_pools(options: Namespace) -> int:
@@ -101,6 +111,10 @@ def _pool_rows(pool: PoolShown, backends: Mapping[str, PoolMemberView]) -> Itera
     )
     if pool.rolling:
         yield Row((Cell(f"rolling change: {pool.rolling}", "yellow"),), indent=2)
+    if (maintenance := pool.maintenance) is not None:
+        until = time.strftime("%Y-%m-%d %H:%M", time.localtime(maintenance.until_ms / 1_000))
+        text = f"{'stopped for' if maintenance.stops else 'in'} maintenance until {until}"
+        yield Row((Cell(": ".join(filter(None, (text, maintenance.why))), "yellow"),), indent=2)
     balanced = any(instance.member in backends for instance in pool.instances)
     titles = (
         "NODE",
@@ -141,11 +155,12 @@ def _instance_row(instance: InstanceView, backend_cells: Iterable[Cell]) -> list
     """
     placeholder = "stopped" if instance.stopped else "-"
     state = instance.state if instance.belongs or instance.state not in {"down", "lost"} else placeholder
+    notes = instance.why, "in maintenance" if instance.in_maintenance else "", describe_drain(instance.drain)
     return [
         Cell(instance.node),
         Cell(state, STYLES.get(state, "yellow")),
         *backend_cells,
         Cell("-" if instance.cpu is None else f"{instance.cpu:.0%}"),
         Cell("-" if instance.memory_free_mib is None else f"{instance.memory_free_mib} MiB"),
-        Cell(instance.why, "yellow"),
+        Cell("; ".join(filter(None, notes)), "yellow"),
     ]

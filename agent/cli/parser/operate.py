@@ -197,7 +197,7 @@ def _maintenance(commands: CommandGroup) -> None:
     parser = commands.add(
         "maintenance",
         "operate.maintenance:enable_maintenance",
-        "suspend or resume all automatic actions for a hierarchy or a node",
+        "suspend or resume all automatic actions for a hierarchy, a pool or a node",
     )
     actions = commands.add_actions(parser)
     turn_on = actions.add(
@@ -211,11 +211,11 @@ def _maintenance(commands: CommandGroup) -> None:
             "name",
             metavar="NAME",
             nargs="?",
-            help="the name of a node or a hierarchy, or the tag of any resource in the hierarchy",
+            help="the name of a node, hierarchy or managed pool, or the tag of any resource in a hierarchy",
         )
     turn_on.add_argument("--all", action="store_true", help="put all hierarchies in maintenance mode")
     turn_off.add_argument(
-        "--all", action="store_true", help="end maintenance mode for all hierarchies and nodes"
+        "--all", action="store_true", help="end maintenance mode for all hierarchies, pools and nodes"
     )
     turn_on.add_argument(
         "--for",
@@ -228,9 +228,11 @@ def _maintenance(commands: CommandGroup) -> None:
         "--why", default="", metavar="TEXT", help="the reason for the maintenance, shown to other operators"
     )
     turn_on.add_argument(
-        "--stop", action="store_true", help="take the hierarchy out of service during the maintenance"
+        "--stop", action="store_true", help="take the hierarchy or pool out of service during the maintenance"
     )
-    turn_on.add_argument("--move", action="store_true", help="move the node's hierarchies to other nodes")
+    turn_on.add_argument(
+        "--move", action="store_true", help="move the node's hierarchies or pool instances to other nodes"
+    )
     add_timeout(turn_on, "60s")
 
 
@@ -257,6 +259,9 @@ def _drain(commands: CommandGroup) -> None:
         dest="for_ms",
         metavar="TIME",
         help="end the drain automatically after this time (default: drain until --end)",
+    )
+    parser.add_argument(
+        "--wait", action="store_true", help="wait until the drain is done, so that the backend may be stopped"
     )
 
 

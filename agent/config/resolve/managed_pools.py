@@ -85,15 +85,35 @@ class InstancesTable:
             le=DAY_MS,
         ),
     ] = None
+    approval_timeout_ms: Annotated[
+        int | None,
+        Meta(
+            description='With `mode = "supervised"`, how long a proposed change waits for an operator\'s '
+            "approval. Defaults to `answer_within` if that is set, and to 15 minutes otherwise.",
+            ge=1_000,
+            le=DAY_MS,
+        ),
+    ] = None
     answer_within_ms: Annotated[
         int,
         Meta(
-            description='With `mode = "supervised"`, how long a proposed change waits for an operator\'s '
-            "approval.",
+            description="The load balancer's inactivity timeout, as in the previous section, where its "
+            'default is given. In a pool with `mode = "supervised"` but without `approval_timeout`, this key '
+            "sets only the approval timeout.",
             ge=1_000,
             le=DAY_MS,
         ),
     ] = 900_000
+    roll_health_timeout_ms: Annotated[
+        int | None,
+        Meta(
+            description="How long a rolling change or a health policy's restart waits for an instance to "
+            "start and pass the load balancer's health check before it halts. Defaults to the sum of the "
+            "resources' `restore` timeouts, plus 30 seconds.",
+            ge=1_000,
+            le=DAY_MS,
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         if self.least > len(self.nodes):
@@ -147,7 +167,8 @@ class PoolDraft:
             memory_mib=settings.memory_mib,
             after=tuple(map(HierarchyId, settings.after)),
             change_every_ms=settings.change_every_ms,
-            answer_within_ms=settings.answer_within_ms,
+            answer_within_ms=settings.approval_timeout_ms or settings.answer_within_ms,
+            roll_health_timeout_ms=settings.roll_health_timeout_ms,
         )
 
 
@@ -222,6 +243,11 @@ def _as_balancer_table(table: Any, addresses: Mapping[str, str]) -> Any:
         str(HostPort(addresses[node], port)) for node in dict.fromkeys(map(str, nodes)) if node in addresses
     ]
     rest = {key: table[key] for key in _BALANCER_KEYS if key in table}
+    # Before `approval_timeout` existed, a supervised pool used `answer_within` for that purpose.
+    if "answer_within" in table and (
+        table.get("mode") != Mode.SUPERVISED.value or "approval_timeout" in table
+    ):
+        rest["answer_within"] = table["answer_within"]
     return {**rest, "members": members} if members else table
 
 

@@ -25,6 +25,7 @@ from agent.config.tables import DAY_MS
 from agent.config.toml.host_port import HostPort, parse_host_port
 from agent.config.toml.time_window import parse_hours
 from agent.config.toml.values import show
+from agent.pools.drain import REQUEST_TIMEOUT_S, SESSION_TIMEOUT_S, DrainLimits
 
 _MEMBER = re.compile(r"(\S+)(?: weight ([0-9]{1,3}))?")
 _MAX_WEIGHT = 256  # The limit of HAProxy.
@@ -188,6 +189,24 @@ class PoolTable:
             le=DAY_MS,
         ),
     ] = 60_000
+    drain_session_timeout_ms: Annotated[
+        int,
+        Meta(
+            description="With `affinity`, how long a draining backend keeps its sessions. The remaining "
+            "sessions then go to other backends.",
+            ge=0,
+            le=DAY_MS,
+        ),
+    ] = round(SESSION_TIMEOUT_S * 1_000)
+    drain_request_timeout_ms: Annotated[
+        int,
+        Meta(
+            description="How long a drain then waits for requests in flight and open connections before the "
+            "backend may be stopped.",
+            ge=1_000,
+            le=DAY_MS,
+        ),
+    ] = round(REQUEST_TIMEOUT_S * 1_000)
     slow_start_ms: Annotated[
         int | None,
         Meta(
@@ -369,6 +388,12 @@ class PoolTable:
     def is_remembered(self) -> bool:
         """Return whether the load balancers, rather than the clients, store the client-to-backend mapping."""
         return self.affinity in {"passive", "client"}
+
+    @property
+    def drain_limits(self) -> DrainLimits:
+        """Return the time limits for draining a backend. Only a pool with affinity has sessions."""
+        sessions_ms = self.drain_session_timeout_ms if self.affinity else 0
+        return DrainLimits(sessions_ms / 1_000, self.drain_request_timeout_ms / 1_000)
 
     def each_error_page(self) -> Mapping[int, Path]:
         """Return the error page file for each HTTP status code.

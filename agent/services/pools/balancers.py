@@ -9,13 +9,14 @@ Invariants:
 - The full placement is sent repeatedly, because the planner node may change. It does not override a drain
   that an operator requested.
 - An instance counts as up only once it receives clients, so no other instance is stopped before then.
-- A stopping instance waits for its requests for at most `DRAIN_TIMEOUT_S`. It also waits while its load
-  balancer does not respond.
+- An instance stops only once its drain (`agent.pools.drain`) is done, and its sessions stay diverted until it
+  has stopped.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -31,6 +32,7 @@ from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
 from agent.decoding import decode_json
+from agent.pools.drain import DrainProgress, Stage, Traffic
 from agent.pools.health import HealthMetrics
 from agent.pools.model import InstanceState, Worker
 from agent.pools.state import PoolState
@@ -38,7 +40,6 @@ from agent.runtime.context import ServiceContext
 from agent.services.health_policies import PolicySubject
 from agent.services.pools.request_stats import RequestStats
 
-DRAIN_TIMEOUT_S = 60.0  # The maximum time for which a stopping instance waits for its requests.
 STATUS_TTL_S = 10.0  # How long the statistics from a load balancer remain valid.
 HEALTH_CHECK_DELAY_S = 10.0  # The time that a load balancer needs to health-check a new instance.
 PLACEMENT_TTL_S = 120.0  # How long a placement remains in effect if no planner renews it.
@@ -59,6 +60,7 @@ class _Member(msgspec.Struct):
     name: str = ""
     state: str = ""
     under_way: int = 0
+    waiting: int = 0
     total: int = 0
     begins_ms: int = 0
 
@@ -90,9 +92,7 @@ class Balancers:
         self._context = context
         self._statuses: dict[tuple[HierarchyId, Tag], _PoolStatus] = {}
         self._polled = set[HierarchyId]()  # The pools whose load balancers have been polled at least once.
-        self._draining_since: dict[
-            tuple[HierarchyId, NodeId], float
-        ] = {}  # When each instance began to drain.
+        self._drains: dict[tuple[HierarchyId, NodeId], DrainProgress] = {}
         self._up_since: dict[tuple[HierarchyId, NodeId], float] = {}  # When each instance was first seen up.
         self._request_stats = defaultdict[PolicySubject, RequestStats](RequestStats)
         self._last_update: tuple[object, float] = None, float("-inf")  # The last placement sent, and when.
@@ -130,7 +130,7 @@ class Balancers:
         self, pool_states: Mapping[HierarchyId, PoolState], up: Mapping[HierarchyId, list[NodeId]]
     ) -> bool:
         """Return whether the last update is recent and no drain, start or rolling change needs another."""
-        if self._draining_since or self._context.clock.monotonic() - self._last_update[1] > IDLE_INTERVAL_S:
+        if self._drains or self._context.clock.monotonic() - self._last_update[1] > IDLE_INTERVAL_S:
             return False
         return not any(
             pool_state.is_rolling
@@ -205,22 +205,38 @@ class Balancers:
                 )
         return merged
 
-    def still_serves(self, name: HierarchyId, node: NodeId) -> bool:
-        """Return whether an instance that should stop may still have requests in progress.
+    def still_serves(self, name: HierarchyId, node: NodeId, *, keep_sessions: bool = True) -> bool:
+        """Start or advance the drain of an instance that should stop. Return whether it must keep running.
 
-        The first call starts the drain timer. After `DRAIN_TIMEOUT_S`, the result is always False.
+        `keep_sessions` is false if the whole pool stops, so that waiting would not preserve any session.
         """
-        now = self._context.clock.monotonic()
-        since = self._draining_since.setdefault((name, node), now)
-        if now - since > DRAIN_TIMEOUT_S:
+        pool = next((pool for pool, _ in self._served_pools() if pool.name == name), None)
+        if pool is None:
             return False
-        if name not in self._polled:
-            return any(pool.name == name for pool, _ in self._served_pools())
-        return any(
-            status.polled_at < since
-            or any(member.under_way for member in self._members_on(name, node, status))
-            for status in self._statuses_of(name)
+        limits, now = pool.settings.drain_limits, self._context.clock.monotonic()
+        progress = self._drains.get((name, node), DrainProgress(since_s=now))
+        progress = self._drains[name, node] = progress.advance(
+            limits if keep_sessions else replace(limits, sessions_s=0), self._traffic(name, node), now
         )
+        return progress.stage is not Stage.DONE
+
+    def _traffic(self, name: HierarchyId, node: NodeId) -> Traffic | None:
+        """Return an instance's traffic through the load balancers in service, or None if it is unknown."""
+        statuses = self._statuses_of(name)
+        read_at_s = min((status.polled_at for status in statuses), default=math.inf)
+        if name not in self._polled or self._context.clock.monotonic() - read_at_s >= STATUS_TTL_S:
+            return None
+        members = [member for status in statuses for member in self._members_on(name, node, status)]
+        return Traffic(
+            read_at_s=read_at_s,
+            in_flight=sum(member.under_way + member.waiting for member in members),
+            total=sum(member.total for member in members),
+            has_sessions=any(member.state not in {"down", "drained"} for member in members),
+        )
+
+    def drain_stage(self, name: HierarchyId, node: NodeId) -> str:
+        """Return the stage of an instance's drain, or "" if the instance is not draining."""
+        return self._drains[name, node].stage.value if (name, node) in self._drains else ""
 
     def as_served(self, worker: Worker) -> Worker:
         """Return `worker` with each instance that is up but not yet receiving clients marked as starting."""
@@ -263,8 +279,8 @@ class Balancers:
         return {member for pool in pools for member in pool.settings.drained_at(now)}
 
     def reset_drain(self, name: HierarchyId, node: NodeId) -> None:
-        """Reset the drain timer of an instance, because it should keep running or has already stopped."""
-        self._draining_since.pop((name, node), None)
+        """End the drain of an instance, because it should keep running or has already stopped."""
+        self._drains.pop((name, node), None)
 
     def _served_pools(self) -> Iterator[tuple[Pool, list[_Balancer]]]:
         """Yield each managed pool that a load balancer serves, with that load balancer on each node."""
@@ -317,13 +333,15 @@ class Balancers:
     ) -> None:
         """Send a pool's placement to each reachable load balancer, and cache the active one's status."""
         polled_at = self._context.clock.monotonic()
-        members = (
-            self._join_backend_names(name, up),
-            self._join_backend_names(name, [node for node in up if node not in pool_state.met]),
-        )
+        diverted = [node for (pool, node), drain in self._drains.items() if pool == name and drain.diverts]
+        backends = {
+            "name": self._join_backend_names(name, up),
+            "unknown": self._join_backend_names(name, [node for node in up if node not in pool_state.met]),
+            "diverted": self._join_backend_names(name, [node for node in diverted if node not in up]),
+        }
         phases = {balancer: phase for balancer in balancers if (phase := self._phase(balancer)) is not None}
         responses = await asyncio.gather(
-            *(self._send_placement(balancer, name, *members) for balancer in phases)
+            *(self._send_placement(balancer, name, backends) for balancer in phases)
         )
         details_by_balancer = {
             balancer: details
@@ -362,13 +380,15 @@ class Balancers:
                     if member.name in names:
                         stats.update(balancer, member.total, member.begins_ms, now)
 
-    async def _send_placement(self, balancer: _Balancer, pool: str, up: str, unknown: str) -> _Details | None:
+    async def _send_placement(
+        self, balancer: _Balancer, pool: str, backends: Mapping[str, str]
+    ) -> _Details | None:
         """Send a pool's placement to one load balancer, and return its status, or None if the request fails.
 
-        `up` lists the backends that should receive clients, and `unknown` those whose worker has not reported
-        yet. Both are separated by spaces.
+        In `backends`, "name" lists those that should receive clients, "unknown" those whose worker has not
+        reported yet, and "diverted" those whose sessions must go elsewhere, each separated by spaces.
         """
-        arguments = ("pool", pool), ("name", up), ("unknown", unknown), ("for_s", str(PLACEMENT_TTL_S))
+        arguments = ("pool", pool), *backends.items(), ("for_s", str(PLACEMENT_TTL_S))
         response = await self._context.submit(
             AskKit(
                 hierarchy=balancer.hierarchy,

@@ -7,11 +7,16 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from agent.core.ids import NodeId
+from agent.core.messages import shorten_reason
 from agent.core.phrases import Phrase, Text, message
+from agent.core.policy.maintenance import format_duration
 from agent.pools.model import Mode, PoolSpec
 from agent.pools.planner import Change
 from agent.pools.reports import Order
-from agent.pools.state import PoolState, Roll
+from agent.pools.state import PoolMaintenance, PoolState, Roll
+
+MAINTENANCE = "maintenance"
+DEFAULT_MAINTENANCE_MS = 4 * 3_600_000
 
 # The new pool state and a description of the change, or None and the reason for rejecting the command.
 _CommandResult = tuple[PoolState | None, Text]
@@ -26,12 +31,16 @@ def apply_command(
     """
     node = NodeId(order.node) if order.node is not None else None
     match order.do:
+        case "start" | "roll" if state.maintenance and (state.maintenance.stops or order.do == "roll"):
+            return None, message("pool-maintenance-blocks", pool=spec.name)
         case "start":
             return _start(spec, state, at_ms) if node is None else _start_on(spec, state, node, lost)
         case "stop":
             return _stop(spec, state, node, with_all=order.with_all)
         case "mode":
             return _set_mode(spec, state, order, at_ms)
+        case "maintenance":
+            return _maintain(spec, state, order, at_ms)
         case "roll":
             return _start_roll(spec, state, order, at_ms)
         case "end-roll" if state.roll is None:
@@ -89,6 +98,30 @@ def _set_mode(spec: PoolSpec, state: PoolState, order: Order, at_ms: int) -> _Co
         return None, message("unknown-pool-mode", mode=str(order.mode))
     text = message(f"pool-mode-{mode.value}", pool=spec.name)
     return replace(state, mode=mode, mode_until_ms=until_ms, denied=()), text
+
+
+def maintenance_after(order: Order, current: PoolMaintenance | None, at_ms: int) -> PoolMaintenance | None:
+    """Return the maintenance that results from a command. Options that it omits keep their values."""
+    if order.for_s == 0:
+        return None
+    current = current or PoolMaintenance(until_ms=at_ms + DEFAULT_MAINTENANCE_MS)
+    return PoolMaintenance(
+        until_ms=current.until_ms if order.for_s is None else at_ms + round(order.for_s * 1_000),
+        why=shorten_reason(order.why) or current.why,
+        stops=order.vacate or current.stops,
+    )
+
+
+def _maintain(spec: PoolSpec, state: PoolState, order: Order, at_ms: int) -> _CommandResult:
+    maintenance = maintenance_after(order, state.maintenance, at_ms)
+    if maintenance is None:
+        id_ = "pool-maintenance-ended" if state.maintenance else "pool-maintenance-absent"
+        return replace(state, maintenance=None), message(id_, pool=spec.name)
+    if state.is_rolling:
+        return None, message("roll-in-progress", pool=spec.name)
+    id_ = "pool-maintenance-stops" if maintenance.stops else "pool-maintenance-begun"
+    duration = format_duration(maintenance.until_ms - at_ms)
+    return replace(state, maintenance=maintenance), message(id_, pool=spec.name, duration=duration)
 
 
 def _start_roll(spec: PoolSpec, state: PoolState, order: Order, at_ms: int) -> _CommandResult:

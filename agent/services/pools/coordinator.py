@@ -21,12 +21,14 @@ from agent.comm.rpc import PeerUnavailableError, UnreadableReplyError
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import message
+from agent.core.protocol_version import POOL_MAINTENANCE_VERSION
 from agent.i18n import in_english
 from agent.pools import rolling
 from agent.pools.health import Policy
 from agent.pools.model import InstanceState, Mode, PoolSpec
 from agent.pools.planner import (
     Change,
+    ChangeReason,
     PlannerInput,
     Trend,
     adopt_instances,
@@ -48,8 +50,8 @@ from agent.services.approvals import PendingTask
 from agent.services.health_policies import HealthMonitor, PolicySubject
 from agent.services.pools.alarms import DebouncedAlarm
 from agent.services.pools.balancers import Balancers
-from agent.services.pools.commands import apply_command, describe_change, describe_command
-from agent.services.pools.messages import ORDER, REPORT, SHOW, Assignment, UpdateHook, WorkerReport
+from agent.services.pools.commands import MAINTENANCE, apply_command, describe_change, describe_command
+from agent.services.pools.messages import MAINTAIN, ORDER, REPORT, SHOW, Assignment, UpdateHook, WorkerReport
 from agent.services.pools.proposals import Proposals
 from agent.services.pools.replication import StateReplicator
 from agent.services.pools.stop_all import HIERARCHY_OUT, StopAllTracker
@@ -115,7 +117,7 @@ class Coordinator:
             if self._can_plan():
                 pool_states = self._replicator.state.pools
                 pool_states = pool_states | {
-                    spec.name: replace(pool_state, runs=(*pool_state.runs, *self._still_needed(spec)))
+                    spec.name: replace(pool_state, runs=(*pool_state.wanted, *self._still_needed(spec)))
                     for spec in self._context.config.pools
                     if (pool_state := pool_states.get(spec.name)) is not None
                 }
@@ -161,6 +163,8 @@ class Coordinator:
 
     async def execute(self, order: Order) -> Result:
         """Execute an operator's pool command, forwarding it to the planner if that is another node."""
+        if order.do == MAINTENANCE and not order.pool:
+            return await self._maintain_worker(order)
         planner = self._replicator.planner()
         if planner is None:
             return Result.rejected(message("pools-no-majority"))
@@ -172,6 +176,13 @@ class Coordinator:
             return Result.rejected(message("planner-unreadable", node=planner))
         except PeerUnavailableError as error:
             return Result.rejected(message("planner-unavailable", node=planner, why=str(error)))
+
+    async def _maintain_worker(self, order: Order) -> Result:
+        """Forward a maintenance command to the worker that it names, which stores its own maintenance."""
+        try:
+            return await self._context.rpc.call(NodeId(str(order.node)), MAINTAIN, order)
+        except PeerUnavailableError as error:
+            return Result.rejected(message("worker-maintenance-failed", node=str(order.node), why=str(error)))
 
     # Planning
 
@@ -229,7 +240,8 @@ class Coordinator:
         applied = list[Change]()
         for change in wanted:
             pool_state = pool_states.get(change.pool, PoolState())
-            if pool_state.mode_at(specs[change.pool], at_ms) is Mode.AUTOMATIC:
+            is_requested = change.why is ChangeReason.MAINTENANCE  # An operator has already decided.
+            if is_requested or pool_state.mode_at(specs[change.pool], at_ms) is Mode.AUTOMATIC:
                 pool_states[change.pool] = apply_change(pool_state, change, at_ms)
                 applied.append(change)
         rolled = {
@@ -258,11 +270,19 @@ class Coordinator:
         ):
             for change in applied:
                 self._context.emit(Kind.POOL_CHANGED, Severity.INFO, describe_change(change))
+            self._report_expired_maintenance(current, pool_states)
             for name, halt in halts.items():
                 self._context.emit(
                     Kind.POOL_CHANGED, Severity.ALARM, message("halted", pool=name, why=halt.reason)
                 )
             await self._registry.wake_workers(applied)
+
+    def _report_expired_maintenance(
+        self, before: Mapping[HierarchyId, PoolState], after: Mapping[HierarchyId, PoolState]
+    ) -> None:
+        for name, pool_state in after.items():
+            if name in before and before[name].maintenance and not pool_state.maintenance:
+                self._context.emit(Kind.MAINTENANCE, Severity.WARNING, message("maintenance-over", name=name))
 
     def _advance_roll(self, spec: PoolSpec, pool_state: PoolState, view: PlannerInput) -> PoolState | Halt:
         """Advance a pool's rolling change, if any. Return the new pool state, or a `Halt` on failure."""
@@ -288,7 +308,7 @@ class Coordinator:
     def _is_exempt(self, _policy: Policy, subject: PolicySubject) -> bool:
         """Return whether an instance is exempt from health policy restarts.
 
-        It is exempt if its pool is in manual mode or was removed, or if its worker is in maintenance.
+        It is exempt if its pool is in manual mode or was removed, or if it or its worker is in maintenance.
         """
         spec = next((pool for pool in self._context.config.pools if pool.name == subject.name), None)
         if spec is None:  # A reload has removed the pool.
@@ -296,6 +316,7 @@ class Coordinator:
         pool_state = self._replicator.state.pools.get(subject.name, PoolState())
         return (
             pool_state.mode_at(spec, self._context.clock.time_ms()) is Mode.MANUAL
+            or pool_state.maintenance is not None
             or self._registry.worker(subject.node).resting
         )
 
@@ -374,21 +395,26 @@ class Coordinator:
             errands=[hook for spec in config.pools if (hook := self._due_hook(spec, worker)) is not None],
             config=config.text if sends_config else None,
             digest=config.digest if sends_config else "",
+            maintenance={
+                name: pool.maintenance.until_ms for name, pool in state.pools.items() if pool.maintenance
+            },
         )
 
     def _should_run(self, spec: PoolSpec, node: NodeId) -> bool:
         """Return whether a worker should be running an instance of a pool.
 
-        An instance that is no longer placed on the worker keeps running while it is still needed or has open
-        requests. A stopped instance does not start until the pool's `after` hierarchies are in service.
+        An instance that is no longer placed on the worker keeps running while it is still needed, and then
+        drains. A stopped instance does not start until the pool's `after` hierarchies are in service.
         """
         pool_state = self._replicator.state.pools.get(spec.name, PoolState())
         state = self._registry.worker(node).instances.get(spec.name, InstanceState.DOWN)
-        if node not in pool_state.runs and state is InstanceState.UP and node not in self._still_needed(spec):
-            return self._balancers.still_serves(spec.name, node)
-        self._balancers.reset_drain(spec.name, node)
+        is_wanted = node in pool_state.wanted
+        if not is_wanted and state is InstanceState.UP and node not in self._still_needed(spec):
+            return self._balancers.still_serves(spec.name, node, keep_sessions=not pool_state.is_down)
+        if is_wanted or state is not InstanceState.STOPPING:
+            self._balancers.reset_drain(spec.name, node)
         waits = state is InstanceState.DOWN and not self._in_service.issuperset(spec.after)
-        return (node in pool_state.runs or state is InstanceState.UP) and not waits
+        return (is_wanted or state is InstanceState.UP) and not waits
 
     def _still_needed(self, spec: PoolSpec) -> list[NodeId]:
         workers, pool_state = (
@@ -420,6 +446,12 @@ class Coordinator:
             return Result.rejected(
                 message("pool-not-on-node", pool=spec.name, node=order.node, nodes=spec.nodes)
             )
+        if (
+            order.do == MAINTENANCE
+            and order.for_s != 0
+            and self._context.protocol_version < POOL_MAINTENANCE_VERSION
+        ):
+            return Result.rejected(message("pool-maintenance-unsupported"))
         async with self._state_lock:
             pool_states = self._replicator.state.pools
             current, at_ms = pool_states.get(spec.name, PoolState()), self._context.clock.time_ms()
@@ -431,7 +463,10 @@ class Coordinator:
                 return Result.rejected(description)
             if not (result := await self._replicator.propose({**pool_states, spec.name: updated})).accepted:
                 return result
-        self._context.emit(Kind.COMMAND, Severity.INFO, describe_command(order, description))
+        kind, severity = (
+            (Kind.MAINTENANCE, Severity.WARNING) if order.do == MAINTENANCE else (Kind.COMMAND, Severity.INFO)
+        )
+        self._context.emit(kind, severity, describe_command(order, description))
         unsaved = self._replicator.unsaved_nodes()
         return Result.done(
             join_lines(description, message("pools-unsaved", nodes=unsaved) if unsaved else "")

@@ -44,6 +44,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     memory_free_mib: int | None = None
     zone: str = ""
     resting: bool = False  # Whether the worker is in maintenance.
+    vacates: bool = False  # Whether that maintenance moves its instances to other workers.
     instances: dict[str, str] = {}  # pool -> InstanceState
     why: dict[str, str] = {}  # pool -> the cause of its instance's failure
     failed_with: dict[str, str] = {}  # pool -> the configuration digest at its failure, until it is up again
@@ -66,6 +67,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
             shares={HierarchyId(name): share for name, share in self.shares.items()},
             memory_free_mib=self.memory_free_mib,
             resting=self.resting,
+            vacates=self.vacates,
             why={HierarchyId(name): reason for name, reason in self.why.items()},
             starts_ms={HierarchyId(name): took_ms for name, took_ms in self.starts_ms.items()},
             instances={
@@ -85,6 +87,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True):
     errands: list[UpdateHook] = []  # The update programs to run.
     config: str | None = None  # The text of a configuration that the worker should activate now.
     digest: str = ""  # The digest of `config`.
+    maintenance: dict[str, int] = {}  # pool -> the Unix time in milliseconds at which its maintenance ends
 
 
 class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
@@ -134,6 +137,7 @@ class ReplicationResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 AGREE = Method("pool-agree", json_of(DesiredState), json_of(ReplicationResponse), 2.0)
 ORDER = Method("pool-order", json_of(Order), RESULT, 4.0)
+MAINTAIN = Method("worker-maintenance", json_of(Order), RESULT, 4.0)  # A voter calls this on a worker.
 SHOW = Method("pool-show", EMPTY, json_of(list[PoolShown]), 4.0)
 # One topic serves two methods: voters register REPORT, and workers register POLL.
 # A worker shortens this timeout to its report interval.

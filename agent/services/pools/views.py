@@ -59,6 +59,7 @@ class PoolStatusBuilder:
                 left=len(pool_state.roll.left) if pool_state.roll is not None else 0,
                 halted=pool_state.roll is not None and not pool_state.is_rolling,
                 planned_by=planner or "",
+                maintenance=pool_state.maintenance,
             )
             for spec in self._context.config.pools
         ]
@@ -81,15 +82,17 @@ class PoolStatusBuilder:
         worker, report = self._registry.worker(node), self._registry.report(node)
         is_current = report is not None and report.number >= self._replicator.state.number
         # A worker with an outdated assignment may have started an instance since its report.
-        known = worker.instances if is_current or not pool_state.stopped else {}
+        known = worker.instances if is_current or not pool_state.is_down else {}
         state = known.get(spec.name, InstanceState.UNKNOWN).value
         return InstanceView(
             node=node,
-            belongs=node in pool_state.runs,
+            belongs=node in pool_state.wanted,
             state=LOST if has_all_reports and not worker.heard else state,
             stopped=node in pool_state.not_on,
             why=report.why.get(spec.name, "") if report is not None else "",
             cpu=worker.cpu,
             memory_free_mib=worker.memory_free_mib,
             member=self._balancers.backend_name(spec.name, node),
+            drain=self._balancers.drain_stage(spec.name, node),
+            in_maintenance=worker.resting,
         )

@@ -17,20 +17,22 @@ import psutil
 
 from agent.comm.rpc import Method, PeerUnavailableError, UnreadableReplyError
 from agent.core.enums import Phase
-from agent.core.ids import NodeId
-from agent.core.messages import BringInService, TakeOutOfService
+from agent.core.ids import HierarchyId, NodeId
+from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService
 from agent.core.phrases import message
 from agent.executor.usage import UsageMeter
 from agent.pools.model import InstanceState
 from agent.pools.reports import MonitoringStatus, Order, PoolShown
 from agent.pools.start_order import Together
+from agent.pools.state import PoolMaintenance
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 from agent.runtime.view import LocalHierarchy
 from agent.services.health_policies import local_metrics
+from agent.services.pools.commands import maintenance_after
 from agent.services.pools.cpu_usage import CpuSampler
 from agent.services.pools.hooks import HookRunner, RunProgram
-from agent.services.pools.messages import ORDER, POLL, REPORT, SHOW, Assignment, WorkerReport
+from agent.services.pools.messages import MAINTAIN, ORDER, POLL, REPORT, SHOW, Assignment, WorkerReport
 
 REPORTS_PER_DEAD_AFTER = 2  # The number of reports per `dead_after` period.
 MIB = 1 << 20
@@ -41,6 +43,8 @@ PROBATION_S = (
     900.0  # An instance failure this soon after a configuration change is attributed to that change.
 )
 FORWARD_TIMEOUT_S = 3.0  # The timeout, per voting node, for forwarding an operator's request.
+# The reason in an instance's maintenance record that follows the pool's instead of a command on the worker.
+POOL_MAINTENANCE = "the pool is in maintenance"
 _STATES = {
     Phase.PROBING: InstanceState.UNKNOWN,
     Phase.STARTING: InstanceState.STARTING,
@@ -89,6 +93,7 @@ class PoolWorker:
         self._config_retry_at = 0.0  # The time from which a rejected configuration may be sent again.
         self._wake_up = asyncio.Event()  # Set to send the next report immediately.
         context.rpc.register(POLL, self._handle_poll)
+        context.rpc.register(MAINTAIN, self._handle_maintenance)
 
     async def run(self) -> None:
         """Send status reports to the planner and apply its assignments, until cancelled.
@@ -169,6 +174,21 @@ class PoolWorker:
         self._wake_up.set()
         return self._build_report()
 
+    async def _handle_maintenance(self, order: Order) -> Result:
+        """Start, change or end this worker's maintenance, as requested on a voting node."""
+        me, now_ms = self._context.me, self._context.clock.time_ms()
+        known = self._context.cluster.node_maintenance(me)
+        current = (
+            PoolMaintenance(until_ms=known.until_ms, why=known.why, stops=known.moves) if known else None
+        )
+        period = maintenance_after(order, current, now_ms) or PoolMaintenance(until_ms=0)
+        record = Maintenance(
+            node=me, since_ms=now_ms, until_ms=period.until_ms, why=period.why, moves=period.stops
+        )
+        answer = await self._context.submit(Maintain(word=record), order.user)
+        self._wake_up.set()
+        return Result.from_answer(answer.accepted, answer.text)
+
     async def _report(self) -> None:
         """Send a status report to the planner and apply the assignment in the response.
 
@@ -213,6 +233,7 @@ class PoolWorker:
         samples = list(local_metrics(self._context, self._usage_meter))
         used_s = {name: self._usage_meter.cpu_s(hierarchy.spec) for name, hierarchy in hierarchies.items()}
         self._cpu_sampler.sample({name: seconds for name, seconds in used_s.items() if seconds is not None})
+        maintenance = self._context.cluster.node_maintenance(self._context.me)
         return WorkerReport(
             node=self._context.me,
             digest=self._context.config.digest,
@@ -222,7 +243,8 @@ class PoolWorker:
             shares=self._cpu_sampler.shares,
             memory_free_mib=psutil.virtual_memory().available // MIB,
             zone=self._zone,
-            resting=self._context.cluster.node_maintenance(self._context.me) is not None,
+            resting=maintenance is not None,
+            vacates=maintenance is not None and maintenance.moves,
             ages_ms={
                 subject.name: metrics.age_ms for subject, metrics in samples if metrics.age_ms is not None
             },
@@ -280,6 +302,7 @@ class PoolWorker:
             if result is None or result.roll != hook.roll:
                 self._start_operation(f"roll {hook.pool}", self._hooks.run(hook))
         for name, hierarchy in self._context.cluster.local_hierarchies().items():
+            self._follow_maintenance(name, assignment.maintenance.get(name, 0))
             if hierarchy.phase is Phase.PROBING:
                 continue  # The instance may already be running, so wait for the probe's result.
             wanted, held = name in assignment.runs, hierarchy.held
@@ -288,6 +311,16 @@ class PoolWorker:
                 self._start_operation(f"start {name}", self._context.submit(start))
             elif not wanted and not held and hierarchy.phase is not Phase.STOPPING:
                 self._start_operation(f"stop {name}", self._context.submit(TakeOutOfService(hierarchy=name)))
+
+    def _follow_maintenance(self, name: HierarchyId, until_ms: int) -> None:
+        """Keep an instance in maintenance while its pool is, which suspends the instance's local recovery."""
+        current, now_ms = self._context.cluster.hierarchy_maintenance(name), self._context.clock.time_ms()
+        until_ms = until_ms if until_ms > now_ms else 0
+        if current is not None and current.why != POOL_MAINTENANCE:
+            return
+        if until_ms != (current.until_ms if current is not None else 0):
+            record = Maintenance(hierarchy=name, since_ms=now_ms, until_ms=until_ms, why=POOL_MAINTENANCE)
+            self._start_operation(f"maintain {name}", self._context.submit(Maintain(word=record)))
 
     def _start_operation(self, name: str, work: Coroutine[Any, Any, object]) -> None:
         """Run `work` in a task, unless that operation is running or started within `RETRY_INTERVAL_S`."""

@@ -14,6 +14,7 @@ from agent.api.reports.balancers import PoolDetails, PoolMemberView, PoolReport
 from agent.core.phrases import message
 from agent.i18n import LANGUAGES, in_english, texts
 from agent.pools.reports import InstanceView, PolicyStatus, PoolShown
+from agent.pools.state import PoolMaintenance
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import with_balancer
 from tests.api.verdict_cases import CASES as VERDICT_CASES
@@ -114,6 +115,12 @@ CASES = {
     "pool short": Case(POOLED, "degraded", ("pool-short", "worker-lost"), instances("up", "lost")),
     "pool empty": Case(POOLED, "down", ("pool-short", "instances-failed"), instances("failed", "down")),
     "pool stopped": Case(POOLED, "degraded", ("pool-stopped",), instances("down", stopped=True)),
+    "pool stopped for maintenance": Case(
+        POOLED,
+        "degraded",
+        ("pool-in-maintenance",),
+        instances("down", maintenance=PoolMaintenance(until_ms=1, stops=True)),
+    ),
     "roll halted": Case(POOLED, "degraded", ("roll-halted",), instances("up", "up", halted=True)),
     "no coordinator": Case(
         POOLED, "unknown", ("pool-short", "no-coordinator"), instances("unknown", planned_by="")

@@ -4,6 +4,9 @@ pools in `kage status`.
 
 from __future__ import annotations
 
+from typing import Any
+from unittest.mock import patch
+
 import msgspec
 import pytest
 from msgspec import structs
@@ -60,7 +63,11 @@ def kit_commands(agent: FakeAgent) -> list[tuple[str | None, str, dict[str, str]
     queries.
     """
     asked = [each for each in agent.commands if isinstance(each, AskKit) and each.verb != "details"]
-    return [(each.node, each.verb, dict(each.arguments)) for each in asked]
+    assert len({dict(each.arguments)["version"] for each in asked}) == 1
+    return [
+        (each.node, each.verb, {key: value for key, value in each.arguments if key != "version"})
+        for each in asked
+    ]
 
 
 def test_pools_shows_backend_states_from_owner_and_peer_differences(
@@ -136,6 +143,27 @@ def test_rule_switch_is_sent_to_every_node(
     assert "hint: available rules: closed" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(("absent", "version", "code"), [("db-02", 3, 0), ("db-02", 2, 1), ("db-01", 3, 1)])
+def test_drain_succeeds_without_standby_that_will_catch_up(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], *, absent: str, version: int, code: int
+) -> None:
+    async def command(asked: Any) -> AnswerReport:
+        return AnswerReport(accepted=False, text="lost") if asked.node == absent else await original(asked)
+
+    original, agent.lowest_protocol_version = agent.command, version
+    with patch.object(agent, "command", command):
+        assert kage("drain", SECOND) == code
+    assert f"{absent}: lost" in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(("stage", "code"), [("done", 0), ("", 1)])
+def test_drain_wait_ends_when_owner_reports_done(agent: FakeAgent, kage: Kage, stage: str, code: int) -> None:
+    for node, drain in (("db-01", stage), ("db-02", "requests")):
+        agent.details[node] = kit_details(pool="shop", members=[{"name": FIRST, "drain": drain}])
+    assert kage("drain", FIRST, "--wait") == code
+    assert kage("drain", FIRST, "--wait", "--end") == 2
+
+
 def test_drain_reports_failed_node_and_unknown_backend(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -152,8 +180,6 @@ def test_drain_reports_failed_node_and_unknown_backend(
         ("in-service", "shop"),
         ("out-of-service", "shop"),
         ("explain", "shop"),
-        ("maintenance", "on", "shop"),
-        ("maintenance", "on", "app-01"),
         ("plan", "node-lost", "app-01"),
     ],
 )

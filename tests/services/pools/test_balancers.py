@@ -17,11 +17,12 @@ from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import AskKit
+from agent.pools.drain import REQUEST_TIMEOUT_S, SESSION_TIMEOUT_S
 from agent.pools.model import InstanceState, Worker
 from agent.pools.state import PoolState
 from agent.runtime.view import ClusterView
 from agent.services.pools import balancers
-from agent.services.pools.balancers import DRAIN_TIMEOUT_S, Balancers
+from agent.services.pools.balancers import Balancers
 from tests.support.services import FakeClock, Unavailable, make_context
 
 SHOP, W1, W2 = HierarchyId("shop"), NodeId("w1"), NodeId("w2")
@@ -40,11 +41,11 @@ class BalancerHarness:
     `told` records the backends that each request enabled.
     """
 
-    def __init__(self, *, by_rule: bool = False) -> None:
+    def __init__(self, *, by_rule: bool = False, **settings: Any) -> None:
         self.members: dict[NodeId, dict[str, Any]] | None = {W1: {"state": "up"}, W2: {"state": "up"}}
         self.requests, self.now_s, self.is_late = list[str](), 0.0, False
-        self.unknown = ""  # The `unknown` argument of the last request.
-        pool = Pool("shop", PoolTable(members=tuple(ADDRESSES.values())))
+        self.unknown = self.diverted = ""  # These arguments of the last request.
+        pool = Pool("shop", PoolTable(members=tuple(ADDRESSES.values()), **settings))
         if by_rule:
             pool = Pool("front", PoolTable(members=("10.0.0.9:80",)), others=(pool,))
         spec = SimpleNamespace(name="web", nodes=("a",), resources=(SimpleNamespace(tag="lb"),))
@@ -63,6 +64,7 @@ class BalancerHarness:
         assert dict(command.arguments)["pool"] == SHOP
         self.requests.append(dict(command.arguments)["name"])
         self.unknown = dict(command.arguments)["unknown"]
+        self.diverted = dict(command.arguments)["diverted"]
         members = [{"name": ADDRESSES[node], **backend} for node, backend in (self.members or {}).items()]
         status = {"members": members, "classes": [{"name": "orders", "is_late": self.is_late}]}
         return SimpleNamespace(accepted=self.members is not None, text=json.dumps(status))
@@ -145,12 +147,30 @@ def test_stopping_instance_drains_active_requests_first() -> None:
     assert not balanced.balancers.still_serves(SHOP, W1)
 
 
+def test_stopping_instance_keeps_sessions_until_limit_and_stops_after_diversion() -> None:
+    balanced = BalancerHarness(affinity="active")
+    for passed_s, diverted in ((0, ""), (SESSION_TIMEOUT_S, ADDRESSES[W1])):
+        balanced.now_s += passed_s
+        balanced.update(W2)
+        assert balanced.balancers.still_serves(SHOP, W1)
+        balanced.update(W2)
+        assert balanced.diverted == diverted
+    assert not balanced.balancers.still_serves(SHOP, W1)
+
+
+def test_stopping_pool_does_not_wait_for_sessions() -> None:
+    balanced = BalancerHarness(affinity="active")
+    assert balanced.balancers.still_serves(SHOP, W1, keep_sessions=False)
+    balanced.update()
+    assert not balanced.balancers.still_serves(SHOP, W1, keep_sessions=False)
+
+
 def test_drain_times_out_when_balancer_does_not_respond() -> None:
     balanced = BalancerHarness()
     balanced.members = None
     balanced.update(W2)
     assert balanced.balancers.still_serves(SHOP, W1)
-    balanced.now_s += DRAIN_TIMEOUT_S + 1
+    balanced.now_s += REQUEST_TIMEOUT_S + 1
     assert not balanced.balancers.still_serves(SHOP, W1)
 
 
