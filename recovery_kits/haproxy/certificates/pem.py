@@ -15,6 +15,8 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
+from agent.system import syscalls
+
 EXTRA_SUFFIXES = (".issuer", ".ocsp", ".sctl")  # Files that HAProxy loads together with a certificate.
 KEY_SUFFIX = ".key"
 _BUNDLE_SUFFIXES = (".dsa", ".ecdsa", ".rsa")
@@ -121,7 +123,9 @@ def _read(file: Path) -> bytes:
 def _check_with_openssl(pem: bytes) -> None:
     """Load the chain and key as a TLS server does, which also rejects weak keys and signatures."""
     try:
-        with os.fdopen(os.memfd_create("certificate"), "wb", buffering=0) as file:  # OpenSSL needs a path.
+        with os.fdopen(
+            syscalls.memfd_create("certificate"), "wb", buffering=0
+        ) as file:  # OpenSSL needs a path.
             file.write(pem)
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=b"")
