@@ -273,7 +273,7 @@ class AgentClient:
     def take_out_of_service(self, name: str, *, with_all: bool = False) -> AnswerReport:
         """Stop a hierarchy, given by its name or one of its resource tags, and keep it stopped on all nodes.
 
-        `with_all` marks the stop as part of a cluster-wide stop, which `kage in-service --all` reverses.
+        `with_all` marks the stop as part of a cluster-wide stop, which `kage start --all` reverses.
         """
         body = msgspec.json.encode({"with_all": True}) if with_all else None
         return self._command(f"/v1/hierarchies/{_path_segment(name)}/out-of-service", body)
@@ -456,7 +456,7 @@ class AgentClient:
                 return Unreachable(
                     f"no agent is listening on {self._path}",
                     "start the agent with `systemctl start kagemusha`; if that fails, run "
-                    "`journalctl -u kagemusha` and `kage check`",
+                    "`kage logs` and `kage check`",
                 )
             case PermissionError():
                 return Unreachable(
@@ -465,7 +465,7 @@ class AgentClient:
             case TimeoutError() | BlockingIOError():
                 return Unreachable(
                     f"the agent at {self._path} did not respond within {self._timeout_s:g} s",
-                    "run `journalctl -u kagemusha` to see what the agent is doing",
+                    "run `kage logs` to see what the agent is doing",
                 )
             case ConnectionError():
                 return Unreachable(

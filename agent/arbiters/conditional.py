@@ -179,7 +179,8 @@ class ConditionalArbiter:
             remedy = f"find out what wrote the arbiter's unreadable record, then {delete}"
             if isinstance(error, UnsupportedFormatError):
                 remedy = (
-                    "install the version that wrote the record (`kage nodes` shows each node's version), or "
+                    "install the version that wrote the record (`kage node "
+                    "list` shows each node's version), or "
                     f"{delete}"
                 )
             raise ArbiterRefusedError(

@@ -242,15 +242,15 @@ class _Comparison:
         """Return instructions that tell the operator how to make the rejected change safely."""
         name, new_name = self._spec.name, self._name_after
         if target := self._alternative_node():
-            move = f"kage in-service {name} --node {target}"
+            move = f"kage switchover {name} --node {target}"
             return (
                 f"Undo the configuration change, or first move {name} with "
                 f"`{move}` and then make the change again."
             )
-        stop = f"Undo the configuration change, or stop {name} with `kage out-of-service {name}`"
+        stop = f"Undo the configuration change, or stop {name} with `kage stop {name} --hierarchy`"
         apply_step = "then run `kage config apply FILE` (or `kage config reload` on every node)"
         return f"{stop}, {apply_step}" + (
-            f", then run `kage in-service {new_name}`." if new_name is not None else "."
+            f", then run `kage start {new_name} --hierarchy`." if new_name is not None else "."
         )
 
     def _alternative_node(self) -> NodeId | None:

@@ -316,8 +316,8 @@ class HierarchyTable:
     after: Annotated[
         tuple[str, ...],
         Meta(
-            description="Hierarchies that `kage in-service --all` starts before this hierarchy, and that "
-            "`kage out-of-service --all` stops after it. Failovers ignore this order; see `waits_for`."
+            description="Hierarchies that `kage start --all` starts before this hierarchy, and that "
+            "`kage stop --all` stops after it. Failovers ignore this order; see `waits_for`."
         ),
     ] = ()
     waits_for: Annotated[

@@ -97,7 +97,7 @@ def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection
                     return f"{problem}. {force}"
                 return (
                     f"{problem}, or if it is powered off, "
-                    f"run on {state.me}: kage in-service {spec.name} --owner-is-off {name}"
+                    f"run on {state.me}: kage start {spec.name} --owner-is-off {name}"
                 )
     for name, peer in state.peers.items():
         for other in peer.has_alone:
@@ -116,7 +116,7 @@ def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection
     ):
         advice = way_out(state.cluster, state.peers, state.quorum) or (
             f"If {last_owner} is powered off, "
-            f"run on {state.me}: kage in-service {spec.name} --owner-is-off {last_owner}"
+            f"run on {state.me}: kage start {spec.name} --owner-is-off {last_owner}"
         )
         return (
             f"the resources of {spec.name} are configured differently on {last_owner} "

@@ -43,7 +43,7 @@ REMEDIES = {
 }
 NOT_FOUND_REMEDY = (
     "correct the instance ID or the region. If the instance was terminated long ago, confirm that the node "
-    "is off with `kage in-service NAME --owner-is-off NODE`"
+    "is off with `kage start NAME --owner-is-off NODE`"
 )
 
 

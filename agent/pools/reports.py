@@ -71,7 +71,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     for_s: float | None = None  # for maintenance, 0 ends it and None keeps its end or uses the default
     program: str = ""  # for a rolling update: the program to run between stopping and starting an instance
     settle_s: float = 60.0  # for a rolling update: how long each restarted instance must stay up
-    with_all: bool = False  # part of `kage out-of-service --all`, so `kage in-service --all` starts it again
+    with_all: bool = False  # part of `kage stop --all`, so `kage start --all` starts it again
     term: int = 0  # for "hierarchy-out": the hierarchy's term once it has stopped
     user: str = ""  # the operator's name; "" if unknown
     why: str = ""  # for maintenance: the operator's reason

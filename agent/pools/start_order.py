@@ -18,7 +18,7 @@ class Together(msgspec.Struct, frozen=True, kw_only=True):
     is_pool: bool = False
     starts_after: list[str] = []
     stops_after: list[str] = []
-    stopped_with_all: bool = False  # stopped by `kage out-of-service --all`, and not started since
+    stopped_with_all: bool = False  # stopped by `kage stop --all`, and not started since
 
 
 def ordering_constraints(

@@ -58,7 +58,7 @@ class PoolState:
     mode: Mode | None = None  # an operator's override; None uses the configured mode
     mode_until_ms: int = 0  # when the override expires; 0 if it lasts until the next command
     stopped: bool = False  # whether an operator stopped the pool on all nodes
-    # The nodes on which the pool ran before `kage out-of-service --all`; None if it was not stopped that way.
+    # The nodes on which the pool ran before `kage stop --all`; None if it was not stopped that way.
     resumes_on: tuple[NodeId, ...] | None = None
     # Nodes that have reported on the pool, and whose existing instance was adopted.
     met: tuple[NodeId, ...] = ()

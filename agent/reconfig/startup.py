@@ -239,7 +239,7 @@ def _missing_hierarchy_message(path: Path, register: Register) -> str:
     return (
         f"{path}: hierarchy {name} is missing, but was last known to be in service on {owner}. "
         "Add it again under the same name and start the agent. Before you delete or rename it, run kage "
-        f"out-of-service {name}."
+        f"stop {name} --hierarchy."
     )
 
 

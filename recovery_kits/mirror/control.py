@@ -374,7 +374,7 @@ class Controls:
             return ""
         tag, source_node = self._tools.tag, self._tools.node
         resync = ", ".join(f"kage mirror full-resync {tag} {node}" for node in others)
-        switchover = f"kage in-service {tag} --node {others[0]}"
+        switchover = f"kage switchover {tag} --node {others[0]}"
         return (
             f"about {mismatch_bytes} bytes differ between the replicas. The service reads the replica on "
             f"{source_node}. If that data is correct, run {resync}. If it is damaged, do not overwrite the "

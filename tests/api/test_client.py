@@ -82,8 +82,7 @@ def test_missing_agent_error_explains_how_to_start_it(socket_path: Path) -> None
         AgentClient(socket_path).status()
     assert caught.value.text == f"no agent is listening on {socket_path}"
     assert caught.value.hint == (
-        "start the agent with `systemctl start kagemusha`; if that fails, run "
-        "`journalctl -u kagemusha` and `kage check`"
+        "start the agent with `systemctl start kagemusha`; if that fails, run `kage logs` and `kage check`"
     )
 
 

@@ -392,7 +392,7 @@ CASES = {
         ),
         "moving",
         [verdict_message("awaits-quorum", node="db-01")],
-        ("kage nodes",),
+        ("kage node list",),
     ),
     "an operator stopped it": Case(
         status(hierarchy(None, ("stopped", "stopped"), held=True, tree=STOPPED)),
@@ -470,13 +470,13 @@ CASES = {
         ),
         "warning",
         [verdict_message("left-running", node="db-02")],
-        ("systemctl start kagemusha", "kage in-service groupware --owner-is-off db-02"),
+        ("systemctl start kagemusha", "kage start groupware --owner-is-off db-02"),
     ),
     "its owner was removed": Case(
         status(hierarchy("db-03", ("stopped", "stopped"), tree=STOPPED)),
         "down",
         [verdict_message("owner-removed", node="db-03")],
-        ("kage in-service groupware --owner-is-off db-03",),
+        ("kage start groupware --owner-is-off db-03",),
     ),
     "its owner left, and no majority is reachable": Case(
         structs.replace(
@@ -490,6 +490,20 @@ CASES = {
         "warning",
         [verdict_message("left-running", node="db-02")],
         ("systemctl start kagemusha", "kage quorum force --nodes-are-off db-02"),
+    ),
+    "the other node has not joined yet": Case(
+        status(
+            structs.replace(
+                hierarchy(None, ("stopped", "unknown"), why_not=("new", "?"), tree=STOPPED), term=0
+            ),
+            peer("never-heard", "dead", []),
+        ),
+        "down",
+        [
+            verdict_message("not-in-service"),
+            verdict_message("unfit", node="db-01", why="new"),
+            verdict_message("never-heard", node="db-02"),
+        ],
     ),
     "this node was removed": Case(
         structs.replace(status(hierarchy(None, ("stopped", "stopped"), tree=STOPPED)), removed_by="db-02"),
@@ -536,7 +550,7 @@ CASES = {
         waiting_status("fencing"),
         "moving",
         [verdict_message("fencing", node="db-01", lost=["db-02"])],
-        ("kage in-service groupware --owner-is-off db-02",),
+        ("kage start groupware --owner-is-off db-02",),
     ),
     "fencing fails": Case(
         waiting_status("fencing", why="ec2: UnauthorizedOperation"),
@@ -545,13 +559,13 @@ CASES = {
             verdict_message("fencing", node="db-01", lost=["db-02"]),
             verdict_message("told", why="ec2: UnauthorizedOperation"),
         ],
-        ("kage in-service groupware --owner-is-off db-02",),
+        ("kage start groupware --owner-is-off db-02",),
     ),
     "it waits for another hierarchy to start": Case(
         waiting_status("start_order", hierarchies=["db"]),
         "down",
         [verdict_message("start-order", node="db-01", names=["db"])],
-        ("kage in-service groupware --ignore-order",),
+        ("kage start groupware --ignore-order",),
     ),
     "it waits for another hierarchy to stop": Case(
         waiting_status("stop_order", hierarchies=["web"]),

@@ -238,5 +238,5 @@ class Kagemusha(Pair):
         )
 
     def move(self, active: str, standby: str) -> None:
-        """Request a switchover to the standby, as `kage in-service` does."""
+        """Request a switchover to the standby, as `kage switchover` does."""
         self.api(active).bring_in_service(HIERARCHY, standby)

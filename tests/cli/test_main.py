@@ -16,6 +16,7 @@ from msgspec import structs
 from agent import version
 from agent.cli.main import main
 from agent.cli.parser import build_parser
+from agent.cli.parser.introspection import iter_subcommands
 from agent.comm import keys
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
@@ -76,6 +77,28 @@ def test_invalid_command_line_exits_2(argv: list[str], said: str, capsys: pytest
         main(argv)
     assert ended.value.code == 2
     assert said in capsys.readouterr().err
+
+
+def test_kage_without_arguments_prints_grouped_help_and_exits_2(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as ended:
+        main([])
+    assert ended.value.code == 2
+    output = capsys.readouterr().out
+    assert output == build_parser().format_help()
+    assert (
+        output.index("Daily use:\n  status ") < output.index("\n  switchover ") < output.index("Get started:")
+    )
+
+
+def test_parser_for_one_subcommand_equals_that_part_of_full_parser() -> None:
+    full = {command.name: command.parser.format_help() for command in iter_subcommands(build_parser())}
+    for name in (name for name in full if " " not in name):
+        reduced = {
+            command.name: command.parser.format_help() for command in iter_subcommands(build_parser(name))
+        }
+        assert name in reduced
+        assert reduced.items() <= full.items()
+    assert [command.name for command in iter_subcommands(build_parser("status"))] == ["status"]
 
 
 def test_help_of_every_subcommand_lists_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:

@@ -21,7 +21,7 @@ RESTART_ALL_REMEDY = (
     "can instead try a rolling restart with `kage config apply FILE`."
 )
 STOP_REMEDY = (
-    "Undo the configuration change, or stop {0} with `kage out-of-service {0}`, "
+    "Undo the configuration change, or stop {0} with `kage stop {0} --hierarchy`, "
     "then run `kage config apply FILE` (or `kage config reload` on every node)"
 )
 EMPTY_PLAN = Plan((), (), (), (), (), (), ())
@@ -157,7 +157,7 @@ def refusal(what: str, why: str, hierarchy: str, then: str) -> tuple[str, str]:
     """Return the expected rejection and remedy. `then` is the hierarchy's new name, or "" if it is
     deleted.
     """
-    start = f", then run `kage in-service {then}`" if then else ""
+    start = f", then run `kage start {then} --hierarchy`" if then else ""
     return (
         f"cannot change {what} while it is in service on db-01: {why}",
         f"{STOP_REMEDY.format(hierarchy)}{start}.",
@@ -216,7 +216,7 @@ def test_removing_owner_from_hierarchy_nodes_is_rejected() -> None:
     assert plan_change(both, second, "mail").refusals == (
         f"cannot change web while it is in service on db-01: {why}",
         (
-            "Undo the configuration change, or first move web with `kage in-service web "
+            "Undo the configuration change, or first move web with `kage switchover web "
             "--node db-02` and then make the change again."
         ),
     )

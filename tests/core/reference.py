@@ -66,12 +66,12 @@ def running(*hierarchies: Hierarchy, **settings: Any) -> World:
 
 
 def bring_in_service(node: NodeId | None = None) -> BringInService:
-    """Return the command for `kage in-service groupware [NODE]`."""
+    """Return the command for `kage start groupware [NODE]`."""
     return BringInService(hierarchy=GROUPWARE, node=node)
 
 
 def take_out_of_service() -> TakeOutOfService:
-    """Return the command for `kage out-of-service groupware`."""
+    """Return the command for `kage stop groupware`."""
     return TakeOutOfService(hierarchy=GROUPWARE)
 
 

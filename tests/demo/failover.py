@@ -105,7 +105,7 @@ def _rejoin(lab: ClusterLab) -> None:
 
 
 def _switch_back(lab: ClusterLab, client: Client, metrics: Metrics) -> None:
-    step(f"Switching back: kage in-service {HIERARCHY} --node db-01")
+    step(f"Switching back: kage switchover {HIERARCHY} --node db-01")
     outages = [_switchover(lab, client, "db-01")]
     require_routes(lab, lab.cloud.routes(), "db-01")
     wait_fully_up(lab, "db-01")
@@ -146,6 +146,6 @@ def _report_failover_timeline(lab: ClusterLab) -> TimelineReport:
 def _switchover(lab: ClusterLab, client: Client, node: str) -> float:
     lab.wait_until(lambda: is_eligible(lab, node), WAIT_TIMEOUT_S, f"{node} is eligible to take over")
     since = now_s()
-    print(lab.kage_text(node, "in-service", HIERARCHY, "--node", node))
+    print(lab.kage_text(node, "switchover", HIERARCHY, "--node", node))
     lab.wait_in_service(node, WAIT_TIMEOUT_S)
     return measure_outage(lab, client, since)

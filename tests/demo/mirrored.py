@@ -85,7 +85,7 @@ def _create_mirror(lab: MirroredCluster, metrics: Metrics, first: str) -> None:
 
 
 def _switch_over(lab: MirroredCluster, metrics: Metrics, records: RecordWriter, target: str) -> None:
-    step(f"Switching over: kage in-service {HIERARCHY} --node {target}")
+    step(f"Switching over: kage switchover {HIERARCHY} --node {target}")
     lab.wait_until(lambda: is_eligible(lab, target), WAIT_TIMEOUT_S, f"{target} is eligible to take over")
     since = now_s()
     lab.switch_over(target)

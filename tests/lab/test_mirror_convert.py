@@ -173,7 +173,7 @@ def check_round_trip(cluster: ConversionCluster) -> None:
     cluster.add_file(FIRST, MOUNT_POINT, "converted")
     cluster.wait_in_sync(FIRST)
     cluster.assert_rejected("is already in sync", "mirror", "convert", TAG, SECOND)
-    cluster.assert_rejected(f"Stop it first: kage out-of-service {HIERARCHY}", *UNCONVERT)
+    cluster.assert_rejected(f"Stop it first: kage stop {HIERARCHY} --hierarchy", *UNCONVERT)
 
     cluster.switch_over(SECOND)
     cluster.check_files(SECOND, MOUNT_POINT)

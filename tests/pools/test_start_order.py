@@ -1,4 +1,4 @@
-"""Tests that `kage in-service --all` and `kage out-of-service --all` follow the `after` dependencies."""
+"""Tests that `kage start --all` and `kage stop --all` follow the `after` dependencies."""
 
 from __future__ import annotations
 

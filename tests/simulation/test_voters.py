@@ -176,7 +176,7 @@ def test_replacing_unfenced_host_needs_confirmation_and_spares_new_host(
     after = scene.replace_host(OWNER, "1")
     scene.crash(OWNER)  # The new host is on but has no agent yet.
     for node in (VOTER, CANDIDATE):
-        assert f"kage in-service {SERVICE} --owner-is-off {OWNER}" in scene.change_rejection(node, after)
+        assert f"kage start {SERVICE} --owner-is-off {OWNER}" in scene.change_rejection(node, after)
     scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=OWNER))
     for node in (VOTER, CANDIDATE):
         scene.activate_when_allowed(node, after)
@@ -195,9 +195,7 @@ def test_replacing_unfenced_host_needs_confirmation_per_hierarchy(fencing: Fenci
     after = scene.replace_host(OWNER, "1")
     scene.crash(OWNER)
     for spec in TWO_HIERARCHIES.hierarchies:
-        assert f"kage in-service {spec.name} --owner-is-off {OWNER}" in scene.change_rejection(
-            CANDIDATE, after
-        )
+        assert f"kage start {spec.name} --owner-is-off {OWNER}" in scene.change_rejection(CANDIDATE, after)
         scene.command(CANDIDATE, BringInService(hierarchy=spec.name, owner_is_off=OWNER))
         scene.run(GRANT_MS)
     for node in (VOTER, CANDIDATE):
@@ -381,7 +379,7 @@ def departing_host_wins_term(*, replaced: bool) -> tuple[MembershipScenario, Clu
 def test_change_resumes_after_departing_owner_is_confirmed_off(replaced: bool) -> None:
     scene, after = departing_host_wins_term(replaced=replaced)
     why = scene.change_rejection(VOTER, after)
-    assert f"run on {VOTER}: kage in-service {SERVICE} --owner-is-off {CANDIDATE}" in why
+    assert f"run on {VOTER}: kage start {SERVICE} --owner-is-off {CANDIDATE}" in why
     request = scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=CANDIDATE))
     scene.run(4 * GRANT_MS)
     assert scene.answers[request].accepted, scene.answers[request]

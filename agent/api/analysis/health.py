@@ -250,10 +250,10 @@ def _node_problems(status: StatusReport) -> Iterator[Problem]:
     for node in status.nodes:
         values: Values = {"node": node.name}
         if node.standing not in REACHABLE:
-            yield Problem(id="node-absent", values=values, state=DEGRADED, command="kage nodes")
+            yield Problem(id="node-absent", values=values, state=DEGRADED, command="kage node list")
         elif down := [path.name for path in node.paths if path.state != "up"]:
             values["paths"] = down
-            yield Problem(id="path-down", values=values, state=DEGRADED, command="kage nodes")
+            yield Problem(id="path-down", values=values, state=DEGRADED, command="kage node list")
     for rejection in filter(None, (status.config_refused, status.keys_refused)):
         values = {"file": rejection.source, "node": status.node}
         yield Problem(id="rejected", values=values, state=DEGRADED, command="kage status")

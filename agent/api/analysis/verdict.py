@@ -41,6 +41,8 @@ TRANSITIONAL_PHASES = {
 }  # Transitional phases of a hierarchy on its owner.
 REACHABLE = {"self", "alive"}
 NO_MAJORITY_REASONS = {"unreached", "arbiter_bound"}  # Specific reasons why a node cannot get a majority.
+# Advice that assumes a failure, and would mislead while the cluster is still waiting for its nodes to join.
+PREMATURE_ADVICE = {"look", "start-node", "unfit", "owner-off"}
 
 
 def with_verdicts(status: StatusReport) -> StatusReport:
@@ -59,7 +61,12 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     """Return the health verdict for one hierarchy of a status report, taking maintenance into account."""
     if status.removed_by:
         return removed_verdict(status)
-    verdict = with_way_out(status, _base_verdict(status, hierarchy))
+    verdict = _base_verdict(status, hierarchy)
+    if (verdict.tone == "down" or verdict.id == "fencing") and (absent := _nodes_yet_to_join(status)):
+        other = [advice for advice in verdict.advice if advice.id not in PREMATURE_ADVICE]
+        verdict = replace(verdict, advice=[*map(_join_advice, absent), *other])
+    else:
+        verdict = with_way_out(status, verdict)
     if hierarchy.maintenance is not None:
         return _in_maintenance(hierarchy, hierarchy.maintenance, verdict)
     node = next((view for view in status.nodes if view.name == hierarchy.owner), None)
@@ -68,6 +75,14 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     if verdict.id == "in-service" and node is not None and node.maintenance is not None:
         return _on_node_in_maintenance(node.name, node.maintenance, verdict)
     return verdict
+
+
+def _nodes_yet_to_join(status: StatusReport) -> list[str]:
+    """Return the nodes that have never been seen, if the cluster has not run anything or lost a node yet."""
+    has_history = any(hierarchy.term for hierarchy in status.hierarchies) or any(
+        node.standing in {"lost", "left"} for node in status.nodes
+    )
+    return [] if has_history else [node.name for node in status.nodes if node.standing == "never-heard"]
 
 
 def _with_relations(status: StatusReport, hierarchy: HierarchyView, verdict: Verdict) -> Verdict:
@@ -126,7 +141,7 @@ def _base_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     if tags := failed_resources(hierarchy):
         return _failed_verdict(status, hierarchy, hierarchy.owner, tags)
     if _awaits_quorum_to_adopt(hierarchy):
-        advice = Advice(id="restore-quorum", command="kage nodes")
+        advice = Advice(id="restore-quorum", command="kage node list")
         return Verdict(id="awaits-quorum", tone="moving", values={"node": hierarchy.owner}, advice=[advice])
     if owner is not None and owner.phase in TRANSITIONAL_PHASES:
         return Verdict(id=owner.phase, tone="moving", values={"node": hierarchy.owner}, advice=[WAIT])
@@ -518,7 +533,7 @@ def _waiting_verdict(status: StatusReport, hierarchy: HierarchyView, node: str, 
             override = Advice(
                 id="ignore-order",
                 values={"names": waits.hierarchies},
-                command=f"kage in-service {hierarchy.name} --ignore-order",
+                command=f"kage start {hierarchy.name} --ignore-order",
             )
             values = {"node": node, "names": waits.hierarchies}
             return Verdict(id="start-order", tone="down", values=values, advice=[override])
@@ -563,6 +578,10 @@ def _start_node_advice(node: str) -> Advice:
     return Advice(id="start-node", values={"node": node})
 
 
+def _join_advice(node: str) -> Advice:
+    return Advice(id="join-node", values={"node": node})
+
+
 def _start_agent_advice(node: str) -> Advice:
     return Advice(id="start-agent", values={"node": node}, command="systemctl start kagemusha", node=node)
 
@@ -572,6 +591,6 @@ def _owner_off_advice(hierarchy: HierarchyView, lost: str, node: str) -> Advice:
     return Advice(
         id="owner-off",
         values={"lost": lost},
-        command=f"kage in-service {hierarchy.name} --owner-is-off {lost}",
+        command=f"kage start {hierarchy.name} --owner-is-off {lost}",
         node=node,
     )

@@ -13,7 +13,7 @@ class AnswerReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MoveReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The response to, and the outcome of, `kage in-service`, `out-of-service`, `recover` or `confirm`."""
+    """The response to, and the outcome of, a command such as `kage switchover`, `stop` or `recover`."""
 
     accepted: bool
     reached: bool | None  # Whether the requested state was reached. None if the command did not wait.

@@ -256,13 +256,13 @@ class ClusterEndpoints:
             raise HttpError(
                 403,
                 "the web console is not allowed to confirm that a host is powered off",
-                "use `kage in-service --owner-is-off` on a node",
+                "use `kage start --owner-is-off` on a node",
             )
         if body.use_local_config and not self.privileged:
             raise HttpError(
                 403,
                 "the web console is not allowed to start a superseded configuration",
-                "use `kage in-service --use-local-config` on the node",
+                "use `kage start --use-local-config` on the node",
             )
         node = None if body.node is None else NodeId(body.node)
         if node is not None and not body.force:
@@ -295,7 +295,7 @@ class ClusterEndpoints:
             order = Order(pool=hierarchy.name, do="hierarchy-out", term=term, user=current_caller())
             recorded = answer_report(await self._await_with_timeout(self._pools.execute(order)))
             if not recorded.accepted:
-                hint = f"to stop only this hierarchy, run: kage out-of-service {hierarchy.name}"
+                hint = f"to stop only this hierarchy, run: kage stop {hierarchy.name} --hierarchy"
                 return command_response(replace(recorded, text=f"{recorded.text}; {hint}"))
         command = TakeOutOfService(hierarchy=HierarchyId(hierarchy.name))
         return command_response(await self._await_with_timeout(self._core.command(command)))

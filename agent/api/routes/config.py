@@ -182,7 +182,7 @@ class ConfigEndpoints:
             async with asyncio.timeout(APPLIED_WITHIN_S):
                 return to_json(await self._reports.plan_config(params.text, params.name))
         except LookupError as error:
-            raise HttpError(504, str(error), "run `kage nodes` to see the state of each node") from None
+            raise HttpError(504, str(error), "run `kage node list` to see the state of each node") from None
 
     async def versions(self, _request: Request) -> Response:
         """Respond with this node's configuration history, oldest first."""

@@ -111,7 +111,7 @@ def _check_options(status: StatusReport, body: MaintenanceBody) -> None:
         )
         raise HttpError(400, f"the stop option applies only to hierarchies, but {body.name} is a node", hint)
     if body.move and not is_node:
-        hint = "to move a hierarchy, run: kage in-service NAME --node NODE"
+        hint = "to move a hierarchy, run: kage switchover NAME --node NODE"
         raise HttpError(400, "the move option applies only to the maintenance of a node", hint)
 
 

@@ -281,7 +281,7 @@ def _source_command(mirror: _Mirror, verb: str, /, **arguments: str) -> CommandO
     if mirror.hierarchy.owner is None:
         return (
             f"{name} is not in service on any node, so replication is not running. "
-            f"Start it first: kage in-service {name}"
+            f"Start it first: kage start {name} --hierarchy"
         )
     return mirror.kit_command(None, verb, **arguments)
 
@@ -301,7 +301,9 @@ def _unconvert(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
     params = decode(body, _Unconvert, 'send {"node": "NAME", "dry_run": false}')
     node, name = _require_node(mirror, params.node), mirror.hierarchy.name
     if mirror.hierarchy.owner is not None:
-        return f"{name} is in service on {mirror.hierarchy.owner}. Stop it first: kage out-of-service {name}"
+        return (
+            f"{name} is in service on {mirror.hierarchy.owner}. Stop it first: kage stop {name} --hierarchy"
+        )
     lose = params.lose_writes_of
     arguments = {"dry_run": "yes"} if params.dry_run else {}
     arguments |= {"lose_writes_of": ",".join(lose)} if lose else {}

@@ -120,7 +120,7 @@ class PlanEndpoints:
         try:
             return to_json(await self._reports.plan(plan_request))
         except LookupError as error:
-            raise HttpError(504, str(error), "run `kage nodes` to see the state of each node") from None
+            raise HttpError(504, str(error), "run `kage node list` to see the state of each node") from None
 
 
 def _validate_request(plan_request: _Wanted, status: StatusReport) -> _Wanted:

@@ -110,5 +110,5 @@ async def on_internal_error(_request: Request, _exc: Exception) -> Response:
     return _error_response(
         500,
         "the request failed with an internal error in the agent; this is a bug in Kagemusha",
-        "run `journalctl -u kagemusha` to see the details",
+        "run `kage logs` to see the details",
     )

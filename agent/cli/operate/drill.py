@@ -105,7 +105,7 @@ def drill(options: Namespace) -> int:
     if not report.picture:
         print_error(
             "cannot save the drill report; `kage events` still shows the measurements",
-            "look for the cause in the agent's log: journalctl -u kagemusha",
+            "look for the cause in the agent's log: kage logs",
         )
     return exits.OK if all(result.reached and not result.returned for result in results) else exits.REFUSED
 

@@ -152,7 +152,7 @@ def _describe_outcome(hierarchy: HierarchyView) -> str:
     return (
         f"{text}: the hierarchy is in maintenance, so no other node takes "
         "over. To start it on another node, run: "
-        f"kage in-service {hierarchy.name}"
+        f"kage start {hierarchy.name} --hierarchy"
     )
 
 

@@ -186,7 +186,7 @@ def force(options: Namespace) -> int:
     if (replica := replicas.replica_on(node)).is_current or (replica.in_sync and not replica.reachable):
         print_error(
             f"the replica on {node} is in sync, so `kage mirror force` is not needed to bring it in service",
-            f"kage in-service {mirror.hierarchy} --node {node}",
+            f"kage start {mirror.hierarchy} --node {node}",
         )
         return exits.REFUSED
     # Check as if the data loss had been accepted; the confirmation is requested below.
@@ -246,7 +246,7 @@ def _data_loss_warning(mirror: MirrorReport, node: str) -> Iterator[str]:
         )
     for other in replicas.replicas:
         if other.is_current:
-            command = f"kage in-service {mirror.hierarchy} --node {other.node}"
+            command = f"kage start {mirror.hierarchy} --node {other.node}"
             yield f"  {other.node} is reachable and in sync. To avoid any data loss, run instead: {command}"
     details = mirror.nodes[node].details if node in mirror.nodes else None
     if details is not None and details.disk.why:

@@ -1,4 +1,4 @@
-"""`kage in-service --all` and `kage out-of-service --all`: start or stop all hierarchies and pools.
+"""`kage start --all` and `kage stop --all`: start or stop all hierarchies and pools.
 
 Invariants:
 - Nothing stops before its dependents have stopped, and nothing starts before its dependencies are in service.
@@ -113,7 +113,9 @@ class _Sequencer:
         """Send the start or stop command for a hierarchy or pool, unless that state was already requested."""
         name, is_stopped = operation.item.name, _is_stopped(view)
         if self._up and is_stopped and not operation.item.stopped_with_all:
-            command = f"kage {'pool start' if operation.item.is_pool else 'in-service'} {name}"
+            command = (
+                f"kage pool start {name}" if operation.item.is_pool else f"kage start {name} --hierarchy"
+            )
             operation.failure, operation.is_held = (
                 "an operator stopped the service individually, not with --all",
                 True,
@@ -205,16 +207,16 @@ class _Sequencer:
         return exits.OK if not failed else exits.TIMED_OUT if self._timed_out else exits.REFUSED
 
     def _command(self, *, up: bool) -> str:
-        return f"kage {'in' if up else 'out-of'}-service --all"
+        return f"kage {'start' if up else 'stop'} --all"
 
 
 def start(options: Namespace) -> int:
-    """Run `kage in-service --all`: start everything that `kage out-of-service --all` stopped."""
+    """Run `kage start --all`: start everything that `kage stop --all` stopped."""
     return _Sequencer(options, up=True).run()
 
 
 def stop(options: Namespace) -> int:
-    """Run `kage out-of-service --all`: stop every hierarchy and pool that is in service."""
+    """Run `kage stop --all`: stop every hierarchy and pool that is in service."""
     return _Sequencer(options, up=False).run()
 
 

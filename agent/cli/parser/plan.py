@@ -36,7 +36,7 @@ def _plan(commands: CommandGroup) -> None:
             metavar=metavar,
             help=(
                 "the name of the node, comm path, resource or hierarchy to simulate the "
-                "event on, as shown by `kage status` or `kage nodes`"
+                "event on, as shown by `kage status` or `kage node list`"
             ),
         )
         if metavar == "NAME":
@@ -83,7 +83,7 @@ def _drill(commands: CommandGroup) -> None:
             metavar=metavar,
             help=(
                 "the name of the node, comm path, resource or hierarchy to run the drill "
-                "on, as shown by `kage status` or `kage nodes`"
+                "on, as shown by `kage status` or `kage node list`"
             ),
         )
         if metavar == "NAME":

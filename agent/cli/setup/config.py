@@ -262,7 +262,7 @@ def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) 
         print_error(unknown_name_message(status, options.name), "`kage status` lists the hierarchies")
         return exits.REFUSED
     if options.node not in {node.name for node in status.nodes}:
-        print_error(f"{options.node} is not a node of this cluster", "`kage nodes` lists the nodes")
+        print_error(f"{options.node} is not a node of this cluster", "`kage node list` lists the nodes")
         return exits.REFUSED
     config, before = client.config(), list(hierarchy.nodes)
     after = list(dict.fromkeys(change(before)))

@@ -94,7 +94,7 @@ def _check_node_name(
         )
         return (f"the cluster already has a node named {existing}", hint) if existing else None
     if node not in names:
-        return f"{node} is not a node of this cluster", "`kage nodes` lists the nodes"
+        return f"{node} is not a node of this cluster", "`kage node list` lists the nodes"
     if command := force_command(status):
         return (
             f"cannot change the nodes: {status.node} has no quorum",

@@ -31,7 +31,8 @@ def _journalctl_arguments(options: Namespace) -> list[str]:
     has_range = options.since is not None or options.until is not None
     lines = options.limit or ("all" if has_range else DEFAULT_LINES)
     return [
-        *("--unit=kagemusha*", "--no-pager", f"--lines={lines}"),
+        # Without an exact name, journalctl fails if the pattern matches nothing in the journal.
+        *("--unit=kagemusha.service", "--unit=kagemusha*", "--no-pager", f"--lines={lines}"),
         f"--output={'json' if options.json else 'short-iso-precise'}",
         *([] if options.since is None else [f"--since=@{since:.0f}"]),
         *([] if options.until is None else [f"--until=@{until:.0f}"]),

@@ -1,4 +1,4 @@
-"""`kage status`, `kage explain` and `kage nodes`: show the current state of the cluster."""
+"""`kage status`, `kage explain` and `kage node list`: show the current state of the cluster."""
 
 from __future__ import annotations
 
@@ -180,7 +180,7 @@ def _fetch_mirrors_if_stale(client: AgentClient, report: StatusReport) -> list[M
 
 
 def show_nodes(options: Namespace) -> int:
-    """Run `kage nodes`: show the details of all nodes and comm paths."""
+    """Run `kage node list`: show the details of all nodes and comm paths."""
     client, screen = AgentClient(options.socket), Screen.for_stdout()
     report = client.status()
     if options.json:

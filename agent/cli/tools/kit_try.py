@@ -44,7 +44,7 @@ def try_action(options: Namespace) -> int:
     if STATE.exists() or options.socket.exists():
         print_error(
             "cannot try an action on a cluster node, because another node may be running the same resource",
-            "use a host that is not in a cluster; on a node, use `kage in-service` or `kage recover`",
+            "use a host that is not in a cluster; on a node, use `kage start` or `kage recover`",
         )
         return exits.REFUSED
     try:

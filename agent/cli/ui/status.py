@@ -1,4 +1,4 @@
-"""Renders the pages of `kage status` and `kage nodes`, with LifeKeeper's terms and colours."""
+"""Renders the pages of `kage status` and `kage node list`, with LifeKeeper's terms and colours."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def status_page(
 
 
 def nodes_page(report: StatusReport, *, terminal: bool, pools: Sequence[PoolShown] = ()) -> Page:
-    """Render the output of `kage nodes`: nodes, roles, comm paths and heartbeat counters."""
+    """Render the output of `kage node list`: nodes, roles, comm paths and heartbeat counters."""
     nodes = [_header_row("NODE", "COMM", "STATUS", "VERSION", "CONFIG", "KEYS")]
     active_keys = {node.keys[0] for node in report.nodes if node.keys}
     for node in report.nodes:
@@ -312,7 +312,7 @@ def _resync_progress(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) 
 
 
 def roles_table(report: StatusReport, pools: Sequence[PoolShown]) -> Grid:
-    """Render the table of node roles in `kage nodes`, listing the voting nodes first and then the workers."""
+    """Render the table of node roles in `kage node list`: first the voting nodes, then the workers."""
     rows = [(Cell("NODE", "dim"), Cell("ROLE", "dim"))]
     for node in report.nodes:
         cells = [*_voter_roles(node, report.hierarchies, pools)] or [Cell("voter")]

@@ -50,7 +50,7 @@ export function Switchover({ model, name, node }) {
   const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/in-service`, { node, term: hierarchy.term }, { done, timeoutMs: MOVE_TIMEOUT_MS });
   return html`<${Dialog} model=${model} heading=${t("plan", { name, node })} confirm=${{ text: t("go", { node }), submit, disabled: !plan }} cancelLabel=${t("leave", { owner: hierarchy.owner })}>
     ${plan ? html`<${Prediction} plan=${plan} />` : html`<p class="lead">${t("asking")}</p>`}
-    <p class="soft">${t("back", { owner: hierarchy.owner, node })}</p><h3>${t("as-command")}</h3><${Command} text=${`kage in-service ${name} --node ${node}`} /><//>`;
+    <p class="soft">${t("back", { owner: hierarchy.owner, node })}</p><h3>${t("as-command")}</h3><${Command} text=${`kage switchover ${name} --node ${node}`} /><//>`;
 }
 
 /** Render the predicted outcome for each hierarchy, followed by the plan's remarks. */
@@ -89,7 +89,8 @@ export function NodeLoss({ model, node }) {
 }
 
 export function Stop({ model, name }) {
+  const isTag = model.status.hierarchies.some(({ resources }) => resources.some(({ tag }) => tag === name));
   const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/out-of-service`, {});
   return html`<${Dialog} model=${model} heading=${t("stop-all", { name })} confirm=${{ text: t("stop-now"), submit }} cancelLabel=${t("go-on-running")}>
-    <p class="lead">${t("stop-means")}</p><h3>${t("as-command")}</h3><${Command} text=${`kage out-of-service ${name}`} /><//>`;
+    <p class="lead">${t("stop-means")}</p><h3>${t("as-command")}</h3><${Command} text=${`kage stop ${name}${isTag ? " --hierarchy" : ""}`} /><//>`;
 }

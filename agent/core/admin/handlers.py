@@ -194,7 +194,7 @@ def _confirm_powered_off(context: NodeContext, name: HierarchyId, off: NodeId) -
 def _handle_live_owner(
     context: NodeContext, command: BringInService, owner: NodeId, at: Instant
 ) -> Decision | ForwardTo:
-    """Handle `kage in-service` for a hierarchy whose owner is alive. Only the owner can move it."""
+    """Handle a start or switchover of a hierarchy whose owner is alive. Only the owner can move it."""
     name, node, me = command.hierarchy, command.node, context.state.me
     if owner != me and command.owner_is_off in context.authority.register(name).suspects:
         return ForwardTo(owner)  # The owner is waiting for this confirmation.
@@ -255,12 +255,12 @@ def _move_to(context: NodeContext, name: HierarchyId, node: NodeId, at: Instant)
         return _reject(f"{node} cannot take over {name}: {reason}{hint}")
     if preconditions.runs_without_fencing(context, name):
         lost = preconditions.nodes_to_fence(context, name)[0]
-        hint = f"If {lost} is powered off, run: kage in-service {name} --owner-is-off {lost}"
+        hint = f"If {lost} is powered off, run: kage start {name} --owner-is-off {lost}"
         return _reject(f"{node} cannot start {name} until {lost} is fenced. {hint}")
     if context.machines[name].state.goal is Goal.UP and (obstacle := ordering.move_obstacle(context, name)):
         return _reject(
-            f"{obstacle}. To move it anyway, run: kage out-of-service {name}; "
-            f"kage in-service {name} --node {node} --ignore-order"
+            f"{obstacle}. To move it anyway, run: kage stop {name} --hierarchy; "
+            f"kage start {name} --node {node} --ignore-order"
         )
     text, effects = f"moving {name} from {context.state.me} to {node}", list[Effect]()
     # Record a move to a node that reaches fewer targets, or the hierarchy would move back immediately.
@@ -389,7 +389,7 @@ def _trust_rejection(context: NodeContext, register: Register, command: TrustRep
     """Return why this node's replica cannot be made authoritative, or "" if it can."""
     name, owner = register.hierarchy, register.owner
     if owner is not None and (owner == context.state.me or _is_alive(context, owner)):
-        return f"{name} is in service on {owner}. First run: kage out-of-service {name}"
+        return f"{name} is in service on {owner}. First run: kage stop {name} --hierarchy"
     if reason := manual_fence.confirmation_request(context, name):
         return reason
     verb, tags = "begin" if command.first else "force", context.machines[name].spec.replicated
@@ -407,7 +407,7 @@ def _maintain(context: NodeContext, command: Maintain) -> Decision:
     if record.until_ms and context.protocol_version < MAINTENANCE_VERSION:
         text = (
             "cannot start maintenance: some nodes run an agent version that does not support it. "
-            "Upgrade those nodes; `kage nodes` shows the versions"
+            "Upgrade those nodes; `kage node list` shows the versions"
         )
         return _reject(text)
     key = (record.hierarchy, record.node)

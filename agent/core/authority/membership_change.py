@@ -181,7 +181,7 @@ def _register_rejection(election: Election, node: NodeId) -> str:
         reason = f"{election.name} was taken over from {node}, which must be fenced first. If fencing fails"
     else:
         return ""
-    command = f"kage in-service {election.name} --owner-is-off {node}"
+    command = f"kage start {election.name} --owner-is-off {node}"
     return f"{reason} and you are certain that {node} is powered off, run on {election.shared.me}: {command}"
 
 

@@ -56,7 +56,7 @@ def ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
         return ""
     return (
         "the node missed a configuration change. Install and reload the current file, or to start the old "
-        f"resources, run on {context.state.me}: kage in-service {name} --use-local-config"
+        f"resources, run on {context.state.me}: kage start {name} --use-local-config"
     )
 
 

@@ -148,9 +148,14 @@ def _node_ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
     unreachable = next((voter for voter in missing if context.peer_status(voter) not in reachable), None)
     if unreachable is None:
         return context.authority.ineligibility_reason()
+    if all(register.term == 0 for register in context.state.ownership.registers.values()) and all(
+        context.peer_status(voter) in {*reachable, PeerStanding.NEVER_HEARD} for voter in missing
+    ):
+        # This is how every cluster starts. The rejoin's alarm names the override, in case the wait lasts.
+        return f"the node has no stored state yet, and is waiting for {', '.join(missing)} to join"
     if force := way_out(context.state.cluster, context.state.peers, context.state.quorum):
         return f"{context.authority.ineligibility_reason()}. {force}"
-    advice = f"run on {context.state.me}: kage in-service {name} --owner-is-off {unreachable}"
+    advice = f"run on {context.state.me}: kage start {name} --owner-is-off {unreachable}"
     return f"{context.authority.ineligibility_reason()}. If {unreachable} is permanently off, {advice}"
 
 

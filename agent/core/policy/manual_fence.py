@@ -37,7 +37,7 @@ def confirmation_request(context: NodeContext, name: HierarchyId) -> str:
         return f"{problem}, and {me} has no quorum. Start the other nodes. {force}"
     return (
         f"{problem}. {advice} you are certain that "
-        f"the host is powered off, run on {me}: kage in-service {name} --owner-is-off {owner}"
+        f"the host is powered off, run on {me}: kage start {name} --owner-is-off {owner}"
     )
 
 

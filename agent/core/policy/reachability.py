@@ -118,7 +118,7 @@ def describe_outlook(context: NodeContext, name: HierarchyId) -> str:
     elif moved:
         outcome = (
             "the hierarchy does not move because it was moved recently. "
-            f"To move it, run: kage in-service {name} --node {ahead}"
+            f"To move it, run: kage switchover {name} --node {ahead}"
         )
     elif ahead in hierarchy.outreached:
         outcome = (

@@ -216,7 +216,9 @@ class ReplicaSet:
     def _force_rejection(self, replica: Replica) -> str:
         node = replica.node
         if replica.is_current:
-            return f"the replica on {node} is in sync. To use it, run: kage in-service {self.hierarchy}"
+            return (
+                f"the replica on {node} is in sync. To use it, run: kage start {self.hierarchy} --hierarchy"
+            )
         if replica.holds in REPLICA_DEFECTS:
             return f"the replica on {node} {REPLICA_DEFECTS[replica.holds]}"
         if not self._is_initialized and replica.holds is not Holds.WHOLE:
@@ -258,7 +260,7 @@ class ReplicaSet:
             reason = f"the replica on {' and '.join(missing)} may be complete. Check that node first"
             return f"{reason}. If its data is lost, add {option}"
         if initialized and self.owner not in {None, replica.node}:
-            stop = f"kage out-of-service {self.hierarchy}"
+            stop = f"kage stop {self.hierarchy} --hierarchy"
             return f"{self.owner} is running or trying to start {self.hierarchy}. First run: {stop}"
         return ""
 
@@ -271,7 +273,7 @@ class ReplicaSet:
         if self.owner is not None:
             return (
                 f"{self.hierarchy} is in service on {self.owner}. "
-                f"First run: kage out-of-service {self.hierarchy}"
+                f"First run: kage stop {self.hierarchy} --hierarchy"
             )
         if self.in_sync and not replica.in_sync:
             return f"the replica on {node} is stale. Bring the mirror in service until {node} is in sync"
@@ -332,11 +334,11 @@ class ReplicaSet:
         )
 
     def _mirror_command(self, arguments: str) -> str:
-        """Return the `kage mirror` command, preceded by `kage out-of-service` if the hierarchy has an owner.
+        """Return the `kage mirror` command, preceded by `kage stop` if the hierarchy has an owner.
 
         While a node owns the hierarchy, even one that fails to start it, no other replica may be put to use.
         """
-        stop = f"kage out-of-service {self.hierarchy} && " if self.owner is not None else ""
+        stop = f"kage stop {self.hierarchy} --hierarchy && " if self.owner is not None else ""
         return f"{stop}kage mirror {arguments}"
 
 

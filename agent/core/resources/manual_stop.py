@@ -28,7 +28,7 @@ def stop(machine: HierarchyMachine, tag: Tag, *, above: bool) -> str:
         return f"{tag} is needed by {', '.join(parents)}. To stop them all, run: kage stop {tag} --above"
     to_stop = {tag, *parents}
     if all(other in to_stop or record.stopped for other, record in resources.items()):
-        return f"this would stop every resource of {name}. To do that, run: kage out-of-service {name}"
+        return f"this would stop every resource of {name}. To do that, run: kage stop {name} --hierarchy"
     for other in to_stop:
         record = resources[other]
         record.stopped, record.failed_why, record.unknown_why, record.needs_recovery = True, "", "", False
@@ -41,7 +41,7 @@ def start(machine: HierarchyMachine, tag: Tag) -> str:
     """Mark a resource and its dependencies to be started and return "", or return why that is impossible."""
     name, resources = machine.spec.name, machine.state.resources
     if machine.state.goal is not Goal.UP:
-        return f"{name} is not in service on the target node. To start it, run: kage in-service {name}"
+        return f"{name} is not in service on the target node. To start it, run: kage start {name} --hierarchy"
     for needed in (tag, *machine.dependencies(tag)):
         resources[needed].stopped = False
     return ""

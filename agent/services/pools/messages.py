@@ -96,7 +96,7 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     number: int = 0  # The version, which increases with each change.
     by: str = ""  # The node that wrote this version. Between equal versions, the greater name wins.
     pools: dict[HierarchyId, PoolState] = {}
-    # The hierarchies that `kage out-of-service --all` stopped, each with its term at that time.
+    # The hierarchies that `kage stop --all` stopped, each with its term at that time.
     out: dict[HierarchyId, int] = {}
     lost: tuple[str, ...] = ()  # The workers that were reported as lost and not yet as back.
 

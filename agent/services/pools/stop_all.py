@@ -1,4 +1,4 @@
-"""Tracks the hierarchies and pools that `kage out-of-service --all` stopped, for `kage in-service --all`.
+"""Tracks the hierarchies and pools that `kage stop --all` stopped, for `kage start --all`.
 
 Invariants:
 - A hierarchy or pool that an operator stopped with any other command stays stopped.
@@ -21,13 +21,13 @@ HIERARCHY_OUT = "hierarchy-out"
 
 
 class StopAllTracker:
-    """Records which hierarchies `kage out-of-service --all` stops, and computes the start and stop order."""
+    """Records which hierarchies `kage stop --all` stops, and computes the start and stop order."""
 
     def __init__(self, context: ServiceContext, replicator: StateReplicator) -> None:
         self._context, self._replicator = context, replicator
 
     async def record_stop(self, name: HierarchyId, term: int) -> Result:
-        """Record in the replicated state that `kage out-of-service --all` is about to stop a hierarchy."""
+        """Record in the replicated state that `kage stop --all` is about to stop a hierarchy."""
         known = {spec.name for spec in self._context.config.cluster.hierarchies}
         state = self._replicator.state
         out = {other: other_term for other, other_term in state.out.items() if other in known} | {name: term}
@@ -56,7 +56,7 @@ class StopAllTracker:
         )
 
     def _stopped(self) -> Iterator[str]:
-        """Yield the pools and hierarchies that are still stopped by `kage out-of-service --all`."""
+        """Yield the pools and hierarchies that are still stopped by `kage stop --all`."""
         state = self._replicator.state
         for name, pool_state in state.pools.items():
             if pool_state.stopped and pool_state.resumes_on is not None:

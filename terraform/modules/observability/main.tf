@@ -36,7 +36,7 @@ resource "aws_cloudwatch_metric_alarm" "alone" {
   for_each = var.nodes
 
   alarm_name          = "${var.cluster}: ${each.key} misses a node or is silent"
-  alarm_description   = "${each.key} hears fewer than ${length(var.nodes)} nodes, itself among them, or puts no figures. On a node: kage nodes."
+  alarm_description   = "${each.key} hears fewer than ${length(var.nodes)} nodes, itself among them, or puts no figures. On a node: kage node list."
   namespace           = var.namespace
   metric_name         = "NodesAlive"
   dimensions          = { Cluster = var.cluster, Node = each.key }

@@ -126,7 +126,7 @@ def test_encrypt_is_rejected_if_node_is_outdated_or_unreachable(
     ("seen", "verb", "body", "why"),
     [
         (HELD, "verify", {}, "is not in service on any node"),
-        (HELD, "pause", {"node": "db-02"}, "first: kage in-service groupware"),
+        (HELD, "pause", {"node": "db-02"}, "first: kage start groupware --hierarchy"),
         (BOTH, "wipe", {"node": "db-02"}, f"kage mirror pause {TAG} db-02"),
         (ALONE, "create", {"node": "db-02"}, "the replica on db-01 is already in sync"),
         (OLDER, "force", {"node": "db-02", "lose_writes_of": ["db-02"]}, "--lose-writes-of db-01"),

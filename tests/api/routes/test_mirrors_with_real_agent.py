@@ -168,7 +168,7 @@ async def test_mirror_create_pause_and_force_work_against_real_agent(
         pretended.set_in_sync("b")  # This simulates a failure of the local disk.
         await until(lambda: notices_of_kind(agent, "replicas-changed"))
         assert await kage("mirror", "force", "db", "a", "--lose-writes-of", "b") == 1
-        assert "is in service on a. First run: kage out-of-service app" in capsys.readouterr().err
+        assert "is in service on a. First run: kage stop app --hierarchy" in capsys.readouterr().err
         assert await kage("out-of-service", "app") == 0
         assert (await kage.mirror()).remarks[0].endswith("kage mirror force db a")
         pretended.set_in_sync("a")

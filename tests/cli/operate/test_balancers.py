@@ -268,7 +268,7 @@ def test_worker_rejects_in_service_for_pool_instance(
     assert kage("status") == 0
     said = capsys.readouterr().out
     assert english("headline.no-instance") in said
-    assert "kage in-service" not in said
+    assert "kage start" not in said
     assert kage("in-service", "groupware") == 1
     assert "kage pool start groupware --node db-01" in capsys.readouterr().err
     assert not agent.commands

@@ -127,3 +127,18 @@ def test_restart_stops_nothing_that_it_could_not_start_again() -> None:
         assert "run: kage start app" in await refusal(cluster, "restart", "app")
 
     simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("nodes", ["ab", "abc"])
+def test_first_status_suggests_joining_and_no_override(nodes: str) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        cluster["a"].edit_config(cluster_toml(nodes))
+        cluster["a"].boot()
+        await asyncio.sleep(40)
+        status = await succeed(cluster, "status")
+        assert "b has not joined yet. Run `kage join` there" in status
+        assert "--owner-is-off" not in status
+        assert "quorum force" not in status
+        assert "-off b" in await succeed(cluster, "events", "--severity", "alarm")
+
+    simulate(scenario, seed=1)

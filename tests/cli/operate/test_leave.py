@@ -67,7 +67,7 @@ def test_leave_explains_how_to_start_hierarchy_in_maintenance(
     assert kage("leave") == 0
     assert (
         "groupware is not in service: the hierarchy is in maintenance, so no other node takes over. To "
-        "start it on another node, run: kage in-service groupware"
+        "start it on another node, run: kage start groupware --hierarchy"
     ) in capsys.readouterr().out
 
 

@@ -119,7 +119,7 @@ def test_unfinished_conversion_is_not_brought_in_service(
     ("verb", "node", "message"),
     [
         ("convert", "db-02", "the replica on db-01 is already in sync"),
-        ("unconvert", "db-01", "first: kage out-of-service groupware"),
+        ("unconvert", "db-01", "first: kage stop groupware --hierarchy"),
         ("convert", "db-9", 'no replica on a node named "db-9"'),
     ],
 )

@@ -78,7 +78,7 @@ def test_force_explains_data_loss_and_lossless_alternative(
         "  It is unknown whether the replica on db-01 is complete, and how old it is.\n"
         "  db-02 may have acknowledged writes that db-01 is missing. Those writes will be overwritten.\n"
         "  db-02 is reachable and in sync. To avoid any data loss, run instead: "
-        "kage in-service groupware --node db-02\n"
+        "kage start groupware --node db-02\n"
         "  Disk on db-01: a resync to it was never finished\n"
         "Confirmation is required, but standard input is not a terminal.\n"
         "  hint: to accept the data loss, add --lose-writes-of db-02\n"
@@ -98,7 +98,7 @@ def test_force_explains_data_loss_and_lossless_alternative(
             LOCAL_STALE,
             ("force", TAG, "db-02"),
             "the replica on db-02 is in sync, so `kage mirror force` is not needed to bring it in service",
-            "kage in-service groupware --node db-02",
+            "kage start groupware --node db-02",
         ),
         (
             LOCAL_STALE,

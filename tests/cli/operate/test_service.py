@@ -358,3 +358,22 @@ def test_move_to_unready_target_is_refused_without_force(
     assert agent.unready_target in capsys.readouterr().err
     kage(*argv, "--force")
     assert agent.commands or agent.departed
+
+
+@pytest.mark.parametrize(
+    ("name", "is_terminal", "is_noted"),
+    [("cyde_5_0", True, True), ("cyde_5_0", False, False), ("groupware", True, False)],
+)
+def test_out_of_service_with_tag_says_on_terminal_that_whole_hierarchy_stops(
+    agent: FakeAgent,
+    kage: Kage,
+    capsys: pytest.CaptureFixture[str],
+    name: str,
+    is_terminal: bool,
+    is_noted: bool,
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sys.stderr.isatty", lambda: is_terminal)
+        assert kage("out-of-service", name, "--no-wait") == 0
+    assert ("this stops the whole hierarchy groupware" in capsys.readouterr().err) == is_noted
+    assert agent.commands == [TakeOutOfService(hierarchy=GROUPWARE)]

@@ -1,4 +1,4 @@
-"""Tests for `kage out-of-service --all` and `kage in-service --all`, which stop and start everything in
+"""Tests for `kage stop --all` and `kage start --all`, which stop and start everything in
 dependency order.
 """
 
@@ -42,7 +42,7 @@ def test_stop_all_follows_dependency_order_and_prints_progress(
         "shop is out of service",
         "Stopping groupware.",
         "groupware is out of service",
-        "Everything is out of service. To start the stopped services again, run: kage in-service --all",
+        "Everything is out of service. To start the stopped services again, run: kage start --all",
     ]
     assert [(each.pool, each.do, each.with_all) for each in agent.orders] == [
         ("shop", "stop", True),
@@ -71,7 +71,7 @@ def test_start_all_skips_pool_whose_dependency_was_stopped_separately(
     assert kage("in-service", "--all") == 1
     told = capsys.readouterr()
     assert "groupware stays out of service" in told.out
-    assert "To start it, run: kage in-service groupware" in told.out
+    assert "To start it, run: kage start groupware --hierarchy" in told.out
     assert "kage: shop: skipped, because the operation did not succeed for groupware" in told.err
     assert not agent.commands
     assert not agent.orders

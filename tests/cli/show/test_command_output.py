@@ -376,7 +376,7 @@ def test_missing_agent_exits_3_with_hint(
     assert (
         said.err == f"kage: no agent is listening on {socket_path}\n"
         "  hint: start the agent with `systemctl start kagemusha`; if that fails, run "
-        "`journalctl -u kagemusha` and `kage check`\n"
+        "`kage logs` and `kage check`\n"
     )
 
 

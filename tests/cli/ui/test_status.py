@@ -1,4 +1,4 @@
-"""Tests for the rendering of `kage status` and `kage nodes`. The expected texts are in golden/."""
+"""Tests for the rendering of `kage status` and `kage node list`. The expected texts are in golden/."""
 
 from __future__ import annotations
 
@@ -186,7 +186,7 @@ def test_advice_names_waiting_node_and_each_lost_node() -> None:
     elsewhere = structs.replace(STATES["fencing"], node="db-03")
     text = render_page(page_of(elsewhere, terminal=False), terminal=False)
     advice = english("advice.owner-off", lost="db-02")
-    assert f"{advice} db-01$ kage in-service groupware --owner-is-off db-02\n" in text
+    assert f"{advice} db-01$ kage start groupware --owner-is-off db-02\n" in text
     several = lost_owner(reason="fencing", lost=["db-02", "db-03"])
     text = render_page(page_of(several, terminal=False), terminal=False)
     assert english("headline.fencing", lost="db-02 and db-03") in text

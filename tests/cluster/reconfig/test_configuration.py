@@ -114,7 +114,7 @@ def test_change_of_resource_with_running_dependents_is_rejected(cluster: Cluster
     cluster.configure({f"{RESOURCE}.fs-dir1.mount_point": "/mnt/DIR2"})
     refused = cluster.wait_for_event(mark, "db-01", "config-refused")
     assert "cannot change fs-dir1 while it is in service on db-01: restarting the resource" in refused.text
-    assert f"kage out-of-service {HIERARCHY}" in refused.text
+    assert f"kage stop {HIERARCHY} --hierarchy" in refused.text
     assert cluster.in_service("db-01")
 
 

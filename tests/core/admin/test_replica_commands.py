@@ -153,4 +153,4 @@ def test_hierarchy_stays_down_on_blank_disks_until_mirror_is_created() -> None:
 def test_executing_node_refuses_convert_and_unconvert_of_a_mirror_in_service() -> None:
     world = running_mirror(replicas=(A,))
     assert "is already in sync" in send_kit_command(world, B, "convert")
-    assert "First run: kage out-of-service" in send_kit_command(world, B, "unconvert")
+    assert "First run: kage stop" in send_kit_command(world, B, "unconvert")

@@ -119,7 +119,7 @@ def test_owner_is_off_completes_rejoin_without_absent_voter() -> None:
     assert vote(host) is not None
 
 
-def test_each_rejoining_node_suggests_its_own_owner_is_off_command() -> None:
+def test_first_start_waits_for_absent_node_until_each_node_has_confirmation() -> None:
     nodes = (A, B, C)
     world = World(cluster(groupware(nodes=nodes), nodes=nodes, quorum=Quorum.MAJORITY))
     for name in nodes:
@@ -128,10 +128,8 @@ def test_each_rejoining_node_suggests_its_own_owner_is_off_command() -> None:
     world.run(60_000)
     for node in (A, B):
         assert world.in_service(GROUPWARE) == []
-        word = f"If db-03 is permanently off, run on {node}: kage in-service groupware --owner-is-off db-03"
         assert (
-            ineligibility(world, node)
-            == f"the node's stored state is new or was lost, so it must first hear from db-03. {word}"
+            ineligibility(world, node) == "the node has no stored state yet, and is waiting for db-03 to join"
         )
         world.command(node, BringInService(hierarchy=GROUPWARE, owner_is_off=C))
         world.run(10_000)
@@ -188,3 +186,13 @@ def test_node_that_awaits_only_the_arbiter_does_not_advise_confirming_it_off() -
     world.start()
     world.run(5_000)
     assert ineligibility(world, B).endswith("so it must first hear from the arbiter")
+
+
+def test_node_that_lost_its_state_in_established_cluster_suggests_owner_is_off() -> None:
+    nodes = (A, B, C)
+    world = World(cluster(groupware(nodes=nodes), nodes=nodes, quorum=Quorum.MAJORITY))
+    world.machines[B].disk = DurableState(registers=(Register(hierarchy=GROUPWARE, term=5, revision=9),))
+    world.machines[A].disk = DurableState(learning=True)
+    world.start(A, B)
+    world.run(60_000)
+    assert ineligibility(world, A).endswith("run on db-01: kage start groupware --owner-is-off db-03")

@@ -94,7 +94,7 @@ def test_node_that_missed_change_waits_with_one_alarm(voters: dict[str, Any]) ->
     assert severities(world) == [Severity.ALARM]
     request = world.command(B, bring_in_service())
     world.run(5_000)
-    assert "kage in-service groupware --use-local-config" in world.answers[request].text
+    assert "kage start groupware --use-local-config" in world.answers[request].text
     assert not world.machines[B].working
 
 

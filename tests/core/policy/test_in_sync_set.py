@@ -257,7 +257,7 @@ def test_force_requires_owner_is_off_when_owner_agent_was_stopped() -> None:
     world.run(3_000)
     world.power_off(A)
     world.run(5_000)
-    assert "kage in-service groupware --owner-is-off db-01" in trust_replica(world, B, first=False).text
+    assert "kage start groupware --owner-is-off db-01" in trust_replica(world, B, first=False).text
     request = world.command(B, BringInService(hierarchy=GROUPWARE, node=None, owner_is_off=A))
     assert world.run_until(lambda: request in world.answers, within_ms=1_000)
     assert world.answers[request].text == (
@@ -273,7 +273,8 @@ def test_force_is_rejected_for_in_sync_replica_or_unreplicated_hierarchy() -> No
     world.command(A, take_out_of_service())
     world.run(2_000)
     assert (
-        "is in sync. To use it, run: kage in-service groupware" in trust_replica(world, B, first=False).text
+        "is in sync. To use it, run: kage start groupware --hierarchy"
+        in trust_replica(world, B, first=False).text
     )
     unreplicated = World(cluster())
     unreplicated.start()

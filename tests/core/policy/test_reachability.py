@@ -116,7 +116,7 @@ def test_reverse_handover_waits_for_failure_timeout() -> None:
     world.run(TIMEOUT_MS - LONG_MS)
     assert world.in_service(GROUPWARE) == [B]
     assert "does not move because it was moved recently" in explanation(world, B)
-    assert "kage in-service groupware --node db-01" in explanation(world, B)
+    assert "kage switchover groupware --node db-01" in explanation(world, B)
     world.run(LONG_MS + HANDOVER_MS)
     assert world.in_service(GROUPWARE) == [A]
 

@@ -82,7 +82,7 @@ def apply_command(state: State, owner: str | None, command: str) -> tuple[State,
     accepted.
     """
     match shlex.split(command):
-        case ["kage", "out-of-service", name]:
+        case ["kage", "stop", name, "--hierarchy"]:
             assert name == NAME
             return state, None
         case ["kage", "mirror", "force", tag, node]:

@@ -68,7 +68,7 @@ def test_switchover_is_rejected_while_fencing_is_outstanding() -> None:
     world = running_with_fencing_outstanding(ON_THREE)
     removed, request = start_times(world, Action.REMOVE, B), world.command(B, bring_in_service(C))
     world.run(MINUTE_MS)
-    assert "kage in-service groupware --owner-is-off db-01" in world.answers[request].text
+    assert "kage start groupware --owner-is-off db-01" in world.answers[request].text
     assert start_times(world, Action.REMOVE, B) == removed
 
 

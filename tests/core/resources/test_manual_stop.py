@@ -55,7 +55,7 @@ def test_stopping_all_resources_is_rejected_in_favour_of_out_of_service() -> Non
     refused = send_resource_command(world, "stop", FS, above=True)
     assert (
         refused.text
-        == "this would stop every resource of groupware. To do that, run: kage out-of-service groupware"
+        == "this would stop every resource of groupware. To do that, run: kage stop groupware --hierarchy"
     )
 
 

@@ -254,7 +254,7 @@ async def test_mismatch_warning_persists_until_full_resync_or_clean_verify(
         "about 65536 bytes differ between the replicas. The service reads the replica on db-01. If that "
         "data is correct, run kage mirror full-resync m db-02. If it "
         "is damaged, do not overwrite the other replica, but switch "
-        "over to it: kage in-service m --node db-02"
+        "over to it: kage switchover m --node db-02"
     )
     check = await world.kit.quick_check()
     assert (check.health, check.why) == (Health.UNKNOWN, said)

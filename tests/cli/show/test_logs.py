@@ -1,0 +1,43 @@
+"""Tests of `kage logs`, with a `journalctl` that prints its arguments."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from agent.cli.main import main
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ([], "--lines=100 --output=short-iso-precise"),
+        (["-f", "-n", "5", "--json"], "--lines=5 --output=json --follow"),
+        (
+            ["--since", "2026-01-01", "--until", "2026-01-02"],
+            "--lines=all --output=short-iso-precise --since=@1767225600 --until=@1767312000",
+        ),
+    ],
+)
+def test_logs_passes_options_to_journalctl(tmp_path: Path, arguments: list[str], expected: str) -> None:
+    program = tmp_path / "journalctl"
+    program.write_text('#!/bin/sh\necho "$@"\n')
+    program.chmod(0o755)
+    output = subprocess.check_output(
+        [sys.executable, "-m", "agent.cli.main", "logs", *arguments],
+        env={"PATH": str(tmp_path), "TZ": "UTC"},
+        text=True,
+        timeout=60,
+    )
+    assert output == f"--unit=kagemusha.service --unit=kagemusha* --no-pager {expected}\n"
+
+
+def test_logs_without_journalctl_names_alternative(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert main(["logs"]) == 1
+    assert "`kage events`" in capsys.readouterr().err
