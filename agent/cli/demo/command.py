@@ -84,7 +84,9 @@ def _fail_over(cluster: Cluster, log: Log) -> Summary:
     cluster.wait_for("the agents have a quorum", lambda: _start_service(cluster))
     with Client(cluster.service_port) as client:
         cluster.wait_for("the service responds", lambda: client.observed.acknowledged >= _WARM_UP_WRITES)
-        killed = cluster.wait_for("both standbys are eligible", lambda: _protected_owner(cluster))
+        # On a slow host, the service may have moved since the client's last response.
+        cluster.wait_for("all nodes are ready", lambda: client.observed.node == _protected_owner(cluster))
+        killed = client.observed.node
         log(f"{killed} runs an HTTP counter at {_url(cluster)}, and the other nodes stand by.")
         log(f"A client increments the counter every {INTERVAL_S * 1_000:.0f} ms.")
         log(f"Killing {killed}: its agent and its service get SIGKILL, as in a power cut.")
