@@ -56,7 +56,7 @@ async def add_node(cluster: VirtualCluster, node: str, *options: str) -> None:
     await asyncio.sleep(10)
     host, archive = cluster[node], create_bundle(cluster["b"].agent.config, cluster["b"].state_dir)
     arguments = Namespace(config=host.config_file, state_dir=host.state_dir, node=node, yes=True)
-    assert join._install_bundle(join.Inviter(Mock(), host.name, archive), arguments).accepted
+    assert join._install_bundle(join.Inviter(Mock(), Mock(), host.name, archive), arguments).accepted
     cluster[node].boot()
     await wait_for_members(cluster)
     await asyncio.sleep(10)

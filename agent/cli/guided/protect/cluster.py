@@ -163,7 +163,7 @@ class Cluster:
         def evaluate(hierarchy: HierarchyView) -> Observation:
             if hierarchy.held:
                 return Observation(
-                    blocker=f"{name} is out of service; start it with `kage in-service {name}`"
+                    blocker=f"{name} is out of service; start it with `kage start {name} --hierarchy`"
                 )
             observations = (recovered(resource.tag)(hierarchy) for resource in hierarchy.resources)
             return next((seen for seen in observations if not seen.reached), Observation(reached=True))

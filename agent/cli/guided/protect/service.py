@@ -133,7 +133,7 @@ def _require_adoptable(cluster: Cluster, name: str, unit: str, keys: Mapping[str
     if (view := cluster.view(name)) is not None and view.owner != cluster.me:
         raise StepError(
             f"{unit} runs on {cluster.me}, but {name} does not, so joining it would stop the service here",
-            f"first run: kage in-service {name} --node {cluster.me}",
+            f"first run: kage start {name} --node {cluster.me}",
         )
     with cluster.trial(keys) as (_, probe):
         result = asyncio.run(probe.run()) if probe else None
