@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentParser, BooleanOptionalAction
+import re
+from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
 
 from agent.cli.parser.builder import CommandGroup, add_state_dir, add_timeout
 from agent.cli.parser.guided import add_plan_options
 from agent.cli.parser.values import address
+
+
+def _hierarchy_name(text: str) -> str:
+    """Validate the name of a hierarchy, which also becomes part of a mount point and of a file name."""
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", text):
+        raise ArgumentTypeError(f'"{text}" is not a valid name: use letters, digits, "-", "_" and "."')
+    return text
 
 
 def _protect(commands: CommandGroup) -> None:
@@ -27,6 +35,7 @@ def _protect(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "--hierarchy",
+        type=_hierarchy_name,
         metavar="NAME",
         help=(
             "the hierarchy to create, or an existing one for a unit to "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from tomllib import TOMLDecodeError
 
 from agent.cli import exits
 from agent.cli.guided.protect import database, service
@@ -11,6 +12,7 @@ from agent.cli.guided.protect.engines import find_engine
 from agent.cli.guided.protect.result import report_result
 from agent.cli.guided.steps import Outcome, StepError, run_plan
 from agent.cli.ui.terminal import print_line
+from agent.config.toml.editor import ConfigEditError
 
 
 def protect(options: Namespace) -> int:
@@ -19,6 +21,9 @@ def protect(options: Namespace) -> int:
         return _run(options)
     except StepError as error:
         return error.report()
+    except (ConfigEditError, TOMLDecodeError) as error:
+        hint = "choose another name with --hierarchy, or add the resources with `kage config apply FILE`"
+        return StepError(f"cannot extend the configuration: {error}", hint).report()
 
 
 def _run(options: Namespace) -> int:

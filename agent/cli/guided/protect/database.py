@@ -31,7 +31,7 @@ CHECK_TIMEOUT_S = 300.0
 
 def plan(cluster: Cluster, engine: Engine) -> Plan:
     """Return the steps that are needed to protect the database. Raise StepError if that would be unsafe."""
-    options, name = cluster.options, cluster.options.hierarchy or engine.kit
+    options, name = cluster.options, _hierarchy_name(cluster, engine)
     if options.check:
         raise StepError(f"{engine.title} is checked with a query", "omit --check", exits.USAGE)
     if protected := cluster.resources(engine.kit, of=name):
@@ -82,8 +82,9 @@ def plan(cluster: Cluster, engine: Engine) -> Plan:
 
 def plan_standby(cluster: Cluster, engine: Engine) -> list[Step]:
     """Return the steps that prepare this node to take over a database that runs on another node."""
-    name = cluster.options.hierarchy or engine.kit
-    if _record_path(cluster, name).exists() and not cluster.resources(engine.kit, of=name):
+    name = _hierarchy_name(cluster, engine)
+    is_moving = cluster.hierarchy(name) is not None and not cluster.resources(engine.kit, of=name)
+    if is_moving and _record_path(cluster, name).exists():
         raise StepError(
             f"the database of {name} is being moved from {cluster.me}", "use --standby on the other nodes"
         )
@@ -106,6 +107,12 @@ def plan_standby(cluster: Cluster, engine: Engine) -> list[Step]:
         for unit in engines.find_units(engine, cluster.options.service)
     ]
     return [*stops, *storage.plan_host(name)]
+
+
+def _hierarchy_name(cluster: Cluster, engine: Engine) -> str:
+    """Return the hierarchy that the operator has named, the first with such a database, or a new name."""
+    existing = (name for name, _, _ in cluster.resources(engine.kit))
+    return str(cluster.options.hierarchy or next(existing, engine.kit))
 
 
 def _plan_remainder(cluster: Cluster, engine: Engine, name: str, tag: str) -> Plan:
