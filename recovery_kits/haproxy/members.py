@@ -1,7 +1,8 @@
 """Parses HAProxy's backend statistics, and derives events and drain commands from them, without I/O.
 
 Invariants:
-- Each change of health produces one event, and a pool's event follows the events of its backends.
+- Each change of health produces one event, up to `MAX_BACKEND_EVENTS` at a time. A pool's event follows the
+  events of its backends.
 - A backend that is drained on purpose is not reported as down.
 
 Source: HAProxy 2.6, management guide, section 9.1, "Statistics and monitoring".
@@ -46,6 +47,7 @@ _COLUMNS = {
     "rtime",
     "hrsp_5xx",
 }
+MAX_BACKEND_EVENTS = 20  # If more backends fail or recover in one poll, one event counts the rest.
 AWAITING_CHECK = "waiting for its health check"  # The reason of a backend that is down but has not failed.
 
 
@@ -195,15 +197,21 @@ def health_events(pool: str, previous: PoolStats, current: PoolStats) -> Iterato
     down = {backend.name: backend for backend in current.members if backend.state == "down"}
     is_up, was_up = not _is_down(current), not _is_down(previous)
     summary = f"{_count_healthy(current)} of {len(current.members)} backends are healthy"
-    for name, backend in down.items():
-        if name not in were_down:
-            yield (
-                "member-down",
-                f"Backend {name} of {pool} is down and receives no requests ({backend.why}); {summary}.",
-            )
-    for backend in current.members:
-        if backend.name in were_down and backend.name not in down:
-            yield "member-up", f"Backend {backend.name} of {pool} is up again; {summary}."
+    failed = [name for name in down if name not in were_down]
+    recovered = [
+        backend.name for backend in current.members if backend.name in were_down and backend.name not in down
+    ]
+    for name in failed[:MAX_BACKEND_EVENTS]:
+        yield (
+            "member-down",
+            f"Backend {name} of {pool} is down and receives no requests ({down[name].why}); {summary}.",
+        )
+    if more := failed[MAX_BACKEND_EVENTS:]:
+        yield "member-down", f"Further backends of {pool} are down ({len(more)} more); {summary}."
+    for name in recovered[:MAX_BACKEND_EVENTS]:
+        yield "member-up", f"Backend {name} of {pool} is up again; {summary}."
+    if more := recovered[MAX_BACKEND_EVENTS:]:
+        yield "member-up", f"Further backends of {pool} are up again ({len(more)} more); {summary}."
     if was_up and not is_up:
         yield "pool-down", f"{pool} is down: {summary}. Clients receive an error or the sorry page."
     elif is_up and not was_up:

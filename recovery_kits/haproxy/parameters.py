@@ -11,7 +11,6 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.config.schema.balancer_pools import Pool
-from agent.config.tables import DAY_MS
 from agent.config.toml.host_port import HostPort
 
 OLD_WORKER_TIMEOUT_S = 3_600  # The default of `reload_grace`.
@@ -46,7 +45,7 @@ class HaproxyParameters:
             description="How long open connections, such as WebSockets and downloads, may continue after a "
             "change that reloads HAProxy, or after their backend is removed from the pool.",
             ge=1_000,
-            le=7 * DAY_MS,
+            le=7 * 86_400_000,
         ),
     ] = OLD_WORKER_TIMEOUT_S * 1_000
     peer_port: Annotated[

@@ -71,9 +71,7 @@ class PoolMonitor:
         self.discovery = BackendDiscovery(pool, tools)
         self._emitted_warning: Finding | None = None  # The last warning of `discovery` that was emitted.
         self._stats = PoolStats()
-        self._old_worker_outputs: Sequence[
-            str
-        ] = ()  # The `show stat` outputs of HAProxy's old worker processes.
+        self._combined = PoolStats()  # `_stats` with the requests of HAProxy's old worker processes.
         self._reported = PoolStats()  # The pool's state as of the last computed events.
         self._ever_healthy = set[str]()  # The backends that have passed a health check at least once.
         self._progress: dict[str, DrainProgress] = {}  # The drains that this load balancer runs, by backend.
@@ -127,10 +125,9 @@ class PoolMonitor:
             output = await self._proxy.execute("show stat")  # Include requests that arrived before the drain.
         stats = await asyncio.to_thread(parse_stats, name, output, drains)
         if stats.members:
-            self._stats, self._old_worker_outputs = (
-                stats,
-                await self._proxy.execute_on_old_workers("show stat"),
-            )
+            old = await self._proxy.execute_on_old_workers("show stat")
+            combined = await asyncio.to_thread(with_old_workers, name, stats, old) if old else stats
+            self._stats, self._combined = stats, combined
             self._advance_drains(read_at_s)
         return bool(stats.members)
 
@@ -164,16 +161,15 @@ class PoolMonitor:
             replace(backend, drain=self._progress[backend.name].stage.value)
             if backend.name in self._progress
             else backend
-            for backend in with_old_workers(self._pool.name, self._stats, self._old_worker_outputs).members
+            for backend in self._combined.members
         ]
 
     def details(self) -> Mapping[str, Any]:
         """Return the statistics of the pool's backends and request classes from the last poll."""
         classes = [asdict(class_stats) for class_stats in self._classes]
-        stats = replace(self._stats, members=tuple(self.backends))
-        if self._weights is not None:
-            stats = replace(stats, members=tuple(map(self._weights.for_display, stats.members)))
-        return {"pool": self._pool.name, "classes": classes, **asdict(stats)}
+        backends = self.backends if self._weights is None else map(self._weights.for_display, self.backends)
+        members = tuple(dict(vars(backend)) for backend in backends)  # `asdict` is ten times slower.
+        return {"pool": self._pool.name, "classes": classes, **vars(self._stats), "members": members}
 
     async def apply_placement(self, placement: Placement) -> None:
         """Store a managed pool's placement, and drain the backends that have no instance."""

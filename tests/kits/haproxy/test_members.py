@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from itertools import accumulate, pairwise, permutations
 from types import MappingProxyType
 
@@ -118,3 +119,14 @@ def test_drain_commands_reconcile_haproxy_with_operator_overrides() -> None:
         "set server shop/c state maint",
     ]
     assert drain_commands("shop", pool_stats(a="DRAIN", c="MAINT"), {"a": "draining", "c": "drained"}) == []
+
+
+def test_mass_failure_emits_a_bounded_number_of_notices() -> None:
+    backend = pool_stats(a="DOWN").members[0]
+    down = PoolStats(tuple(replace(backend, name=str(number)) for number in range(3_000)))
+    *named, rest, pool = health_events("shop", PoolStats(), down)
+    assert (len(named), pool[0]) == (20, "pool-down")
+    assert rest == (
+        "member-down",
+        "Further backends of shop are down (2980 more); 0 of 3000 backends are healthy.",
+    )
