@@ -7,6 +7,7 @@ import gc
 import os
 import signal
 import sys
+from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -89,10 +90,17 @@ def pytest_runtest_call() -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Report skipped tests as an error if KAGE_NO_SKIPS is set, as it is in CI."""
-    skipped = len(terminalreporter.stats.get("skipped", ()))
+    """Summarize the skipped tests by reason, and as an error if KAGE_NO_SKIPS is set, as it is in CI."""
+    skipped = terminalreporter.stats.get("skipped", ())
+    files_by_reason = defaultdict[str, list[str]](list)
+    for report in skipped:
+        files_by_reason[report.longrepr[2].removeprefix("Skipped: ")].append(report.fspath)
+    if skipped:
+        terminalreporter.section("skipped tests (-rs lists them)")
+    for reason, files in sorted(files_by_reason.items()):
+        terminalreporter.write_line(f"{len(files):4d} in {os.path.commonpath(files)}: {reason}")
     if skipped and os.environ.get("KAGE_NO_SKIPS"):
-        terminalreporter.write_line(f"{skipped} tests were skipped, and KAGE_NO_SKIPS is set", red=True)
+        terminalreporter.write_line(f"{len(skipped)} tests were skipped, and KAGE_NO_SKIPS is set", red=True)
 
 
 @pytest.hookimpl(trylast=True)

@@ -27,6 +27,7 @@ from tests.kits.mirror.nbd_servers import IMAGE_BYTES, NbdSandbox
 from tests.kits.mirror.relay.helpers import NODE_CREDENTIALS, open_via_relay
 from tests.kits.mirror.server.helpers import client, known_processes, wait_for_processes
 from tests.released.checkout import RELEASED, ROOT, checkout, release_environment
+from tests.support.capabilities import program, require
 
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")
 released = pytest.mark.parametrize("commit", RELEASED)
@@ -156,6 +157,7 @@ def place(tmp_path: Path) -> Iterator[NbdSandbox]:
 
 
 def listener_of(commit: str) -> Path:
+    require(program("nbdkit"))  # The listeners of both releases run it.
     (listener,) = (checkout(commit) / "recovery_kits" / "mirror").rglob(LISTENER.name)
     return listener
 

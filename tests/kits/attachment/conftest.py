@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from recovery_kits.attachment import move
+from recovery_kits.attachment import kit, move
 from recovery_kits.aws import retry
 from tests.aws_server import AwsServer, World
 from tests.kits.attachment.fake_interface import FakeInterface
@@ -44,4 +44,5 @@ def zone(
     monkeypatch.setattr(move, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(move, "DEVICE_GRACE_S", 0.1)
     monkeypatch.setattr(retry, "BACKOFF_S", 0.01)
+    monkeypatch.setattr(kit, "find_program", lambda name: f"/usr/bin/{name}")  # The kits run only fakes.
     return make_zone(aws_server, world, agent)

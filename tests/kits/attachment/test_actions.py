@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -192,10 +191,8 @@ def test_validate_reports_delete_on_termination_with_fix(thing: FakeAttachable, 
     assert finding.remedy.endswith(thing.retain_command_suffix)
 
 
-def test_validate_reports_missing_program(
-    thing: FakeAttachable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("agent.system.programs.PATH", str(tmp_path))
+def test_validate_reports_missing_program(thing: FakeAttachable, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("recovery_kits.attachment.kit.find_program", lambda name: None)
     (finding,) = thing.validate("db-03")
     assert finding.problem == f"{thing.program}(8) is not installed"
 

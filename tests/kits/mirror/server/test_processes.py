@@ -15,12 +15,14 @@ import pytest
 from recovery_kits.mirror.server import processes as module
 from recovery_kits.mirror.server.processes import ServerProcess, find_server_processes
 from tests.kits.mirror.nbd_servers import NbdSandbox
+from tests.support.capabilities import needs, program
 
 STARTS = 300  # Some runs catch none of these in exec; the later tests cover that case deterministically.
 PID = 4711
 PROGRAM = "nbdkit"  # the connection process of earlier releases
 
 
+@needs(program(PROGRAM))
 def test_starting_server_is_not_mistaken_for_exiting_server(place: NbdSandbox, tmp_path: Path) -> None:
     here, there = socket.socketpair()
     line = there.fileno()
