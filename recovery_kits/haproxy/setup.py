@@ -77,8 +77,7 @@ def build_setup(
             for pool in pools.values()
             if pool.servers and pool.settings.balance == "first-alive"
         ],
-        # OCSP responses and the other extra files of a certificate are loaded only from disk.
-        [entry.digest for entry in certificates if entry.certificate.extras],
+        [entry.digest for entry in certificates if not entry.is_replaceable],
         modification_times(parameters),
         files.get(instance.trusted_peers),
     )

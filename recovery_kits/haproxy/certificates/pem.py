@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import ssl
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -99,7 +100,8 @@ def parse_certificate(
     )
     _check_with_openssl(pem)
     try:
-        leaf = x509.load_pem_x509_certificates(pem)[0]
+        leaf, *chain = x509.load_pem_x509_certificates(pem)
+        _check_extras(dict(extras), has_issuer=any(other.subject == leaf.issuer for other in chain))
         key_type = leaf.public_key_algorithm_oid.dotted_string
         not_before, not_after = leaf.not_valid_before_utc, leaf.not_valid_after_utc
         return Certificate(file_name, _host_names(leaf), key_type, not_before, not_after, pem, extras)
@@ -137,6 +139,21 @@ def _check_with_openssl(pem: bytes) -> None:
         raise InvalidCertificateError(
             f"is rejected by OpenSSL ({error.reason or 'invalid PEM data'})"
         ) from error
+
+
+def _check_extras(extras: Mapping[str, bytes], *, has_issuer: bool) -> None:
+    """Reject the extra files with which HAProxy would not start. It ignores a bad OCSP response itself."""
+    if ".ocsp" in extras and not has_issuer:
+        try:
+            x509.load_pem_x509_certificate(extras.get(".issuer", b""))
+        except ValueError as error:
+            reason = "has an .ocsp file, but its issuer is neither in its chain nor in an .issuer file"
+            raise InvalidCertificateError(reason) from error
+    # A list of signed certificate timestamps starts with its length (RFC 6962, section 3.3).
+    if (timestamps := extras.get(".sctl")) is not None and int.from_bytes(timestamps[:2]) + 2 != len(
+        timestamps
+    ):
+        raise InvalidCertificateError("has an .sctl file that is truncated or damaged")
 
 
 def _host_names(leaf: x509.Certificate) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from pathlib import Path
 from recovery_kits.haproxy.certificates.pem import Certificate
 
 DEFAULT_FILE = "default.pem"  # HAProxy cannot delete its default certificate, so that one has a fixed name.
+_MAX_PAYLOAD_BYTES = 15_000  # A command and its payload must fit into one of HAProxy's 16 KiB buffers.
 
 
 @dataclass(frozen=True)
@@ -34,6 +35,12 @@ class ListEntry:
         """Return a hash of the entry's contents."""
         contents = (self.certificate.pem, self.certificate.extras, self.filters)
         return hashlib.sha256(repr(contents).encode()).hexdigest()[:32]
+
+    @property
+    def is_replaceable(self) -> bool:
+        """Return whether the Runtime API can load the entry. Otherwise, changing it requires a reload."""
+        size = max(len(self.certificate.pem), sum(len(name) + 1 for name in self.filters))
+        return not self.certificate.extras and size <= _MAX_PAYLOAD_BYTES
 
     def path(self, directory: Path) -> Path:
         """Return the entry's file, whose name identifies the contents unless it is the default."""

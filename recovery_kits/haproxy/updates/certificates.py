@@ -17,8 +17,6 @@ from recovery_kits.haproxy.configuration import ProxyInstance
 from recovery_kits.haproxy.proxy import Proxy
 from recovery_kits.haproxy.updates import ReloadRequiredError
 
-_MAX_COMMAND_BYTES = 15_000  # A command and its payload must fit into one of HAProxy's 16 KiB buffers.
-
 
 async def update_certificates(proxy: Proxy, instance: ProxyInstance, entries: Sequence[ListEntry]) -> None:
     """Make HAProxy serve exactly `entries`. Raise ReloadRequiredError or OSError on failure."""
@@ -37,7 +35,7 @@ async def update_certificates(proxy: Proxy, instance: ProxyInstance, entries: Se
             await proxy.execute(f"new ssl cert {path}")
             await _commit(proxy, path, entry)
             await _expect(proxy, f"add ssl crt-list {crt_list} <<\n{entry.line(directory)}\n", "Success!")
-        elif entry.is_default and not entry.certificate.extras:  # With extras, a change causes a reload.
+        elif entry.is_default and entry.is_replaceable:
             await _commit(proxy, path, entry)
     for path in loaded - {entry.path(directory) for entry in entries}:
         await _expect(proxy, f"del ssl crt-list {crt_list} {path}", "deleted")
@@ -51,7 +49,5 @@ async def _commit(proxy: Proxy, path: Path, entry: ListEntry) -> None:
 
 async def _expect(proxy: Proxy, command: str, confirmation: str) -> None:
     name = " ".join(command.split()[:3])  # The rest may contain a private key.
-    if len(command) > _MAX_COMMAND_BYTES:
-        raise ReloadRequiredError(f"a certificate is too large for `{name}`")
     if confirmation not in (response := await proxy.execute(command)):
         raise ReloadRequiredError(f"HAProxy refused `{name}`: {' '.join(response.split())[:200]}")

@@ -85,7 +85,16 @@ def test_unwritable_store_does_not_prevent_serving(source: Path) -> None:
     assert "cannot store" in result.problems[0][1].problem
 
 
+@pytest.mark.parametrize("suffix", [".ocsp", ".sctl"])
+def test_extra_file_that_would_stop_haproxy_is_rejected(source: Path, suffix: str) -> None:
+    (source / f"shop.pem{suffix}").touch()
+    result = after_restart(source)
+    assert result.entries[0].certificate.extras == ()
+    assert f"has an {suffix} file" in result.problems[0][1].problem
+
+
 def test_separate_key_and_extra_files_are_loaded(source: Path) -> None:
+    (source / "shop.pem.issuer").write_bytes(CERTIFICATE)
     for name, content in {
         "shop.pem": CERTIFICATE,
         "shop.pem.key": KEY,
@@ -96,7 +105,7 @@ def test_separate_key_and_extra_files_are_loaded(source: Path) -> None:
     for path in (source, source / "shop.pem"):
         result = CertificateStore(path, source.parent / "other").inspect(NOW)
         assert (served(result), result.problems) == ({CERTIFICATE + KEY}, ())
-        assert result.entries[0].certificate.extras == ((".ocsp", b"1"),)
+        assert result.entries[0].certificate.extras == ((".issuer", CERTIFICATE), (".ocsp", b"1"))
     assert not (source.parent / "other").exists()
 
 

@@ -264,6 +264,24 @@ def test_certificates_change_without_reload_and_survive_reboot(balancer: Balance
     assert not list(balancer.tools.site.state_dir.rglob("*.pem"))
 
 
+@pytest.mark.parametrize("kind", ["large", "stapled"])
+def test_certificate_that_runtime_api_cannot_take_causes_reload(
+    balancer: Balancer, members: Members, kind: str
+) -> None:
+    balancer.parameters["certificates"] = file = balancer.tools.site.runtime_dir / "shop.pem"
+    file.write_bytes(b"".join(make_pem("shop.test")))
+    worker = balancer.start(members[0].at)
+    aliases = [f"alias-{number:020}.shop.test" for number in range(400 if kind == "large" else 0)]
+    certificate, key = make_pem("shop.test", *aliases)
+    file.write_bytes(certificate + key)
+    if kind == "stapled":
+        file.with_name("shop.pem.issuer").write_bytes(certificate)
+        file.with_name("shop.pem.ocsp").touch()
+    reloaded = balancer.start(members[0].at)
+    assert (balancer.certificate("shop.test"), reloaded == worker) == (certificate, False)
+    assert balancer.start(members[0].at) == reloaded, "a restarted agent does not reload again"
+
+
 def test_frozen_haproxy_fails_its_check_and_is_replaced(
     balancer: Balancer, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
