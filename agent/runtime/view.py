@@ -39,6 +39,7 @@ class LocalHierarchy:
     has_stopped_resource: bool = False  # whether an operator has stopped an individual resource
     is_leaving: bool = False
     failure: str = ""  # the failed resource and the cause, or ""
+    unrepaired: str = ""  # the same for a failure on which the hierarchy's maintenance prevents any action
 
 
 class ClusterView:
@@ -134,6 +135,14 @@ class ClusterView:
                 has_stopped_resource=any(resource.stopped for resource in machine.state.resources.values()),
                 is_leaving=machine.state.leaving is not None,
                 failure="" if (failure := machine.state.trouble) is None else f"{failure.tag}: {failure.why}",
+                unrepaired=next(
+                    (
+                        f"{tag}: {resource.failed_why}"
+                        for tag, resource in machine.state.resources.items()
+                        if machine.state.hands_off and resource.failed_why
+                    ),
+                    "",
+                ),
             )
             for name, machine in self._node_context.machines.items()
         }

@@ -69,7 +69,10 @@ class MaintenanceEndpoints:
         status = self._reports.status()
         _check_options(status, body)
         orders = await self._pool_orders(status, body)
-        records = [] if orders and body.name is not None else _maintenance_records(status, body)
+        ends_others = body.name is None and any(
+            view.maintenance for views in (status.nodes, status.hierarchies) for view in views
+        )
+        records = _maintenance_records(status, body) if ends_others or not orders else []
         results = [await self._core.command(Maintain(word=record)) for record in records]
         results += [answer_report(await self._pools.execute(order)) for order in orders]
         texts = dict.fromkeys(result.text for result in results)
@@ -122,7 +125,7 @@ def _maintenance_records(status: StatusReport, body: MaintenanceBody) -> list[Ma
     """
     if any(view.name == body.name for view in status.nodes):
         return [_maintenance_record(status, body, node=body.name)]
-    if body.name is None and not status.hierarchies and (body.for_ms != 0 or not status.workers):
+    if body.name is None and not status.hierarchies:
         raise HttpError(
             400, "no hierarchies are configured", "run `kage check` to inspect the configuration file"
         )

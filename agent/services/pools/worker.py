@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import psutil
@@ -224,7 +225,10 @@ class PoolWorker:
             yield voter
 
     def _build_report(self) -> WorkerReport:
-        hierarchies = self._context.cluster.local_hierarchies()
+        hierarchies = {
+            name: self._with_unrepaired_failure(hierarchy)
+            for name, hierarchy in self._context.cluster.local_hierarchies().items()
+        }
         states: dict[str, InstanceState] = {
             name: instance_state(hierarchy) for name, hierarchy in hierarchies.items()
         }
@@ -262,6 +266,16 @@ class PoolWorker:
             failed_with=self._failed_with,
             why={name: hierarchy.failure for name, hierarchy in hierarchies.items() if hierarchy.failure},
         )
+
+    def _with_unrepaired_failure(self, hierarchy: LocalHierarchy) -> LocalHierarchy:
+        """Report a failed check during the pool's maintenance as a failure, so that it is not shown as up.
+
+        If only this instance is in maintenance, the planner would replace it, so the failure is not reported.
+        """
+        record = self._context.cluster.hierarchy_maintenance(hierarchy.spec.name)
+        if record is None or record.why != POOL_MAINTENANCE or hierarchy.phase is not Phase.RUNNING:
+            return hierarchy
+        return replace(hierarchy, failure=hierarchy.failure or hierarchy.unrepaired)
 
     def _record_start_times(self, states: Mapping[str, InstanceState]) -> None:
         """Measure how long each instance takes to start.

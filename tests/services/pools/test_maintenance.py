@@ -66,13 +66,16 @@ def test_pool_in_maintenance_replaces_nothing_until_it_expires() -> None:
         result = await cluster["b"].kage("maintenance", "on", "shop", "--for", "1min", "--why", "schema")
         assert result.code == 0, result.stderr
         await asyncio.sleep(5)
-        assert cluster[busy].agent.context.cluster.hierarchy_maintenance(SHOP) is not None
+        cluster[busy].broken.add("shop-app")
+        await asyncio.sleep(15)
+        assert "shop-app is not running" in (await cluster["a"].kage("pools")).stdout
+        assert cluster.hosts_running("shop-app") == [busy]
         assert "schema" in (await cluster["a"].kage("pools")).stdout
         assert "kage maintenance off shop" in (await cluster["a"].kage("pool", "roll", "shop")).stderr
         cluster[busy].power_off()
-        await asyncio.sleep(30)
+        await asyncio.sleep(20)
         assert cluster.hosts_running("shop-app") == []
-        await asyncio.sleep(25)
+        await asyncio.sleep(20)
         await cluster.until(lambda: cluster.hosts_running("shop-app") == [free])
 
     simulate(scenario)
