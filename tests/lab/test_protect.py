@@ -89,7 +89,8 @@ def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: 
     assert "on db-02, run `sudo kage protect postgresql --standby`" in run(shop, protect, 1)
     run(shop, prepare)
 
-    standby.run("mkfs.ext4", "-q", DISK)
+    # The agents accept a filesystem that leaves room for a conversion, so only the command refuses this one.
+    standby.run("mkfs.ext4", "-q", DISK, "100M")
     assert "holds ext4" in run(shop, protect, 1)
     assert "[hierarchy" not in active.read("/etc/kagemusha/cluster.toml")
     standby.shell(

@@ -1,0 +1,70 @@
+"""Tests that `kage protect --mirror` creates no mirror unless the disks of all nodes may be erased."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from agent.api.reports.mirrors import DiskDetails, MirrorDetails
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.storage import Storage
+from agent.cli.guided.steps import StepError
+from agent.cli.operate import mirror_destructive
+
+CONFIG = '[cluster]\nname = "shop"\n'
+BLANK = DiskDetails(path="/dev/b", state="blank", size_bytes=100)
+
+
+class FakeCluster(Cluster):
+    """Two nodes whose agents accept every change. The disk of db-01 is blank."""
+
+    def __init__(self, standby_disk: DiskDetails, erase: str) -> None:
+        self.options = Namespace(mirror="/dev/b", erase_unrecognised=erase, json=False)
+        self.me, self.nodes, self.text = "db-01", ["db-01", "db-02"], CONFIG
+        disks = zip(self.nodes, (BLANK, standby_disk), strict=True)
+        nodes = {node: SimpleNamespace(details=MirrorDetails(disk=disk)) for node, disk in disks}
+        client: Any = SimpleNamespace(mirror=lambda _tag: SimpleNamespace(nodes=nodes))
+        self.client = client
+
+    def change(self, edit: Callable[[str], str]) -> None:
+        self.text = edit(self.text)
+
+
+@pytest.fixture
+def created(monkeypatch: pytest.MonkeyPatch) -> list[Namespace]:
+    """Provide the arguments of each `kage mirror create`."""
+    calls = list[Namespace]()
+    monkeypatch.setattr(mirror_destructive, "create", calls.append)
+    return calls
+
+
+@pytest.mark.parametrize(
+    ("disk", "reason"),
+    [
+        (DiskDetails(state="foreign", why="/dev/b holds ext4"), "db-02: /dev/b holds ext4"),
+        (DiskDetails(state="ok", path="/dev/b"), "db-02: /dev/b is not blank"),
+        (DiskDetails(state="unrecognised"), "on db-02 has unrecognised content"),
+        (DiskDetails(state="blank", size_bytes=99), "on db-02 is smaller"),
+    ],
+)
+def test_unusable_standby_disk_withdraws_the_mirror(
+    created: list[Namespace], disk: DiskDetails, reason: str
+) -> None:
+    cluster = FakeCluster(disk, erase="db-01")
+    with pytest.raises(StepError, match=reason):
+        Storage(cluster, "db").step().apply()
+    assert (cluster.text, created) == (CONFIG, [])
+
+
+def test_confirmed_unrecognised_disk_is_used_without_overwriting_anything_else(
+    created: list[Namespace],
+) -> None:
+    cluster = FakeCluster(DiskDetails(state="unrecognised"), erase="db-02")
+    Storage(cluster, "db").step().apply()
+    (options,) = created
+    assert (options.tag, options.node, options.overwrite) == ("db-mirror", "db-01", False)
+    assert cluster.resources("mirror")[0][2]["node"]["db-02"] == {"disk": "/dev/b"}
