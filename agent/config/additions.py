@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.config.aliases import find_tables
+from agent.config.schema.balancer_pools import is_named_member
 from agent.config.toml.positions import KeyPath, show_key
 
 NEW_KITS: Mapping[str, int] = {
@@ -22,13 +23,27 @@ NEW_KITS: Mapping[str, int] = {
 NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "cluster": {"forced": 3},
     "hierarchy.*": {"unverified_paths": 3, "waits_for": 3, "avoid": 3},
-    "kit haproxy": {"reload_grace": 3},
+    "kit haproxy": {"raw": 3, "reload_grace": 3},
     "pool.*": {
         "vpcs": 3,
         "approval_timeout": 3,
         "drain_request_timeout": 3,
         "drain_session_timeout": 3,
         "roll_health_timeout": 3,
+        "affinity_cookie_attributes": 3,
+        "affinity_mask": 3,
+        "affinity_mask_ipv6": 3,
+        "affinity_timeout": 3,
+        "check_fall": 3,
+        "check_interval": 3,
+        "check_rise": 3,
+        "check_service": 3,
+        "check_timeout": 3,
+        "connect_timeout": 3,
+        "cut_sessions": 3,
+        "http_version": 3,
+        "keep_alive_timeout": 3,
+        "send_proxy": 3,
     },
     "resource": {"health-check": 3},
 }
@@ -57,6 +72,11 @@ def find_additions(document: dict[str, Any]) -> dict[str, int]:
         }
         if name.startswith("kit ") and (kit := name.removeprefix("kit ")) in NEW_KITS:
             found[f'kit = "{kit}"'] = NEW_KITS[kit]
+    for where, pool in find_tables(document, "pool.*"):
+        if pool.get("check") == "grpc":
+            found['check = "grpc"'] = 3
+        if any(map(is_named_member, pool.get("members", ()))):
+            found[f"a DNS name in {show_key((*where, 'members'))}"] = 3
     for _, destination in find_tables(document, "notify.*"):
         kinds = destination.get("notices", ())
         found |= {f'notices = ["{kind}"]': since for kind, since in NEW_NOTICE_KINDS.items() if kind in kinds}

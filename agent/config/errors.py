@@ -12,12 +12,13 @@ from agent.config.toml.positions import KeyPath
 class BadParameter(ValueError):  # noqa: N818
     """Raised by the `__post_init__` of a parameter dataclass to reject a value.
 
-    `key` names the offending key. `message` says what is wrong and how to fix it.
+    `key` names the offending key. `message` says what is wrong and how to fix it. If the value is a list,
+    `index` may identify the offending item.
     """
 
-    def __init__(self, key: str, message: str) -> None:
+    def __init__(self, key: str, message: str, *, index: int | None = None) -> None:
         super().__init__(f"{key}: {message}")
-        self.key, self.message = key, message
+        self.key, self.message, self.index = key, message, index
 
 
 @dataclass(frozen=True, order=True)

@@ -10,11 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from agent.aws.timeouts import CALLS_PER_ACTION, GROWTH, time_budget
-from agent.config.model import AwsSetup
-from agent.core.ids import Tag
+from agent.config.errors import Problem
+from agent.config.model import AwsSetup, Config
+from agent.config.toml.positions import KeyPath, find_lines, show_key
+from agent.core.ids import NodeId, Tag
 from agent.core.model import Cluster, Thing
 from agent.executor.probe import NO_PROBES, Probe
 from recovery_kits.contract import Finding, Kit, KitError, Part
@@ -63,6 +66,21 @@ async def check_access(
             return await check()
 
 
+def with_location(config: Config, node: NodeId, tag: Tag, finding: Finding) -> Finding:
+    """Prefix the problem of a resource's finding with the file and line of its `key`, if it has one."""
+    if not finding.key:
+        return finding
+    lines = find_lines(config.text)
+    tables = [where for where in lines if where[2:] == ("resource", tag)]
+    # A node's override takes precedence over the resource's own table.
+    prefixes: list[KeyPath] = [*((*table, "node", node) for table in tables), *tables, ()]
+    for prefix in prefixes:
+        if (where := (*prefix, *finding.key)) in lines:
+            problem = Problem(lines[where], show_key(where), finding.problem)
+            return replace(finding, problem=problem.text(config.source))
+    return finding
+
+
 async def preflight_errors(
     cluster: Cluster,
     kits: Mapping[Tag, Kit[Any]],
@@ -70,16 +88,17 @@ async def preflight_errors(
     active: Collection[Tag],
     *,
     probes: Mapping[Tag, Probe] = NO_PROBES,
+    locate: Callable[[Tag, Finding], Finding] = lambda _tag, finding: finding,
 ) -> list[str]:
     """Return one message for each problem that would keep the resources `tags` from working on this host.
 
-    `active` lists the resources that are in service on this node.
+    `active` lists the resources that are in service on this node. `locate` is a partial `with_location`.
     """
     found = [
         *await blocking_findings(cluster, kits, tags, active, probes=probes),
         *await find_alias_conflicts(kits, tags),
     ]
-    return [f"{tag}: {finding.problem} ({finding.remedy})" for tag, finding in found]
+    return [f"{tag}: {locate(tag, finding).problem} ({finding.remedy})" for tag, finding in found]
 
 
 async def blocking_findings(

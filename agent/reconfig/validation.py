@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from agent.core.node import Node
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
 from agent.executor.factory import KitCreationError
-from agent.executor.preflight import preflight_errors
+from agent.executor.preflight import preflight_errors, with_location
 from agent.executor.probe import build_probes
 from agent.fencing.secretfiles import newly_exposed_secrets
 from agent.i18n import in_english
@@ -189,7 +190,10 @@ class ChangeValidator:
         active = self.active_resources()
         changed_tags = [tag for tag in new_kits if before.resources.get(tag) != config.resources[tag]]
         probes = build_probes(config, new_kits)
-        if reasons := await preflight_errors(config.cluster, new_kits, changed_tags, active, probes=probes):
+        locate = partial(with_location, config, self._context.me)
+        if reasons := await preflight_errors(
+            config.cluster, new_kits, changed_tags, active, probes=probes, locate=locate
+        ):
             raise ConfigRejectedError(
                 "\n".join(reasons)
             )  # Omit the advice below, which cannot resolve these errors.

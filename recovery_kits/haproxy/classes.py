@@ -19,7 +19,9 @@ from recovery_kits.haproxy.requests import UNCLASSIFIED
 
 WINDOW_S = 300.0  # The length of the sliding window over which goals are evaluated.
 _SAMPLE_INTERVAL_S = 10.0  # The minimum interval between stored samples of the counters.
-_COUNTS = re.compile(r"key=(\S+) .*gpc0=(\d+) gpc1=(\d+) gpc2=(\d+)")
+_ENTRY, _COUNTER = re.compile(r"key=(\S+) (.*)"), re.compile(r"(gp[ct]\d)=(\d+)")
+_COUNTERS = ("gpc0", "gpc1", "gpc2", "gpc3", "gpt0", "gpt1")  # In the order of the fields of `RequestCounts`.
+_MODULUS = 1 << 32  # HAProxy's counters wrap around at this value.
 
 
 @dataclass(frozen=True)
@@ -29,6 +31,9 @@ class RequestCounts:
     requests: int = 0
     refused: int = 0  # Requests rejected immediately because the queue was full.
     in_time: int = 0  # Requests answered within the class's response time goal.
+    answered: int = 0  # Requests that a backend answered. The following sums cover only these.
+    wait_ms: int = 0  # The sum of the times in the queue.
+    service_ms: int = 0  # The sum of the times from leaving the queue until the response began.
 
 
 @dataclass(frozen=True)
@@ -44,11 +49,17 @@ class ClassStats:
     lately_percent: int | None  # The share of on-time requests in the window, or None if there were none.
     goal_percentile: int = ClassTable.goal_percentile
     is_late: bool = False  # Whether the class is missing its response time goal.
+    wait_ms: int | None = None  # The mean queue time of the requests that were answered in the window.
+    service_ms: int | None = None  # Their mean time from leaving the queue until the response began.
 
 
 def parse_counts(output: str) -> Mapping[str, RequestCounts]:
     """Parse the output of HAProxy's `show table` command into the counters of each request class."""
-    return {match[1]: RequestCounts(*map(int, match.groups()[1:])) for match in _COUNTS.finditer(output)}
+    entries = {name: dict(_COUNTER.findall(columns)) for name, columns in _ENTRY.findall(output)}
+    return {
+        name: RequestCounts(*(int(values.get(counter, 0)) for counter in _COUNTERS))
+        for name, values in entries.items()
+    }
 
 
 class ClassTracker:
@@ -134,4 +145,15 @@ def _class_stats(
         lately_percent=min(100, 100 * (now.in_time - before.in_time) // recent_requests)
         if recent_requests
         else None,
+        wait_ms=_mean_ms(now.wait_ms - before.wait_ms, now.answered - before.answered),
+        service_ms=_mean_ms(now.service_ms - before.service_ms, now.answered - before.answered),
     )
+
+
+def _mean_ms(increase_ms: int, requests: int) -> int | None:
+    """Return the mean time per request, given the increase of a sum that may have wrapped around.
+
+    A lost update can also lower the sum slightly, which counts as no increase.
+    """
+    signed_ms = (increase_ms + _MODULUS // 2) % _MODULUS - _MODULUS // 2
+    return round(max(0, signed_ms) / requests) if requests > 0 else None

@@ -25,6 +25,7 @@ from agent.config.toml.host_port import HostPort
 from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Finding, Tools
+from recovery_kits.haproxy.updates.member_names import MemberNames
 
 REFRESH_INTERVAL_S = 30.0
 IN_SERVICE, TERMINATING_WAIT = "InService", "Terminating:Wait"  # Lifecycle states of Auto Scaling.
@@ -48,11 +49,12 @@ class DiscoveredBackend(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackendDiscovery:
-    """Discovers the backends of one pool in AWS. It does nothing for a pool with a static `members` list."""
+    """Discovers the backends of one pool in AWS, or resolves the DNS names in its `members` list."""
 
     def __init__(self, pool: Pool, tools: Tools) -> None:
         self._pool, self._tools = pool, tools
         self._file = tools.site.state_dir / "haproxy" / "members" / tools.tag / f"{pool.name}.json"
+        self.names = MemberNames(pool, self._file.with_suffix(".names"))
         self._next_refresh_s = 0.0
         self._node_vpc: str | None = None  # An instance never changes its VPC.
         # The warning about excluded instances or an unknown VPC, as of the last query.
@@ -87,9 +89,10 @@ class BackendDiscovery:
             self._tools.log(f"discovered the backends of {self._pool.name}: {', '.join(names)}")
 
     async def findings(self) -> list[Finding]:
-        """Query AWS, and report excluded instances or an unknown VPC as a note. Nothing is stored."""
-        if self._pool.settings.members_by is not None:
-            await self._running_instances()
+        """Query AWS, and report excluded instances, an unknown VPC or unresolved names as a note."""
+        if self._pool.settings.members_by is None:
+            return await self.names.findings()
+        await self._running_instances()
         return [] if self.warning is None else [self.warning]
 
     def stored_backends(self) -> Mapping[str, DiscoveredBackend]:
@@ -107,7 +110,9 @@ class BackendDiscovery:
         """
         settings = self._pool.settings
         if settings.members_by is None:
-            return self._pool
+            pool = await self.names.resolved_pool()
+            self._set_warning(self.names.warning)
+            return pool
         if not (discovered := await asyncio.to_thread(self.stored_backends)):
             await self.refresh()
             discovered = await asyncio.to_thread(self.stored_backends)

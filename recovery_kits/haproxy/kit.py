@@ -14,6 +14,7 @@ import asyncio
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any
 
@@ -32,8 +33,10 @@ from recovery_kits.contract import (
 )
 from recovery_kits.haproxy import scale_in
 from recovery_kits.haproxy.configuration import ProxyInstance, render_config
+from recovery_kits.haproxy.configuration.health_check import check_findings
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.proxy import PROGRAM, Proxy
+from recovery_kits.haproxy.raw_lines import rejected_entry
 from recovery_kits.haproxy.runtime_state import VERBS, ServedPools
 from recovery_kits.haproxy.setup import referenced_files
 from recovery_kits.haproxy.updates.updater import ProxyUpdater
@@ -87,16 +90,22 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     @classmethod
     def notes(cls, parameters: HaproxyParameters) -> tuple[str, ...]:
-        """Warn if request classes are configured without a queue, in which case they cannot prioritize."""
-        pool = parameters.pool
-        if not pool.classes or pool.settings.requests_at_once is not None:
-            return ()
-        return (
-            (
+        """Warn about request classes without a queue, and about pools that share an affinity cookie."""
+        pool, notes, first = parameters.pool, list[str](), dict[str, str]()
+        if pool.classes and pool.settings.requests_at_once is None:
+            notes.append(
                 f"the pool {pool.name} has no request queue, so its request classes are counted but not "
                 "prioritized. Set max_concurrent_requests to enable the queue."
-            ),
-        )
+            )
+        for served in pool.with_others:
+            cookie = pool.cookie_of(served)
+            if cookie and first.setdefault(cookie, served.name) != served.name:
+                notes.append(
+                    f"the pools {first[cookie]} and {served.name} both use the cookie {cookie}, so a client "
+                    "of both loses its sessions unless the cookies differ in host or path. Rename one "
+                    "application's cookie, and set affinity_cookie to the new name."
+                )
+        return tuple(notes)
 
     async def restore(self) -> None:
         """Open the load balancer's ports, after starting or reloading HAProxy if necessary.
@@ -218,22 +227,14 @@ class HaproxyKit(Kit[HaproxyParameters]):
         """Check the HAProxy installation, configuration, certificates, lifecycle hook and discovery."""
         if find_program(PROGRAM) is None:
             return [Finding("HAProxy is not installed", "apt-get install haproxy")]
-        text = await asyncio.to_thread(
-            render_config, self.parameters, self._instance, fingerprint="none", with_files=False
-        )
-        try:
-            with self._as_kit_error("validate"):
-                await self._proxy.check_config(text.encode())
-        except KitError as error:
-            return [
-                Finding(
-                    error.reason,
-                    "correct the setting in cluster.toml that HAProxy rejects; if "
-                    "the error names a missing file, create it",
-                )
-            ]
+        if (rejection := await self._check_config(self.parameters)) is not None:
+            if self.parameters.raw and not rejection.key:  # Some of HAProxy's errors have no line number.
+                other = await self._check_config(replace(self.parameters, raw=()))
+                rejection = other or replace(rejection, key=("raw",))
+            return [rejection]
         hooks = self._pools.hooks(self.parameters.lifecycle_hook).values()
         findings = [finding for hook in hooks for finding in await hook.findings()]
+        findings += [finding for pool in self.parameters.pool.with_others for finding in check_findings(pool)]
         findings += await self._updater.certificate_findings()
         return [*findings, *await self._pools.discovery_findings()]
 
@@ -263,6 +264,25 @@ class HaproxyKit(Kit[HaproxyParameters]):
         program = find_program(PROGRAM) or PROGRAM
         files = await asyncio.to_thread(lambda: list(referenced_files(self.parameters)))
         return (Same("program", program), *(Same("file", str(file)) for file in files))
+
+    async def _check_config(self, parameters: HaproxyParameters) -> Finding | None:
+        """Run `haproxy -c` on the configuration for `parameters`, and return its first error."""
+        text = await asyncio.to_thread(
+            render_config, parameters, self._instance, fingerprint="none", with_files=False
+        )
+        try:
+            with self._as_kit_error("validate"):
+                await self._proxy.check_config(text.encode())
+        except KitError as error:
+            cause = error.__cause__
+            index = rejected_entry(text, cause.output) if isinstance(cause, CommandFailed) else None
+            return Finding(
+                error.reason,
+                "correct the setting in cluster.toml that HAProxy rejects; if the error names a missing "
+                "file, create it",
+                key=() if index is None else ("raw", index),
+            )
+        return None
 
     async def _update(self, action: str, *, may_start: bool = True) -> bool:
         """Bring HAProxy up to date. Return True if it was started or reloaded, which opens its ports."""

@@ -10,8 +10,9 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from agent.config.schema.balancer_pools import Pool
+from agent.config.schema.balancer_pools import Line, Pool
 from agent.config.toml.host_port import HostPort
+from recovery_kits.haproxy.raw_lines import check_raw_lines
 
 OLD_WORKER_TIMEOUT_S = 3_600  # The default of `reload_grace`.
 
@@ -66,6 +67,15 @@ class HaproxyParameters:
             examples=["lb-web"],
         ),
     ] = None
+    raw: Annotated[
+        tuple[Line, ...],
+        Meta(
+            description="Extra lines for HAProxy's configuration. Each starts with its section: `global:`, "
+            "`frontend:`, `backend:` for all pools, or `backend POOL:` for one. HAProxy validates them in "
+            "`kage check` and before a change is applied.",
+            examples=[["global: maxconn 20000", "backend: compression algo gzip"]],
+        ),
+    ] = ()
 
     @property
     def has_peers(self) -> bool:
@@ -73,6 +83,7 @@ class HaproxyParameters:
         return any(pool.settings.is_remembered for pool in self.pool.with_others)
 
     def __post_init__(self) -> None:
+        check_raw_lines(self.raw, [pool.name for pool in self.pool.with_others])
         if self.lifecycle_hook is not None and not any(pool.settings.group for pool in self.pool.with_others):
             raise BadParameter("lifecycle_hook", 'requires a pool with members_by = "group:NAME"')
         for endpoint in self.listen:

@@ -19,10 +19,10 @@ _REFUSE = f"http-request {SORRY}"
 
 
 def counter_section(pool: Pool) -> Iterator[str]:
-    """Yield the HAProxy section whose stick table counts total, rejected and on-time requests per class."""
+    """Yield the HAProxy section whose stick table holds the counters of `classes.RequestCounts`."""
     if pool.classes:
         yield f"backend {counter_table_name(pool)}"
-        yield "    stick-table type string len 64 size 1k store gpc(3)"
+        yield "    stick-table type string len 64 size 1k store gpc(4),gpt(2)"
 
 
 def counter_table_name(pool: Pool) -> str:
@@ -66,8 +66,13 @@ def _classify(pool: Pool) -> Iterator[str]:
             yield f"http-request set-var(txn.{variable}) {value} if class:{request_class.name}"
     yield f"http-request track-sc0 var(txn.class) table {counter_table_name(pool)}"
     yield "http-request sc-inc-gpc(0,0)"
-    yield "http-response set-var(txn.late) date(0,ms),sub(txn.begun),sub(txn.due)"
-    yield "http-response sc-inc-gpc(2,0) if { var(txn.late) -m int le 0 }"
+    yield "http-response set-var(txn.took) date(0,ms),sub(txn.begun)"
+    yield "http-response sc-inc-gpc(2,0) if { var(txn.took),sub(txn.due) -m int le 0 }"
+    yield "http-response sc-inc-gpc(3,0)"
+    # HAProxy 2.6 cannot add to a counter atomically, so two threads may rarely lose one request's time.
+    yield "http-response set-var-fmt(txn.waited) %Tw"
+    yield "http-response sc-set-gpt(0,0) sc_get_gpt(0,0),add(txn.waited)"
+    yield "http-response sc-set-gpt(1,0) sc_get_gpt(1,0),add(txn.took),sub(txn.waited)"
 
 
 def _queue(pool: Pool) -> Iterator[str]:

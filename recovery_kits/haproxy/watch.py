@@ -7,7 +7,6 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
-from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -17,7 +16,6 @@ from agent.pools.drain import DrainProgress, Stage, Traffic
 from recovery_kits.contract import Finding
 from recovery_kits.haproxy.classes import ClassStats, ClassTracker
 from recovery_kits.haproxy.classes import parse_counts as read_counts
-from recovery_kits.haproxy.configuration.backend import list_servers
 from recovery_kits.haproxy.discovery import BackendDiscovery
 from recovery_kits.haproxy.limits import PoolLimits
 from recovery_kits.haproxy.members import (
@@ -202,7 +200,7 @@ class PoolMonitor:
                 self.discovery.stored_backends(),
             )
         )
-        scheduled = self._pool.settings.drained_at(datetime.now(UTC))
+        scheduled = self.discovery.names.expand(self._pool.settings.drained_at(datetime.now(UTC)))
         closed = {*self._without_instance(backends, placement), *scheduled, *requested}
         leaving = leaving_backends(backends, discovered, closed)
         self._progress = {
@@ -229,13 +227,9 @@ class PoolMonitor:
 
         In a pool that cuts the connections of a failed backend, that state cuts them too, so it must wait.
         """
-        if self._pool.settings.affinity is None:
-            return False
-        return stage is Stage.DONE or not backend.under_way or not self._cuts_sessions
-
-    @cached_property
-    def _cuts_sessions(self) -> bool:
-        return list_servers(self._pool.settings).cuts_sessions
+        settings = self._pool.settings
+        would_cut = settings.cuts_sessions and backend.under_way > 0
+        return settings.affinity is not None and (stage is Stage.DONE or not would_cut)
 
     def _without_instance(self, backends: Sequence[BackendStats], placement: Placement | None) -> list[str]:
         """Return the backends of a managed pool on which no instance runs, according to the placement.

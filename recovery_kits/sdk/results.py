@@ -141,3 +141,6 @@ class Finding:
     # True if AWS denied a request or did not respond. This prevents a planned move to the node.
     # Together with `note`, it names access that remains unproved, which `kage ready` shows.
     access: bool = False
+    # The key path of the faulty setting, relative to the resource's table or to the file, such as ("raw", 2).
+    # The finding is then reported with the line of that setting.
+    key: tuple[str | int, ...] = ()

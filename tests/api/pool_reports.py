@@ -24,6 +24,7 @@ def balancer_details(state: str = "up", why: str = "") -> dict[str, Any]:
     busy = {"name": FIRST, "state": "up", "under_way": 3, "at_once": 50, "total": 1200, "answer_ms": 41}
     members = [busy, {"name": SECOND, "state": state, "why": why, "weight_percent": 50}]
     orders = {"name": "orders", "importance": 1, "goal_ms": 1250, "requests": 100, "lately_percent": 99}
+    orders |= {"wait_ms": 12, "service_ms": 140}
     others = {"requests": 900, "refused": 300, "in_time": 500}
     traffic = {"waiting": 2, "rules": {"closed": False}, "classes": [orders, others]}
     return {"pool": "shop", "members": members, **traffic}

@@ -50,8 +50,8 @@ def figures(times: int) -> Iterator[Figure]:
         site = Site(cluster="bench", state_dir=folder, runtime_dir=folder)
         tools = replace(usual(Runner(folder / "output")), site=site)
         for label, measure, budget_s in (
-            ("a member's health page is wrong: out after", _wrong_health_page, 4.0),
-            ("a member hangs: out after", _hang, 6.0),
+            ("a member's health page is wrong: out after", _wrong_health_page, 7.0),
+            ("a member hangs: out after", _hang, 13.0),
             ("the last member is killed: sorry page after", _sorry_page, 7.0),
             ("a member is out: its idle TCP client is told after", _idle_client, 1.0),
         ):

@@ -12,7 +12,7 @@ START_MEMBER = f"{ENGINE} {MEMBER_PORT} /run/member.data /run/member"
 CONFIGURATION = f"""
 defaults
     mode tcp
-    timeout connect 1s
+    timeout connect 4s
     timeout client 60s
     timeout server 60s
 frontend balancer

@@ -49,12 +49,11 @@ global
     stats socket /run/plain.sock
 defaults
     mode http
-    timeout connect 1s
+    timeout connect 4s
     timeout client 60s
     timeout server 60s
-    retries 2
+    retries 6
     option redispatch 1
-    retry-on conn-failure empty-response
 frontend plain
     bind :81
     default_backend plain

@@ -17,11 +17,12 @@ ACTIVE, PASSIVE = 'affinity = "active"\n', 'affinity = "passive"\n'
 NAMED = ACTIVE + 'affinity_cookie = "SHOP"\n'
 
 
-def read(shop: str, images: str, rule: str = RULE) -> None:
+def read(shop: str, images: str, rule: str = RULE) -> list[str]:
     pools = (
         f'[pool.shop]\nmembers = ["10.0.3.21:80"]\n{shop}[pool.images]\nmembers = ["10.0.3.22:80"]\n{images}'
     )
-    parse(cluster_toml(BALANCER) + pools + rule, Path("cluster.toml"), kits())
+    config = parse(cluster_toml(BALANCER) + pools + rule, Path("cluster.toml"), kits())
+    return [note for note in config.notes if "cookie" in note]
 
 
 @pytest.mark.parametrize(
@@ -40,9 +41,13 @@ def test_same_cookie_for_two_pools_is_rejected(shop: str, images: str) -> None:
 
 
 def test_default_cookie_names_are_accepted() -> None:
-    read(ACTIVE, ACTIVE)
-    read(PASSIVE, PASSIVE)  # Each application sets the path of its own cookie.
-    read("", "")
+    assert read(ACTIVE, ACTIVE) == read("", "") == []
+
+
+@pytest.mark.parametrize("images", [PASSIVE, 'affinity = "active-conditional"\n'])
+def test_shared_application_cookie_is_noted(images: str) -> None:
+    (note,) = read(PASSIVE, images)  # The file loads, because each application may set its own cookie path.
+    assert "shop and images both use the cookie JSESSIONID" in note
 
 
 def test_pools_without_common_balancer_may_share_cookie_name() -> None:

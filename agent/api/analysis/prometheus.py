@@ -78,6 +78,10 @@ METRICS = {
     "class_in_time_total": Metric(
         "counter", "Requests in the request class that met its response time goal."
     ),
+    "class_wait_seconds": Metric("gauge", "Mean queue time in the request class over the last 5 minutes."),
+    "class_service_seconds": Metric(
+        "gauge", "Mean backend response time in the request class over the last 5 minutes."
+    ),
     "instance_state": Metric(
         "gauge", "1 for the state of the pool's instance on the node. Exported by the coordinating node."
     ),
@@ -231,6 +235,9 @@ def _balancer_samples(report: PoolReport) -> Iterator[Sample]:
             yield Sample("class_requests_total", labels, request_class.requests)
             yield Sample("class_refused_total", labels, request_class.refused)
             yield Sample("class_in_time_total", labels, request_class.in_time)
+            if request_class.wait_ms is not None and request_class.service_ms is not None:
+                yield Sample("class_wait_seconds", labels, request_class.wait_ms / 1_000)
+                yield Sample("class_service_seconds", labels, request_class.service_ms / 1_000)
 
 
 def _pool_and_policy_samples(watched: MonitoringStatus) -> Iterator[Sample]:

@@ -44,6 +44,8 @@ class ClassView(msgspec.Struct, frozen=True, kw_only=True):
     refused: int = 0  # Requests rejected because the queue was full.
     in_time: int = 0  # Requests answered within the goal, or within `queue_timeout` if there is no goal.
     lately_percent: int | None = None  # Percentage of the last 5 minutes' requests answered in time.
+    wait_ms: int | None = None  # Mean queue time of the requests answered in the last 5 minutes.
+    service_ms: int | None = None  # Their mean time from leaving the queue until the response began.
 
 
 class PoolDetails(msgspec.Struct, frozen=True, kw_only=True):

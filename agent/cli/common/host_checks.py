@@ -26,7 +26,13 @@ from agent.config.toml.host_port import HostPort
 from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import check_access, dependencies_of, find_alias_conflicts, unproved_access
+from agent.executor.preflight import (
+    check_access,
+    dependencies_of,
+    find_alias_conflicts,
+    unproved_access,
+    with_location,
+)
 from agent.executor.probe import build_probes
 from agent.executor.takeover import TakeoverVerifier
 from agent.fencing import watchdog
@@ -159,7 +165,7 @@ def _kit_checks(config: Config, node: NodeId, stack: ExitStack) -> list[HostChec
         unverified = config.unverified_paths.get(name, ())
         return (await verifier.check_data(config.cluster, kits, tag, unverified)).findings
 
-    checks: list[HostCheck] = [(tag, partial(_validate_resource, config, kits, tag)) for tag in kits]
+    checks: list[HostCheck] = [(tag, partial(_validate_resource, config, node, kits, tag)) for tag in kits]
     checks += [
         (resource.tag, partial(check_data, spec.name, resource.tag))
         for spec in config.cluster.hierarchies
@@ -169,7 +175,9 @@ def _kit_checks(config: Config, node: NodeId, stack: ExitStack) -> list[HostChec
     return [*checks, ("resources", find_duplicates)]
 
 
-async def _validate_resource(config: Config, kits: Mapping[Tag, Kit[Any]], tag: Tag) -> list[Finding]:
+async def _validate_resource(
+    config: Config, node: NodeId, kits: Mapping[Tag, Kit[Any]], tag: Tag
+) -> list[Finding]:
     """Run a resource's kit validation and return its findings.
 
     A finding is downgraded to a note if it concerns something that a dependency provides once it is in
@@ -181,7 +189,8 @@ async def _validate_resource(config: Config, kits: Mapping[Tag, Kit[Any]], tag: 
         if kits[dependency].brings != EVERY_PART
         for part in kits[dependency].brings
     }
-    findings = [*await kits[tag].validate(), *unproved_access(kits[tag])]
+    findings = [with_location(config, node, tag, finding) for finding in await kits[tag].validate()]
+    findings += unproved_access(kits[tag])
     for probe in build_probes(config, {tag: kits[tag]}).values():
         findings = [*findings, *await probe.validate()]
     return [

@@ -108,7 +108,16 @@ def classes_page(pools: Sequence[PoolReport]) -> Page:
     for pool in pools:
         if pool.owner in pool.nodes and (details := pool.nodes[pool.owner]).classes:
             rows += [Row(), Row((Cell(details.pool, "bold"), Cell(f"  served by {pool.owner}", "green")))]
-            titles = ("CLASS", "IMPORTANCE", "GOAL", "REQUESTS", "REFUSED", "ON TIME, LAST 5 MIN")
+            titles = (
+                "CLASS",
+                "IMPORTANCE",
+                "GOAL",
+                "REQUESTS",
+                "REFUSED",
+                "WAIT",
+                "SERVICE",
+                "ON TIME, LAST 5 MIN",
+            )
             lines = [[Cell(title, "dim") for title in titles], *map(_class_row, details.classes)]
             rows.append(Grid(lines, indent=2))
     return rows[1:] or [Row((Cell("No in-service pool has request classes.", "dim"),))]
@@ -122,6 +131,7 @@ def _class_row(view: ClassView) -> list[Cell]:
         Cell("-" if view.goal_ms is None else f"{view.goal_ms} ms"),
         Cell(str(view.requests)),
         Cell(str(view.refused)),
+        *(Cell("-" if mean_ms is None else f"{mean_ms} ms") for mean_ms in (view.wait_ms, view.service_ms)),
         Cell(
             "-" if on_time_percent is None else f"{on_time_percent} %",
             "yellow" if on_time_percent is not None and on_time_percent < view.goal_percentile else "",

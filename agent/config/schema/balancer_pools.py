@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -35,7 +34,7 @@ _DEFAULT_COOKIES = {"active": "KAGE", "active-conditional": "JSESSIONID", "passi
 _MemberText = Annotated[
     str,
     Meta(
-        title="an IP address and port with an optional weight,",
+        title="a host and port with an optional weight,",
         examples=["10.0.3.21:8080", "10.0.6.21:8080 weight 2"],
     ),
 ]
@@ -51,6 +50,15 @@ _ErrorPage = Annotated[
 ]
 _VpcId = Annotated[
     str, Meta(title="a VPC ID", pattern=r"^vpc-[0-9a-f]{8,17}\Z", examples=["vpc-0123456789abcdef0"])
+]
+_CookieAttribute = Annotated[
+    str,
+    Meta(
+        title="a cookie attribute (Secure, HttpOnly, Partitioned, SameSite, Max-Age, Domain or Path),",
+        pattern=r"^(Secure|HttpOnly|Partitioned|SameSite=(Strict|Lax|None)|Max-Age=[1-9][0-9]{0,8}"
+        r"|Domain=[A-Za-z0-9.-]+|Path=/[!-:<-~]*)\Z",
+        examples=["Secure", "SameSite=Lax"],
+    ),
 ]
 Line = Annotated[str, Meta(title="a single-line string", pattern=r"^[^\x00-\x1f\x7f]+\Z")]
 
@@ -70,6 +78,11 @@ class PoolMember:
         """
         return f"{self.at.host}:{self.at.port}"
 
+    @property
+    def is_named(self) -> bool:
+        """Return whether the backend is given by a DNS name instead of an IP address."""
+        return ":" not in self.at.host and bool(self.at.host.strip("0123456789."))
+
 
 @dataclass(frozen=True, kw_only=True)
 class PoolTable:
@@ -77,7 +90,10 @@ class PoolTable:
 
     members: Annotated[
         tuple[_MemberText, ...],
-        Meta(description="The backends of the pool. A weight is from 1 to 256 and defaults to 1."),
+        Meta(
+            description="The backends of the pool, by IP address or DNS name. A name is resolved every 10 s, "
+            "and each of its addresses becomes a backend. A weight is from 1 to 256 and defaults to 1."
+        ),
     ] = ()
     members_by: Annotated[
         str | None,
@@ -115,6 +131,17 @@ class PoolTable:
             description="The protocol of the backends. Use `tcp` for anything other than HTTP, such as SQL."
         ),
     ] = "http"
+    http_version: Annotated[
+        Literal["1.1", "2"],
+        Meta(description="The HTTP version of the requests to the backends. gRPC requires `2`."),
+    ] = "1.1"
+    send_proxy: Annotated[
+        Literal["v1", "v2"] | None,
+        Meta(
+            description="The version of the PROXY protocol with which the load balancer passes the client's "
+            "address to the backends. Health checks use it too."
+        ),
+    ] = None
     balance: Annotated[
         Literal["least-connections", "round-robin", "client", "first-alive"],
         Meta(
@@ -139,6 +166,35 @@ class PoolTable:
             "to JSESSIONID otherwise.",
             pattern=r"^[A-Za-z0-9_.-]+\Z",
             examples=["SESSION"],
+        ),
+    ] = None
+    affinity_cookie_attributes: Annotated[
+        tuple[_CookieAttribute, ...],
+        Meta(description='The attributes of the cookie that `affinity = "active"` sets.'),
+    ] = ()
+    affinity_timeout_ms: Annotated[
+        int | None,
+        Meta(
+            description="How long an idle client keeps its backend. Defaults "
+            "to 30 minutes with `passive` and "
+            "`client` affinity, and to the lifetime of the cookie with `active`.",
+            ge=1_000,
+            le=14 * DAY_MS,
+        ),
+    ] = None
+    affinity_mask: Annotated[
+        int | None,
+        Meta(
+            description='With `affinity = "client"`, the prefix length of the IPv4 networks whose clients '
+            "share a backend. Defaults to 32.",
+            ge=1,
+            le=32,
+        ),
+    ] = None
+    affinity_mask_ipv6: Annotated[
+        int | None,
+        Meta(
+            description="The equivalent of `affinity_mask` for IPv6 clients. Defaults to 128.", ge=1, le=128
         ),
     ] = None
     weights: Annotated[
@@ -189,6 +245,32 @@ class PoolTable:
             le=DAY_MS,
         ),
     ] = 60_000
+    connect_timeout_ms: Annotated[
+        int,
+        Meta(
+            description="How long the load balancer waits for a connection to a backend before it tries "
+            "another one.",
+            ge=100,
+            le=DAY_MS,
+        ),
+    ] = 4_000
+    keep_alive_timeout_ms: Annotated[
+        int,
+        Meta(
+            description="How long an HTTP client's connection may be idle between requests. The value in "
+            "the load balancer's own `pool` applies to all of its clients.",
+            ge=1,
+            le=DAY_MS,
+        ),
+    ] = 10_000
+    cut_sessions: Annotated[
+        bool | None,
+        Meta(
+            description="Whether the open connections of a backend are closed when it is marked down. "
+            'Otherwise it only receives no new requests. Defaults to true with `protocol = "tcp"`, and to '
+            "false for HTTP."
+        ),
+    ] = None
     drain_session_timeout_ms: Annotated[
         int,
         Meta(
@@ -232,10 +314,47 @@ class PoolTable:
         ),
     ] = None
     check: Annotated[
-        Literal["http", "tcp", "ldap", "mysql", "pgsql", "redis", "smtp"] | None,
+        Literal["http", "tcp", "grpc", "ldap", "mysql", "pgsql", "redis", "smtp"] | None,
         Meta(
-            description="The type of health check that the load balancer sends to each backend every 2 s. "
-            "Defaults to `protocol`."
+            description="The type of health check that the load balancer sends to each backend. "
+            "Defaults to `protocol`. `grpc` calls the standard gRPC health service."
+        ),
+    ] = None
+    check_interval_ms: Annotated[
+        int, Meta(description="The interval between the health checks of a backend.", ge=100, le=DAY_MS)
+    ] = 2_000
+    check_timeout_ms: Annotated[
+        int | None,
+        Meta(
+            description="How long a health check waits for the response once it has connected. By default, "
+            "the whole check must finish within `check_interval`.",
+            ge=100,
+            le=DAY_MS,
+        ),
+    ] = None
+    check_fall: Annotated[
+        int,
+        Meta(
+            description="The number of consecutive failed health checks, or of consecutive failed "
+            "connections for clients, after which a backend is down.",
+            ge=1,
+            le=100,
+        ),
+    ] = 3
+    check_rise: Annotated[
+        int,
+        Meta(
+            description="The number of consecutive passed health checks after which a backend is up.",
+            ge=1,
+            le=100,
+        ),
+    ] = 2
+    check_service: Annotated[
+        Annotated[str, Meta(title="a gRPC service name", pattern=r"^[A-Za-z0-9_./-]{1,120}\Z")] | None,
+        Meta(
+            description="The service whose status a `grpc` health check requests. Defaults to the whole "
+            "server.",
+            examples=["shop.Orders"],
         ),
     ] = None
     check_path: Annotated[
@@ -248,7 +367,12 @@ class PoolTable:
     ] = "/"
     check_host: Annotated[
         HostName | None,
-        Meta(description="The `Host` header of an HTTP health check. By default, none is sent."),
+        Meta(
+            description=(
+                "The `Host` header of an HTTP or gRPC health check. By default, HTTP/1.1 sends "
+                "none, and HTTP/2 sends `tls_name` or `localhost`."
+            )
+        ),
     ] = None
     check_body: Annotated[
         Line | None,
@@ -335,8 +459,26 @@ class PoolTable:
         yield "affinity", http or self.affinity == "client", 'protocol = "http"'
         for key in ("sorry_page", "error_pages"):
             yield key, http, 'protocol = "http"'
-        for key in ("check_host", "check_body", "check_expect", "check_closing"):
+        for key in ("check_body", "check_expect", "check_closing"):
             yield key, self.checks_by == "http", 'check = "http"'
+        yield "check_host", self.checks_by in {"http", "grpc"}, 'check = "http" or "grpc"'
+        yield "check_service", self.checks_by == "grpc", 'check = "grpc"'
+        yield "check", self.check != "grpc" or not http or self.http_version == "2", 'http_version = "2"'
+        yield "http_version", http or self.http_version == "1.1", 'protocol = "http"'
+        attributes = set(self.affinity_cookie_attributes)
+        yield "affinity_cookie_attributes", self.affinity == "active", 'affinity = "active"'
+        yield (
+            "affinity_cookie_attributes",
+            "Secure" in attributes or attributes.isdisjoint({"SameSite=None", "Partitioned"}),
+            '"Secure" together with "SameSite=None" or "Partitioned", or browsers reject the cookie',
+        )
+        yield (
+            "affinity_timeout_ms",
+            self.is_remembered or self.affinity == "active",
+            'affinity = "active", "passive" or "client"',
+        )
+        for key in ("affinity_mask", "affinity_mask_ipv6"):
+            yield key, self.affinity == "client", 'affinity = "client"'
         yield "check_user", self.checks_by in _CHECKS_WITH_USER, 'check = "mysql" or "pgsql"'
         yield (
             "affinity_cookie",
@@ -347,6 +489,11 @@ class PoolTable:
             "weights",
             self.weights == "fixed" or (http and self.balance != "first-alive"),
             'protocol = "http" and a balance other than "first-alive"',
+        )
+        yield (
+            "weights",
+            self.weights == "fixed" or all(member.weight == 1 for member in self.named_members()),
+            "an IP address instead of a DNS name for each backend that has a weight",
         )
         yield "requests_at_once", http or self.requests_at_once != "auto", 'protocol = "http"'
         yield (
@@ -378,6 +525,11 @@ class PoolTable:
     def checks_by(self) -> str:
         """Return the type of health check for the backends, which defaults to the pool's protocol."""
         return self.check or self.protocol
+
+    @property
+    def cuts_sessions(self) -> bool:
+        """Return whether a backend's connections are closed when it goes down or enters maintenance."""
+        return self.protocol == "tcp" if self.cut_sessions is None else self.cut_sessions
 
     @property
     def cookie(self) -> str:
@@ -422,6 +574,15 @@ class PoolTable:
     def each_member(self) -> tuple[PoolMember, ...]:
         """Return the backends in `members`, in file order. Raise BadParameter for an invalid entry."""
         return _parse_members(self.members)
+
+    def named_members(self) -> list[PoolMember]:
+        """Return the backends in `members` that are given by a DNS name."""
+        return [member for member in self.each_member() if member.is_named]
+
+
+def is_named_member(text: str) -> bool:
+    """Return whether a valid entry of `members` has a DNS name instead of an IP address."""
+    return _parse_member(text).is_named
 
 
 def _name_of(text: str) -> str:
@@ -475,11 +636,10 @@ def _parse_member(text: str) -> PoolMember:
         if (match := _MEMBER.fullmatch(text)) is None:
             raise ValueError(text)
         endpoint, weight = parse_host_port(match[1]), int(match[2] or 1)
-        ip_address(endpoint.host)  # A host name would make every start of the load balancer depend on DNS.
     except ValueError as error:
         raise BadParameter(
             "members",
-            'expected an IP address and port, such as "10.0.3.21:8080" or "10.0.3.21:8080 weight 2", but '
+            'expected a host and port, such as "10.0.3.21:8080" or "app.example.com:8080 weight 2", but '
             f"got {show(text)}",
         ) from error
     if not 1 <= weight <= _MAX_WEIGHT:

@@ -124,7 +124,8 @@ def read_known(cls: type[T], table: Table, locate: Callable[[str], KeyPath], pro
     try:
         return cls(**values)
     except BadParameter as error:
-        problems.add(locate(toml_key(error.key)), error.message)
+        item = () if error.index is None else (error.index,)
+        problems.add((*locate(toml_key(error.key)), *item), error.message)
         return None
 
 

@@ -7,6 +7,7 @@ Invariants:
 - The same parameters produce the same text on every node, so an affinity cookie identifies the same backend
   on all nodes.
 - A value from cluster.toml is always a single argument to HAProxy and cannot inject another directive.
+  The exception is `raw`, whose purpose is to add directives.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from recovery_kits.haproxy.configuration.global_section import (
 )
 from recovery_kits.haproxy.configuration.instance import ProxyInstance
 from recovery_kits.haproxy.parameters import HaproxyParameters
+from recovery_kits.haproxy.raw_lines import raw_directives
 
 __all__ = ["USER", "ProxyInstance", "render_config"]
 
@@ -50,6 +52,7 @@ def render_config(
             "# Written by Kagemusha from cluster.toml, and again at each change.",
             "global",
             *_indented(global_directives(parameters, instance, fingerprint)),
+            *_indented(raw_directives(parameters.raw, "global")),
             "defaults",
             *_indented(default_directives(pool)),
             *(
@@ -59,6 +62,7 @@ def render_config(
             ),
             f"frontend {instance.frontend}",
             *_indented(frontend_directives(parameters, rules_map, certificate_list)),
+            *_indented(raw_directives(parameters.raw, "frontend")),
             *(
                 line
                 for served in parameters.pool.with_others
@@ -78,4 +82,5 @@ def _pool_sections(pool: Pool, parameters: HaproxyParameters, instance: ProxyIns
     yield from requests.counter_section(pool)
     yield f"backend {pool.name}"
     yield from _indented(backend_directives(pool, parameters.pool.cookie_of(pool), instance.cluster))
+    yield from _indented(raw_directives(parameters.raw, "backend", f"backend {pool.name}"))
     yield from _indented(server_directives(pool.settings))

@@ -1,4 +1,8 @@
-"""Generates the `backend` section of haproxy.cfg for one pool, and the options of its servers."""
+"""Generates the `backend` section of haproxy.cfg for one pool, and the options of its servers.
+
+Invariant: only a failed connection attempt is retried, so a request that a backend may have begun is never
+sent to another one.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ from agent.config.toml.host_port import HostPort
 from recovery_kits.haproxy import requests
 from recovery_kits.haproxy.configuration.error_pages import error_page_directives, error_page_options
 from recovery_kits.haproxy.configuration.global_section import PEERS_SECTION
+from recovery_kits.haproxy.configuration.health_check import check_directives
 from recovery_kits.haproxy.limits import INITIAL_LIMIT
 from recovery_kits.haproxy.quoting import quoted
 from recovery_kits.haproxy.weights import weight_scale
@@ -21,13 +26,7 @@ _BALANCE = {
     "client": "source",
     "first-alive": "roundrobin",  # Only the first server is active; the others are marked `backup`.
 }
-_CHECKS = {
-    "ldap": "ldap-check",
-    "mysql": "mysql-check",
-    "pgsql": "pgsql-check",
-    "redis": "redis-check",
-    "smtp": "smtpchk",
-}
+_AFFINITY_TIMEOUT_MS = 30 * 60_000  # The default lifetime of an entry in a stick table.
 _MAX_ID = (1 << 20) - 1  # HAProxy's consistent hash ignores the higher bits of a server's ID.
 
 
@@ -50,11 +49,6 @@ class ServerList:
     common_options: str
 
     @property
-    def cuts_sessions(self) -> bool:
-        """Return whether HAProxy closes a server's connections when it goes down or enters maintenance."""
-        return "on-marked-down shutdown-sessions" in self.common_options
-
-    @property
     def has_dynamic_cookies(self) -> bool:
         """Return whether HAProxy identifies each server by a cookie that it derives from the address."""
         return self.settings.affinity is not None and not self.settings.is_remembered
@@ -74,22 +68,38 @@ def server_options(pool: PoolTable, *, is_first: bool) -> Iterator[str]:
     `default-server` and accepts only the keywords that section 9.3 of the management guide lists for it.
     It does not derive the options of the health check from the others, so `check-ssl` is explicit.
     """
-    yield "check inter 2s fastinter 500ms fall 3 rise 2 on-marked-down shutdown-sessions"
+    yield f"check inter {pool.check_interval_ms}ms fall {pool.check_fall} rise {pool.check_rise}"
+    # Failed connections mark a dead server down before a request runs out of retries.
+    yield f"observe layer4 error-limit {pool.check_fall} on-error mark-down"
+    if pool.cuts_sessions:
+        yield "on-marked-down shutdown-sessions"
+    if pool.http_version == "2":
+        yield "proto h2 check-proto h2" if pool.checks_by == "http" else "proto h2"
+    if pool.send_proxy is not None:
+        yield f"{'send-proxy' if pool.send_proxy == 'v1' else 'send-proxy-v2'} check-send-proxy"
     if pool.requests_at_once is not None:
         yield f"maxconn {INITIAL_LIMIT if pool.requests_at_once == 'auto' else pool.requests_at_once}"
-    if pool.tls_authority is not None:
-        yield f"ssl check-ssl verify required ca-file {quoted(pool.tls_authority)}"
-        if pool.tls_name is not None:
-            yield f"verifyhost {pool.tls_name} sni str({pool.tls_name}) check-sni {pool.tls_name}"
+    yield from _tls_options(pool)
     if pool.slow_start_ms is not None:
         yield f"slowstart {pool.slow_start_ms}ms"
     if pool.balance == "first-alive" and not is_first:
         yield "backup"
 
 
+def _tls_options(pool: PoolTable) -> Iterator[str]:
+    if pool.tls_authority is not None:
+        yield f"ssl check-ssl verify required ca-file {quoted(pool.tls_authority)}"
+        if pool.tls_name is not None:
+            yield f"verifyhost {pool.tls_name} sni str({pool.tls_name}) check-sni {pool.tls_name}"
+        if pool.http_version == "2":
+            yield "alpn h2"
+        if pool.http_version == "2" or pool.checks_by == "grpc":
+            yield "check-alpn h2"
+
+
 def list_servers(pool: PoolTable) -> ServerList:
-    """Return the server for each member of a pool."""
-    members, scale = pool.each_member(), weight_scale(pool)
+    """Return the server for each member of a pool. A DNS name has none until `member_names` resolves it."""
+    members, scale = [member for member in pool.each_member() if not member.is_named], weight_scale(pool)
     first, other = (" ".join(server_options(pool, is_first=is_first)) for is_first in (True, False))
     ids = _stable_ids(member.name for member in members) if pool.balance == "client" else {}
     servers = list[Server]()
@@ -121,13 +131,15 @@ def _stable_ids(names: Iterable[str]) -> dict[str, int]:
 
 
 def _settings(pool: PoolTable) -> Iterator[str]:
+    yield f"timeout connect {pool.connect_timeout_ms}ms"
+    yield f"retries {2 * pool.check_fall}"  # This is enough to mark two dead servers down and reach a third.
     yield f"timeout server {pool.answer_within_ms}ms"
     yield f"timeout queue {pool.queue_within_ms}ms"
     yield from error_page_directives(pool)
     yield f"balance {_BALANCE[pool.balance]}"
     if pool.balance == "client":
         yield "hash-type consistent"  # When one backend fails, the clients of the others are not remapped.
-    yield from _health_check(pool)
+    yield from check_directives(pool)
     if pool.replace_errors:
         for status, file in pool.each_error_page().items():
             yield (
@@ -139,30 +151,17 @@ def _settings(pool: PoolTable) -> Iterator[str]:
 def _affinity(pool: PoolTable, cookie: str, cookie_key: str) -> Iterator[str]:
     if pool.is_remembered:
         kind = "ipv6" if pool.affinity == "client" else "string len 128"
-        yield f"stick-table type {kind} size 200k expire 30m peers {PEERS_SECTION}"
+        expire_ms = pool.affinity_timeout_ms or _AFFINITY_TIMEOUT_MS
+        yield f"stick-table type {kind} size 200k expire {expire_ms}ms peers {PEERS_SECTION}"
         if pool.affinity == "client":
-            yield "stick on src"
+            yield f"stick on src,ipmask({pool.affinity_mask or 32},{pool.affinity_mask_ipv6 or 128})"
         else:
             yield f"stick on req.cook({cookie})"
             yield f"stick store-response res.cook({cookie})"  # Learn the session cookie that a login sets.
     elif pool.affinity is not None:
         cookie_mode = "insert indirect nocache" if pool.affinity == "active" else "prefix"
-        yield f"cookie {cookie} {cookie_mode} dynamic"
+        options = [f"attr {quoted(attribute)}" for attribute in pool.affinity_cookie_attributes]
+        if pool.affinity_timeout_ms is not None:
+            options.append(f"maxidle {pool.affinity_timeout_ms // 1_000}s")
+        yield " ".join([f"cookie {cookie} {cookie_mode} dynamic", *options])
         yield f"dynamic-cookie-key {quoted(cookie_key)}"
-
-
-def _health_check(pool: PoolTable) -> Iterator[str]:
-    if pool.checks_by != "http":
-        if pool.checks_by in _CHECKS:
-            user = "" if pool.check_user is None else f" user {pool.check_user}"
-            yield f"option {_CHECKS[pool.checks_by]}{user}"
-        return
-    yield "option httpchk"
-    body = "" if pool.check_body is None else f" body {quoted(pool.check_body)}"
-    host = "" if pool.check_host is None else f" ver HTTP/1.1 hdr Host {pool.check_host}"
-    yield f"http-check send meth {'POST' if body else 'GET'} uri {quoted(pool.check_path)}{host}{body}"
-    yield "http-check expect status 200-399"
-    if pool.check_closing is not None:
-        yield f"http-check expect error-status L7OKC ! rstring {quoted(pool.check_closing)}"
-    if pool.check_expect is not None:
-        yield f"http-check expect rstring {quoted(pool.check_expect)}"

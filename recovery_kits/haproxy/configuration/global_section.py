@@ -32,16 +32,13 @@ def global_directives(
 def default_directives(pool: PoolTable) -> Iterator[str]:
     """Yield the directives of the `defaults` section."""
     yield f"mode {pool.protocol}"
-    yield "timeout connect 1s"
-    yield "timeout check 1s"
-    yield "retries 2"
     yield "option redispatch 1"
     yield "load-server-state-from-file global"
     if pool.protocol == "http":
         yield "timeout http-request 10s"
+        yield f"timeout http-keep-alive {pool.keep_alive_timeout_ms}ms"
         # Otherwise a reload closes idle keep-alive connections just as their clients reuse them.
         yield "option idle-close-on-response"
-        yield "retry-on conn-failure empty-response"
 
 
 def peer_directives(parameters: HaproxyParameters, instance: ProxyInstance, *, tls: bool) -> Iterator[str]:

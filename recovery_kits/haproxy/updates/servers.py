@@ -17,9 +17,8 @@ import re
 import shlex
 import time
 from collections.abc import Iterator, Mapping
-from ipaddress import ip_address
 
-from recovery_kits.haproxy.configuration.backend import Server, ServerList
+from recovery_kits.haproxy.configuration.backend import ServerList
 from recovery_kits.haproxy.members import leave_maintenance
 from recovery_kits.haproxy.proxy import Proxy
 from recovery_kits.haproxy.updates import ReloadRequiredError
@@ -87,7 +86,9 @@ class ServerUpdater:
             if is_overdue:  # HAProxy refuses the deletion until the connections are gone.
                 is_idle = await self._is_idle(state)
                 commands.append(f"del server {target}" if is_idle else f"shutdown sessions server {target}")
-        elif is_overdue or not pool.cuts_sessions or (state.is_hidden and await self._is_idle(state)):
+        elif (
+            is_overdue or not pool.settings.cuts_sessions or (state.is_hidden and await self._is_idle(state))
+        ):
             commands.append(f"set server {target} state maint")  # This also moves clients with affinity.
         await self._proxy.execute_all(commands)
 
@@ -110,17 +111,9 @@ def _add_commands(name: str, pool: ServerList, running: _Running) -> Iterator[st
         if [*remaining, *(server.name for server in missing)] != wanted:
             raise ReloadRequiredError(f"the order of the backends of {name} has changed")
     for server in missing:
-        _require_address(server)
         target = f"{name}/{server.name}"
         options = _as_cli_arguments(server.options)
         yield f"add server {target} {server.at} weight {server.weight} {options};set server {target} weight 0"
-
-
-def _require_address(server: Server) -> None:
-    try:
-        ip_address(server.at.host)
-    except ValueError as error:
-        raise ReloadRequiredError(f"`add server` does not resolve the name {server.at.host}") from error
 
 
 def _enable_commands(name: str, pool: ServerList, running: _Running, *, is_changed: bool) -> Iterator[str]:

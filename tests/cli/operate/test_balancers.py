@@ -41,9 +41,9 @@ shop  1 up (2 to 3)  supervised, load 61%, coordinated by db-01
 
 CLASSES_OUTPUT = """\
 shop  served by db-01
-  CLASS   IMPORTANCE  GOAL     REQUESTS  REFUSED  ON TIME, LAST 5 MIN
-  orders  1           1250 ms  100       0        99 %
-  (none)  -           -        900       300      -
+  CLASS   IMPORTANCE  GOAL     REQUESTS  REFUSED  WAIT   SERVICE  ON TIME, LAST 5 MIN
+  orders  1           1250 ms  100       0        12 ms  140 ms   99 %
+  (none)  -           -        900       300      -      -        -
 """
 
 

@@ -60,3 +60,10 @@ def test_goal_percentile_decides_whether_class_is_late(percentile: int, is_late:
     pool, fared = replace(SHOP, classes=(orders,)), ClassTracker()
     fared.update(pool, {}, 0)
     assert fared.update(pool, {"orders": RequestCounts(100, 0, 90)}, 300)[0].is_late is is_late
+
+
+def test_mean_wait_and_service_time_survive_wraparound_of_their_sums() -> None:
+    tracker = ClassTracker()
+    first, _ = tracker.update(SHOP, {"orders": RequestCounts(10, 0, 10, 10, 2**32 - 100, 500)}, 0)
+    second, _ = tracker.update(SHOP, {"orders": RequestCounts(20, 0, 20, 20, 200, 900)}, 10)
+    assert (first.wait_ms, first.service_ms, second.wait_ms, second.service_ms) == (None, None, 30, 40)

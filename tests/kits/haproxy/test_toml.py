@@ -200,6 +200,11 @@ def test_classes_without_a_queue_are_noted() -> None:
         ('requests_at_once = "auto"\nprotocol = "tcp"', 'requires protocol = "http"'),
         ('drained = ["10.0.3.22:8080 23:00-06:00"]', "must start with a backend that is listed in members"),
         ('drained = ["10.0.3.21:8080 at night"]', 'expected a time window such as "22:00-06:00"'),
+        ('check = "grpc"', 'requires http_version = "2"'),
+        ('affinity_timeout = "1h"', 'affinity_timeout: this setting requires affinity = "active"'),
+        ("affinity_mask = 24", 'requires affinity = "client"'),
+        ('affinity = "active"\naffinity_cookie_attributes = ["SameSite=None"]', 'requires "Secure"'),
+        ('affinity = "active"\naffinity_cookie_attributes = ["Secure; x"]', "a cookie attribute"),
         ("requests_at_once = 0", "must be at least 1"),
         ('requests_at_once = "many"', '"auto" or an integer of at least 1'),
         ('protocol = "tcp"\nerror_pages = ["5xx /x"]', 'requires protocol = "http"'),
@@ -265,3 +270,42 @@ def test_filesystem_of_pool_instance_is_not_application() -> None:
 def test_is_placed_is_true_only_for_managed_pool() -> None:
     for text, is_placed in ((WEB, False), (WEB_WITH_MANAGED_POOL, True)):
         assert read(text).resources[Tag("lb-web")].parameters[NodeId("db-01")].pool.is_placed is is_placed
+
+
+def test_check_and_timeout_settings_are_rendered() -> None:
+    written = lines(
+        check_interval_ms=500, check_timeout_ms=900, check_fall=5, check_rise=1, connect_timeout_ms=700,
+        keep_alive_timeout_ms=75_000,
+    )  # fmt: skip
+    assert {"timeout check 900ms", "timeout connect 700ms", "timeout http-keep-alive 75000ms"} <= set(written)
+    assert "check inter 500ms fall 5 rise 1 " in written[-1]
+
+
+def test_only_tcp_pools_cut_sessions_by_default() -> None:
+    assert "shutdown-sessions" not in lines()[-1]
+    assert "shutdown-sessions" in lines(protocol="tcp")[-1]
+    assert "shutdown-sessions" not in lines(protocol="tcp", cut_sessions=False)[-1]
+
+
+@pytest.mark.parametrize(
+    ("entry", "wrong"),
+    [
+        ("maxconn 5", 'must be "global:"'),
+        ("global: 'listen' other", 'must be "global:"'),
+        ("backend: listen other", "would start a new section"),
+        ("frontend: bind :81", "Use listen instead"),
+        ("backend shop-2: retries 1", "does not serve"),
+    ],
+)
+def test_forbidden_raw_line_is_rejected_with_its_line(entry: str, wrong: str) -> None:
+    text = WEB.replace('pool = "shop"', f'pool = "shop"\nraw = [\n"global: maxconn 9",\n"{entry}",\n]')
+    with pytest.raises(ConfigError) as refused:
+        read(text)
+    (problem,) = refused.value.problems
+    assert entry in text.splitlines()[problem.line - 1]
+    assert wrong in problem.message
+
+
+def test_dns_name_and_grpc_check_count_as_new_syntax() -> None:
+    text = WEB.replace('["10.0.3.21:8080"]', '["app.example.com:8080"]\nprotocol = "tcp"\ncheck = "grpc"')
+    assert set(read(text).new_syntax) == {"a DNS name in pool.shop.members", 'check = "grpc"'}
