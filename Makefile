@@ -51,7 +51,7 @@ else
 	$(call suite,quick,nice -n 15 $(PYTHON) -m mypy)
 endif
 
-test-slow: setup-test+slow ## Test the packages, the console in a browser, real servers and more clusters
+test-slow: setup-test+slow ## Test the packages, the console in a browser, real servers, AWS faults and more clusters
 	$(call suite,slow,true)
 
 # Run the suite $(1). Its CPU-bound tests and the command $(2) run in the background while the other tests, which

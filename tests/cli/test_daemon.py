@@ -124,6 +124,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
+@pytest.mark.slow
 def test_agent_exits_promptly_when_kit_ignores_cancellation(cluster: Loopback) -> None:
     agent = cluster.start("a", program=(sys.executable, "-c", IGNORES_CANCELLATION))
     wait_until(lambda: "ownership-taken" in agent.log.read_text())

@@ -29,6 +29,8 @@ from tests.kits.mirror.server.helpers import client, known_processes, wait_for_p
 from tests.released.checkout import RELEASED, ROOT, checkout, release_environment
 from tests.support.capabilities import program, require
 
+pytestmark = pytest.mark.slow
+
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")
 released = pytest.mark.parametrize("commit", RELEASED)
 # The programs below use the releases' names. `agent._moved` resolves top-level names for the current code,

@@ -206,6 +206,7 @@ def open_files() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
+@pytest.mark.slow
 @on_loop
 async def test_long_run_leaks_no_memory_tasks_or_file_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -12,6 +12,7 @@ from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource
 RESOURCES = "".join(resource_toml("app", f"part-{number}") for number in range(20))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "arbiter", "fault", "remedy"),
     [

@@ -114,6 +114,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_acknowledged_save_survives_sigkill(tmp_path: Path) -> None:
     for round_ in range(5):
         with subprocess.Popen(

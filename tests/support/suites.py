@@ -1,11 +1,12 @@
 """Assigns the tests to the suites that the Makefile selects with `pytest -m`.
 
-A test that has no suite marker, neither its own nor its module's, gets the default of its directory.
+A test that has no suite marker, neither its own nor its module's, gets the default of its path.
 """
 
 from __future__ import annotations
 
 import os
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,11 @@ SUITES = ("quick", "slow", "lab", "long")
 _SLOW = (
     *("cluster/", "machines/", "packaging/", "setup/", "systemd/"),
     *("kits/container/", "kits/databases/", "kits/haproxy/"),
+    # These run every combination of an action and a fault, or many random histories.
+    *("aws_faults/", "simulation/", "doctor/test_iam_enforcement.py", "console/test_request_fuzzing.py"),
+    *("kits/mirror/relay/test_admission.py", "kits/mirror/test_three_legs.py"),
 )
+_FAULT_MATRIX = "kits/*/test_faults.py"
 _LAB = ("lab/", "terraform/")
 _CPU_BOUND = ("core/", "scenarios/", "simulation/")
 
@@ -25,7 +30,13 @@ def assign(items: list[pytest.Item]) -> None:
     for item in items:
         path = os.path.relpath(item.path, TESTS)
         if not any(marker.name in SUITES for marker in item.iter_markers()):
-            item.add_marker("lab" if path.startswith(_LAB) else "slow" if path.startswith(_SLOW) else "quick")
+            item.add_marker(_default_suite(path))
         if path.startswith(_CPU_BOUND):
             item.add_marker("cpu_bound")
     items.sort(key=lambda item: item.get_closest_marker("start_first") is None)
+
+
+def _default_suite(path: str) -> str:
+    if path.startswith(_LAB):
+        return "lab"
+    return "slow" if path.startswith(_SLOW) or fnmatch(path, _FAULT_MATRIX) else "quick"

@@ -283,6 +283,7 @@ def test_interrupted_check_restores_lab(lab: LabEndpoint, operation: str, number
     assert (report(lab)["passed"], report(lab)["restored"]) == (False, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", [STOP, ATTACH])
 def test_next_run_restores_lab_after_kill(lab: LabEndpoint, operation: str) -> None:
     lab.after_change = once_after(operation, lambda: process.kill())  # noqa: PLW0108 (defined below)

@@ -94,6 +94,7 @@ def test_bundle_contains_diagnostics_and_no_secrets(
         assert secret not in everything
 
 
+@pytest.mark.slow
 def test_bundle_without_agent_lists_missing_parts(
     kage: Kage, node: Path, capsys: pytest.CaptureFixture[str], socket_path: Path
 ) -> None:

@@ -155,6 +155,7 @@ def test_proposal_notice_explains_how_to_respond(tmp_path: Path, monkeypatch: py
     farm.run(story)
 
 
+@pytest.mark.slow
 def test_unanswered_proposal_expires_and_is_repeated_after_same_delay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
