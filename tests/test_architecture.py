@@ -72,6 +72,7 @@ ALLOWED = {
         "agent.system.syscalls",
         "agent.decoding",
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),
+        "agent.pools.drain",
         "agent.config.errors",
         "agent.config.toml.host_port",
     ),
@@ -81,7 +82,7 @@ AGENT, COMPOSITION_ROOT = "agent.runtime.agent", "agent.daemon"
 PURE = (
     "agent.core",
     "agent.plan",
-    *(f"agent.pools.{name}" for name in ("model", "state", "planner", "rolling")),
+    *(f"agent.pools.{name}" for name in ("model", "state", "planner", "rolling", "drain")),
 )
 # fmt: off
 IMPURE = frozenset({

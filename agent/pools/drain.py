@@ -19,6 +19,8 @@ SESSION_TIMEOUT_S = 300.0  # The default limit of the stage `SESSIONS`.
 REQUEST_TIMEOUT_S = 60.0  # The default limit of the stage `REQUESTS`.
 # A load balancer cannot see a session end. The sessions count as ended after this long without a request.
 SESSION_IDLE_S = 600.0
+# The control commands with which an agent reads and merges a load balancer's drains and rule switches.
+EXPORT, MERGE = "export-overrides", "merge-overrides"
 
 
 class Stage(Enum):

@@ -6,9 +6,6 @@ import msgspec
 
 from agent.pools.state import PoolMaintenance
 
-# The control commands with which an agent reads and merges a load balancer's drains and rule switches.
-EXPORT, MERGE = "export-overrides", "merge-overrides"
-
 
 class InstanceView(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a pool's instance on one of the nodes that may run it."""

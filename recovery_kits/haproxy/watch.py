@@ -225,7 +225,7 @@ class PoolMonitor:
     def _may_divert(self, backend: BackendStats, stage: Stage) -> bool:
         """Return whether to divert a backend's sessions now, by putting it in HAProxy's maintenance state.
 
-        In a pool that cuts the connections of a failed backend, that state cuts them too, so it must wait.
+        With `cut_sessions`, that state closes the backend's connections, so it waits until there are none.
         """
         settings = self._pool.settings
         would_cut = settings.cuts_sessions and backend.under_way > 0

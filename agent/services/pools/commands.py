@@ -115,13 +115,18 @@ def maintenance_after(order: Order, current: PoolMaintenance | None, at_ms: int)
 def _maintain(spec: PoolSpec, state: PoolState, order: Order, at_ms: int) -> _CommandResult:
     maintenance = maintenance_after(order, state.maintenance, at_ms)
     if maintenance is None:
-        id_ = "pool-maintenance-ended" if state.maintenance else "pool-maintenance-absent"
-        return replace(state, maintenance=None), message(id_, pool=spec.name)
+        text = message(
+            "pool-maintenance-ended" if state.maintenance else "pool-maintenance-absent", pool=spec.name
+        )
+        return replace(state, maintenance=None), text
     if state.is_rolling:
         return None, message("roll-in-progress", pool=spec.name)
-    id_ = "pool-maintenance-stops" if maintenance.stops else "pool-maintenance-begun"
-    duration = format_duration(maintenance.until_ms - at_ms)
-    return replace(state, maintenance=maintenance), message(id_, pool=spec.name, duration=duration)
+    text = message(
+        "pool-maintenance-stops" if maintenance.stops else "pool-maintenance-begun",
+        pool=spec.name,
+        duration=format_duration(maintenance.until_ms - at_ms),
+    )
+    return replace(state, maintenance=maintenance), text
 
 
 def _start_roll(spec: PoolSpec, state: PoolState, order: Order, at_ms: int) -> _CommandResult:

@@ -20,7 +20,7 @@ import msgspec
 from agent.comm.rpc import Method, json_of
 from agent.config.load import digest_of
 from agent.core.ids import Tag
-from agent.pools.reports import EXPORT, MERGE
+from agent.pools.drain import EXPORT, MERGE
 from agent.runtime.context import ServiceContext
 from recovery_kits.contract import Kit, KitError
 
