@@ -23,7 +23,16 @@ NEW_KITS: Mapping[str, int] = {
 NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "cluster": {"forced": 3},
     "hierarchy.*": {"unverified_paths": 3, "waits_for": 3, "avoid": 3},
-    "kit haproxy": {"raw": 3, "reload_grace": 3},
+    "kit haproxy": {
+        "raw": 3,
+        "reload_grace": 3,
+        "access_log": 3,
+        "access_log_to": 3,
+        "http2": 3,
+        "proxy_protocol_from": 3,
+        "redirect_to_https": 3,
+        "trusted_proxies": 3,
+    },
     "pool.*": {
         "vpcs": 3,
         "approval_timeout": 3,
@@ -45,8 +54,10 @@ NEW_KEYS: Mapping[str, Mapping[str, int]] = {
         "keep_alive_timeout": 3,
         "send_proxy": 3,
     },
+    "rule.*": {"balancers": 3, "cookies": 3},
     "resource": {"health-check": 3},
 }
+_WILDCARD_HOSTS = 3  # `*.example.com` in the `hosts` of a rule.
 # The kinds that the `notices` key of a destination can name.
 NEW_NOTICE_KINDS: Mapping[str, int] = {
     "certificate-expiring": 3,
@@ -77,6 +88,8 @@ def find_additions(document: dict[str, Any]) -> dict[str, int]:
             found['check = "grpc"'] = 3
         if any(map(is_named_member, pool.get("members", ()))):
             found[f"a DNS name in {show_key((*where, 'members'))}"] = 3
+    for _, rule in find_tables(document, "rule.*"):
+        found |= {f'hosts = ["{host}"]': _WILDCARD_HOSTS for host in rule.get("hosts", ()) if "*" in host}
     for _, destination in find_tables(document, "notify.*"):
         kinds = destination.get("notices", ())
         found |= {f'notices = ["{kind}"]': since for kind, since in NEW_NOTICE_KINDS.items() if kind in kinds}

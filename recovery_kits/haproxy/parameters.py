@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from ipaddress import ip_address
+from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.config.schema.balancer_pools import Line, Pool
-from agent.config.toml.host_port import HostPort
+from agent.config.toml.host_port import HostPort, parse_host_port
 from recovery_kits.haproxy.raw_lines import check_raw_lines
 
 OLD_WORKER_TIMEOUT_S = 3_600  # The default of `reload_grace`.
@@ -40,6 +40,52 @@ class HaproxyParameters:
             "this is set, every port except 80 uses TLS. A renewed certificate is loaded within seconds."
         ),
     ] = None
+    http2: Annotated[
+        bool,
+        Meta(
+            description="Whether clients of an HTTP pool may use HTTP/2, which gRPC requires. It is "
+            "negotiated on TLS ports, and accepted with prior knowledge (h2c) on the others."
+        ),
+    ] = True
+    redirect_to_https: Annotated[
+        bool,
+        Meta(
+            description="Whether plain HTTP requests are redirected to HTTPS with status 308. The host, path "
+            "and query are kept."
+        ),
+    ] = False
+    trusted_proxies: Annotated[
+        tuple[IPv4Network | IPv6Network, ...],
+        Meta(
+            description="The networks of HTTP proxies in front of the load balancer, such as a CDN. Their "
+            "`X-Forwarded-For` header identifies the client. Forwarding headers from other sources are "
+            "removed."
+        ),
+    ] = ()
+    proxy_protocol_from: Annotated[
+        tuple[IPv4Network | IPv6Network, ...],
+        Meta(
+            description="The networks whose connections must begin with a PROXY protocol header, version 1 "
+            "or 2, which identifies the client. Other sources connect without one."
+        ),
+    ] = ()
+    access_log: Annotated[
+        Literal["all", "errors", "off"],
+        Meta(
+            description="The requests that are logged. `errors` selects those that failed, were retried or "
+            "received a 5xx status."
+        ),
+    ] = "all"
+    access_log_to: Annotated[
+        str,
+        Meta(
+            title="the path of a syslog socket, or an IP address and UDP port,",
+            description="The syslog socket or UDP syslog server that receives the access log. The default "
+            "is the systemd journal.",
+            pattern=r"^(/[A-Za-z0-9_./-]{1,96}|[0-9.]+:[0-9]+|\[[0-9A-Fa-f:]+\]:[0-9]+)\Z",
+            examples=["10.0.0.9:514"],
+        ),
+    ] = "/dev/log"
     reload_grace_ms: Annotated[
         int,
         Meta(
@@ -95,3 +141,20 @@ class HaproxyParameters:
                 ) from error
         if len(set(self.listen)) < len(self.listen):
             raise BadParameter("listen", "the same address and port is listed twice. Remove the duplicate.")
+        self._check_client_settings()
+
+    def _check_client_settings(self) -> None:
+        for key in ("redirect_to_https", "trusted_proxies"):
+            if getattr(self, key) and self.pool.settings.protocol != "http":
+                raise BadParameter(key, 'this setting requires a pool with protocol = "http"')
+        if self.redirect_to_https and self.certificates is None and not self.trusted_proxies:
+            raise BadParameter(
+                "redirect_to_https",
+                "every request would be redirected, because the load balancer does not serve HTTPS. Set "
+                "certificates, or set trusted_proxies if a proxy terminates TLS.",
+            )
+        if not self.access_log_to.startswith("/"):
+            try:
+                parse_host_port(self.access_log_to)
+            except ValueError as error:
+                raise BadParameter("access_log_to", str(error)) from error

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from agent.config.schema.balancer_pools import Pool
-from recovery_kits.haproxy.quoting import quoted
+from recovery_kits.haproxy.matching import path_condition
 
 UNCLASSIFIED = "-"  # The class of requests that match no class. No configured class can have this name.
 _LOWEST_PRIORITY = 8  # The priority of requests that match no class.
@@ -36,11 +36,6 @@ def admission_directives(pool: Pool) -> Iterator[str]:
         yield from _classify(pool)
     if pool.settings.requests_at_once is not None and pool.settings.protocol == "http":
         yield from _queue(pool)
-
-
-def path_condition(pattern: str) -> str:
-    """Return the ACL test for a path pattern, which is a prefix if it ends in `*`."""
-    return f"path -m beg {quoted(pattern[:-1])}" if pattern.endswith("*") else f"path {quoted(pattern)}"
 
 
 def _classify(pool: Pool) -> Iterator[str]:

@@ -243,7 +243,7 @@ def _closing_rules(config: Config) -> list[str]:
 
 
 def _rejects_everything(rule: RuleTable) -> bool:
-    conditions = (rule.paths and "/*" not in rule.paths, rule.hosts, rule.methods, rule.clients)
+    conditions = (rule.paths and "/*" not in rule.paths, rule.hosts, rule.cookies, rule.methods, rule.clients)
     return not any(conditions) and rule.busy_above is None and rule.answer.startswith(("sorry", "status"))
 
 

@@ -27,6 +27,7 @@ def read_pools(document: Table, problems: Problems, managed: Collection[str] = (
     """
     tables = subtables(document, "pool", "NAME", where=(), problems=problems)
     rules = tuple(filter(None, read_rules(document, problems).values()))
+    _check_balancers(rules, document, problems)
     classes = tuple(filter(None, read_classes(document, problems).values()))
 
     def pool(name: str, table: Table) -> Pool | str | None:
@@ -46,6 +47,35 @@ def read_pools(document: Table, problems: Problems, managed: Collection[str] = (
     pools = {name: pool(name, pool_table) for name, pool_table in tables.items()}
     targets = {target.name: target for rule in rules if (target := _target(rule, pools, problems))}
     return {name: _with_others(parsed, targets) for name, parsed in pools.items()}
+
+
+def _check_balancers(rules: Collection[Rule], document: Table, problems: Problems) -> None:
+    """Report each tag in a rule's `balancers` that is not a resource with a pool."""
+    tags = [
+        tag
+        for hierarchy in _named(document, "hierarchy").values()
+        for tag, resource in _named(hierarchy, "resource").items()
+        if any("pool" in table for table in (resource, *_named(resource, "node").values()))
+    ]
+    for rule in rules:
+        for tag in rule.settings.balancers:
+            if tag not in tags:
+                hint = did_you_mean(tag, tags) or '; use the tag of a resource with kit = "haproxy"'
+                problems.add(("rule", rule.name, "balancers"), f"unknown load balancer {show(tag)}{hint}")
+
+
+def _named(table: Table, key: str) -> Mapping[str, Table]:
+    """Return the tables [KEY.NAME] by name. Malformed ones are omitted, because their reader reports them."""
+    return subtables(table, key, "NAME", where=(), problems=Problems({}))
+
+
+def _for_balancer(pool: Pool | None, tag: str) -> Pool | None:
+    """Return `pool` with only the rules that the load balancer `tag` uses, and the pools that they select."""
+    if pool is None:
+        return None
+    rules = tuple(rule for rule in pool.rules if tag in (rule.settings.balancers or (tag,)))
+    selected = {rule.settings.pool for rule in rules}
+    return replace(pool, rules=rules, others=tuple(other for other in pool.others if other.name in selected))
 
 
 def _target(rule: Rule, pools: Pools, problems: Problems) -> Pool | None:
@@ -78,17 +108,20 @@ def resolve_pool_references(
     parameters: Mapping[str, Parameter],
     where: KeyPath,
     *,
+    tag: str = "",
     pools: Pools,
     problems: Problems,
 ) -> Table:
     """Return a copy of a resource's table in which each pool name is replaced by its `Pool`.
 
-    A reference to an unknown or invalid pool becomes None.
+    `tag` is the resource's tag, which selects the rules. A reference to an unknown or invalid pool becomes None.
     """
     keys = [
         key for key, parameter in parameters.items() if key in table and inner_table(parameter.hint) is Pool
     ]
-    resolved = {key: _find_pool(table[key], (*where, key), pools, problems) for key in keys}
+    resolved = {
+        key: _for_balancer(_find_pool(table[key], (*where, key), pools, problems), tag) for key in keys
+    }
     for pool in filter(None, resolved.values()):
         _check_cookies(pool, problems)
     return {**table, **resolved}

@@ -177,12 +177,13 @@ def read_resource(
                 {key: value for key, value in override.items() if key != health_check.KEY},
                 kit_keys,
                 (*where, "node", node),
+                tag=tag,
                 pools=pools,
                 problems=problems,
             )
             for node, override in node_tables.items()
         }
-        table = resolve_pool_references(table, kit_keys, where, pools=pools, problems=problems)
+        table = resolve_pool_references(table, kit_keys, where, tag=tag, pools=pools, problems=problems)
         parameters = read_for_nodes(
             kit.Parameters, table, overrides, where=where, nodes=nodes, problems=problems, common=_COMMON_KEYS
         )

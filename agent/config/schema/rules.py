@@ -12,6 +12,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
+from agent.config.tables import Name
 from agent.config.toml.reader import Table, read_named
 from agent.config.toml.time_window import parse_hours
 from agent.config.toml.values import Problems
@@ -20,6 +21,22 @@ _RESPONSE = re.compile(r"sorry|status [45][0-9]{2}|redirect https?://[!-~]+|pool
 RequestPath = Annotated[str, Meta(title="a URL path", pattern=r"^/[!-)+-~]*\*?\Z", examples=["/admin/*"])]
 HostName = Annotated[
     str, Meta(title="a host name", pattern=r"^[A-Za-z0-9.-]+\Z", examples=["shop.example.com"])
+]
+_HostPattern = Annotated[
+    str,
+    Meta(
+        title="a host name",
+        pattern=r"^(\*\.(?=[A-Za-z0-9]))?[A-Za-z0-9.-]+\Z",
+        examples=["shop.example.com", "*.example.com"],
+    ),
+]
+_Cookie = Annotated[
+    str,
+    Meta(
+        title="a cookie name with an optional value,",
+        pattern=r"^[A-Za-z0-9_.-]+(=[!#-+\--:<-\[\]-~]+)?\Z",
+        examples=["channel=beta"],
+    ),
 ]
 _Method = Annotated[str, Meta(title="an HTTP method", pattern=r"^[A-Z]+\Z", examples=["POST"])]
 
@@ -41,11 +58,19 @@ class RuleTable:
         tuple[RequestPath, ...],
         Meta(
             description="Match only requests for one of these paths. A path that ends with `*` matches as a "
-            "prefix."
+            "prefix. The request's path is normalized first."
         ),
     ] = ()
     hosts: Annotated[
-        tuple[HostName, ...], Meta(description="Match only requests for one of these host names.")
+        tuple[_HostPattern, ...],
+        Meta(
+            description="Match only requests for one of these host names. `*.example.com` matches all subdomains "
+            "of example.com, at any depth."
+        ),
+    ] = ()
+    cookies: Annotated[
+        tuple[_Cookie, ...],
+        Meta(description="Match only requests with one of these cookies, given as `NAME` or `NAME=VALUE`."),
     ] = ()
     methods: Annotated[
         tuple[_Method, ...], Meta(description="Match only requests that use one of these HTTP methods.")
@@ -69,6 +94,10 @@ class RuleTable:
             examples=["22:00-06:00", "22:00-06:00 Asia/Tokyo"],
         ),
     ] = None
+    balancers: Annotated[
+        tuple[Name, ...],
+        Meta(description="The tags of the load balancers that use the rule. By default, all of them use it."),
+    ] = ()
     on: Annotated[
         bool, Meta(description="Whether the rule is enabled. `kage rule` can override this at run time.")
     ] = True

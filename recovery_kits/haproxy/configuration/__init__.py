@@ -61,7 +61,7 @@ def render_config(
                 else []
             ),
             f"frontend {instance.frontend}",
-            *_indented(frontend_directives(parameters, rules_map, certificate_list)),
+            *_indented(frontend_directives(parameters, instance.frontend, rules_map, certificate_list)),
             *_indented(raw_directives(parameters.raw, "frontend")),
             *(
                 line

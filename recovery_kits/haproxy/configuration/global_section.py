@@ -26,6 +26,8 @@ def global_directives(
     yield f"group {USER}"
     yield f"hard-stop-after {parameters.reload_grace_ms}ms"
     yield f"mworker-max-reloads {MAX_OLD_WORKERS}"
+    # Browsers then open WebSockets over HTTP/1.1, which every backend and every browser version supports.
+    yield "h2-workaround-bogus-websocket-clients"
     yield "max-spread-checks 500ms"  # The longest delay until the first health check of a server.
 
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 from agent.config.schema.balancer_pools import Pool
 from agent.config.schema.rules import Rule
+from recovery_kits.haproxy.configuration.forwarding import source_conditions
+from recovery_kits.haproxy.matching import host_condition, path_condition, path_conditions
 from recovery_kits.haproxy.quoting import quoted
-from recovery_kits.haproxy.requests import SORRY, path_condition
-
-_NETWORKS_PER_LINE = 50  # HAProxy accepts 64 words in a line.
+from recovery_kits.haproxy.requests import SORRY
 
 
 def routing_directives(pool: Pool, rules_map: Path) -> Iterator[str]:
@@ -26,20 +26,30 @@ def routing_directives(pool: Pool, rules_map: Path) -> Iterator[str]:
             unless_routed = " !{ var(txn.pool) -m found }"
 
 
-def _source_conditions(networks: Sequence[object]) -> Iterator[str]:
-    """Yield ACL tests for client networks. HAProxy looks up the networks of one test in a single tree."""
-    for start in range(0, len(networks), _NETWORKS_PER_LINE):
-        yield f"src {' '.join(map(str, networks[start : start + _NETWORKS_PER_LINE]))}"
+def _path_tests(rule: Rule) -> Iterator[str]:
+    """Yield the ACL tests for a rule's paths.
+
+    A rule that keeps requests from the backends matches every interpretation of an ambiguous path. A rule
+    that selects a pool exempts the request from the later rules, so it matches only the normalized path.
+    """
+    for path in rule.settings.paths:
+        yield from [path_condition(path)] if rule.settings.pool else path_conditions(path)
+
+
+def _cookie_condition(cookie: str) -> str:
+    name, _, value = cookie.partition("=")
+    return f"req.cook({name}) -m str -- {quoted(value)}" if value else f"req.cook({name}) -m found"
 
 
 def _rule(rule: Rule, pool: Pool, rules_map: Path) -> Iterator[str]:
     """Yield the ACLs for a rule's conditions, followed by the `http-request` directive for its response."""
     settings = rule.settings
     conditions = {
-        "paths": [path_condition(path) for path in settings.paths],
-        "hosts": [f"req.hdr(host),host_only -i {host}" for host in settings.hosts],
+        "paths": list(_path_tests(rule)),
+        "hosts": [host_condition(host) for host in settings.hosts],
         "methods": [f"method {method}" for method in settings.methods],
-        "clients": list(_source_conditions(settings.clients)),
+        "cookies": [_cookie_condition(cookie) for cookie in settings.cookies],
+        "clients": list(source_conditions(settings.clients)),
         "busy": [] if settings.busy_above is None else [f"be_conn({pool.name}) gt {settings.busy_above}"],
     }
     for key, tests in conditions.items():

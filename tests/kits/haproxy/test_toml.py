@@ -101,8 +101,10 @@ def test_configured_value_is_quoted_as_one_haproxy_argument() -> None:
 
 def test_every_port_except_80_uses_tls() -> None:
     assert "bind 10.1.0.20:80 transparent" in lines()
-    assert "bind 10.1.0.20:443 transparent ssl crt-list '/run/crt-list'" in lines(port=443)
-    assert "bind [fd00::1]:443 transparent v6only ssl crt-list '/run/crt-list'" in lines("fd00::1", 443)
+    assert "bind 10.1.0.20:443 transparent ssl crt-list '/run/crt-list' alpn h2,http/1.1" in lines(port=443)
+    assert "bind [fd00::1]:443 transparent v6only ssl crt-list '/run/crt-list' alpn h2,http/1.1" in lines(
+        "fd00::1", 443
+    )
 
 
 def test_first_alive_marks_later_backends_as_backup() -> None:
@@ -139,9 +141,12 @@ answer = "status 403"
     written = render_config(parameters, ProxyInstance(Path("/run"), "lb-web"), fingerprint="1").splitlines()
     on = "{ str(closed),map(/run/rules,off) on } closed:paths closed:hosts closed:clients"
     assert [line.strip() for line in written if "closed" in line or "no-posts" in line] == [
-        "acl closed:paths path -m beg '/admin/'",
-        "acl closed:paths path '/login'",
-        "acl closed:hosts req.hdr(host),host_only -i shop.example.com",
+        *(
+            f"acl closed:paths var(txn.{variable}) {test}"
+            for test in ("-m beg '/admin/'", "-m str '/login'")
+            for variable in ("path", "path_servlet", "path_whatwg", "path_wsgi")
+        ),
+        "acl closed:hosts req.hdr(host),field(1,:),rtrim(.) -i -m str -- shop.example.com",
         "acl closed:clients src 10.0.0.0/8",
         f"http-request redirect location 'https://example.com/100%%' if {on}",
         "acl no-posts:methods method POST",

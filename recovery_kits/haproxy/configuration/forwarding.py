@@ -1,0 +1,54 @@
+"""Generates the frontend directives that determine a request's real client and pass it to the backends.
+
+Invariants:
+- A forwarding header reaches a backend only if HAProxy or a trusted proxy has set or forwarded it.
+- After these directives, HAProxy's `src` is the real client, so rules, affinity and the log all use it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from recovery_kits.haproxy.parameters import HaproxyParameters
+
+MAX_PROXY_HOPS = 5  # The number of X-Forwarded-For entries that are examined, from the right.
+_NETWORKS_PER_LINE = 50  # HAProxy accepts 64 words in a line.
+# CGI and WSGI do not distinguish `_` from `-` in a header name.
+_FORWARDING_HEADERS = "'^(x[-_]forwarded[-_]|x[-_]real[-_]ip$|forwarded$)'"
+
+
+def source_conditions(networks: Sequence[object]) -> Iterator[str]:
+    """Yield ACL tests for client networks. HAProxy looks up the networks of one test in a single tree."""
+    for start in range(0, len(networks), _NETWORKS_PER_LINE):
+        yield f"src {' '.join(map(str, networks[start : start + _NETWORKS_PER_LINE]))}"
+
+
+def proxy_protocol_directives(parameters: HaproxyParameters) -> Iterator[str]:
+    """Yield the directives that require a PROXY protocol header from the configured sources only."""
+    if parameters.proxy_protocol_from:
+        yield from (f"acl sends_proxy {test}" for test in source_conditions(parameters.proxy_protocol_from))
+        yield "tcp-request connection expect-proxy layer4 if sends_proxy"
+
+
+def forwarding_directives(parameters: HaproxyParameters) -> Iterator[str]:
+    """Yield the directives that drop untrusted forwarding headers, find the client and set the headers."""
+    delete = f"http-request del-header {_FORWARDING_HEADERS} -m reg"
+    if parameters.trusted_proxies:
+        yield from (f"acl trusted_proxy {test}" for test in source_conditions(parameters.trusted_proxies))
+        yield f"{delete} unless trusted_proxy"
+        yield "http-request set-var(txn.peer) src"
+        # Each step moves one entry to the left, as long as the current address is a trusted proxy.
+        conditions = "trusted_proxy"
+        for hop in range(1, MAX_PROXY_HOPS + 1):
+            entry = f"req.hdr_ip(x-forwarded-for,-{hop})"
+            conditions += f" {{ {entry} -m found }}"  # Never skip an entry that is not an address.
+            yield f"http-request set-src {entry} if {conditions}"
+        yield "http-request add-header X-Forwarded-For %[var(txn.peer)]"
+    else:
+        yield delete
+        yield "http-request add-header X-Forwarded-For %[src]"
+    yield "http-request set-header X-Real-IP %[src]"
+    yield (
+        "http-request add-header X-Forwarded-Proto %[ssl_fc,iif(https,http)] "
+        "unless { req.hdr(x-forwarded-proto) -m found }"
+    )
