@@ -34,6 +34,7 @@ from recovery_kits.contract import (
 from recovery_kits.haproxy import scale_in
 from recovery_kits.haproxy.configuration import ProxyInstance, render_config
 from recovery_kits.haproxy.configuration.health_check import check_findings
+from recovery_kits.haproxy.configuration.unmatchable import unmatchable_notes
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.proxy import PROGRAM, Proxy
 from recovery_kits.haproxy.raw_lines import rejected_entry
@@ -90,8 +91,8 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     @classmethod
     def notes(cls, parameters: HaproxyParameters) -> tuple[str, ...]:
-        """Warn about request classes without a queue, and about pools that share an affinity cookie."""
-        pool, notes, first = parameters.pool, list[str](), dict[str, str]()
+        """Warn about unmatchable conditions, classes without a queue, and shared affinity cookies."""
+        pool, notes, first = parameters.pool, list(unmatchable_notes(parameters.pool)), dict[str, str]()
         if pool.classes and pool.settings.requests_at_once is None:
             notes.append(
                 f"the pool {pool.name} has no request queue, so its request classes are counted but not "

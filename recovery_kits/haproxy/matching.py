@@ -63,7 +63,8 @@ def normalization_directives(pool: Pool) -> Iterator[str]:
     if any(rule.settings.hosts for rule in pool.rules):
         # An HTTP/1.0 request may name its host only in an absolute-form target.
         authority = quoted(f"%[url,field(3,/),field(1,?),{_replace('^.*@', '')}]")
-        yield f"http-request set-header Host {authority} if !{{ req.hdr(host) -m found }} !{{ url -m beg / * }}"
+        lacks_host = "!{ req.hdr(host) -m found } !{ url -m beg / * }"
+        yield f"http-request set-header Host {authority} if {lacks_host}"
     has_path_rules = any(rule.settings.paths for rule in pool.rules)
     if not has_path_rules and not any(served.classes for served in pool.with_others):
         return

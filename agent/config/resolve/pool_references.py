@@ -114,7 +114,8 @@ def resolve_pool_references(
 ) -> Table:
     """Return a copy of a resource's table in which each pool name is replaced by its `Pool`.
 
-    `tag` is the resource's tag, which selects the rules. A reference to an unknown or invalid pool becomes None.
+    `tag` is the resource's tag, which selects the rules.
+    A reference to an unknown or invalid pool becomes None.
     """
     keys = [
         key for key, parameter in parameters.items() if key in table and inner_table(parameter.hint) is Pool

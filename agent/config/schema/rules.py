@@ -64,8 +64,8 @@ class RuleTable:
     hosts: Annotated[
         tuple[_HostPattern, ...],
         Meta(
-            description="Match only requests for one of these host names. `*.example.com` matches all subdomains "
-            "of example.com, at any depth."
+            description="Match only requests for one of these host names. `*.example.com` matches all "
+            "subdomains of example.com, at any depth."
         ),
     ] = ()
     cookies: Annotated[

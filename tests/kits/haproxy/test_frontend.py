@@ -76,11 +76,47 @@ def denying(table: PoolTable, **conditions: Any) -> Pool:
 def test_path_rule_matches_every_spelling_and_forwards_other_targets_unchanged(
     echo: PoolTable, tools: Tools
 ) -> None:
-    denied = r"""/admin/x //admin/x /%61dmin/x /./admin/x /x/../admin/x /admin%2Fx /x/%2e%2E/admin/ /x%2f..%2fadmin/
-        /../admin/x /admin/. /admin/x/.. /admin/../x /admin;a=b/x /x/..;/admin/x /x//..;/admin/x /x\..\admin\x
-        /x%2Fy/../admin/z /%61dmin/% /%00/../admin/x /a/b/c/../../../admin/x http://shop.test//admin/x
-        /caf%c3%a9 /%63af%C3%A9 /.git/config /%2egit /exact /x/../exact?q""".split()
-    allowed = "/ /administrator /a//b /a%2Fb?c=/admin/ /100% /a/../b /a;b /%2561dmin/x /exact/ /a+b".split()
+    denied = [
+        r"/admin/x",
+        r"//admin/x",
+        r"/%61dmin/x",
+        r"/./admin/x",
+        r"/x/../admin/x",
+        r"/admin%2Fx",
+        r"/x/%2e%2E/admin/",
+        r"/x%2f..%2fadmin/",
+        r"/../admin/x",
+        r"/admin/.",
+        r"/admin/x/..",
+        r"/admin/../x",
+        r"/admin;a=b/x",
+        r"/x/..;/admin/x",
+        r"/x//..;/admin/x",
+        r"/x\..\admin\x",
+        r"/x%2Fy/../admin/z",
+        r"/%61dmin/%",
+        r"/%00/../admin/x",
+        r"/a/b/c/../../../admin/x",
+        r"http://shop.test//admin/x",
+        r"/caf%c3%a9",
+        r"/%63af%C3%A9",
+        r"/.git/config",
+        r"/%2egit",
+        r"/exact",
+        r"/x/../exact?q",
+    ]
+    allowed = [
+        "/",
+        "/administrator",
+        "/a//b",
+        "/a%2Fb?c=/admin/",
+        "/100%",
+        "/a/../b",
+        "/a;b",
+        "/%2561dmin/x",
+        "/exact/",
+        "/a+b",
+    ]
     malformed = ["/a" * 9 + "/.." * 9 + "/admin/x", "admin/x", "http://shop.test?/x"]
     paths = ("/admin/*", "/caf%C3%A9", "/.*", "/exact")
     with serving(tools, denying(echo, paths=paths)) as at:
@@ -137,7 +173,14 @@ def test_cookie_rule_matches_name_or_value(echo: PoolTable, tools: Tools) -> Non
 def test_forwarding_headers_of_untrusted_client_are_replaced(
     trusted: tuple[IPv4Network, ...], echo: PoolTable, tools: Tools
 ) -> None:
-    names = "X-Forwarded-For X-Forwarded-Proto X-Forwarded-Host Forwarded X-Real-IP X_Forwarded_For".split()
+    names = [
+        "X-Forwarded-For",
+        "X-Forwarded-Proto",
+        "X-Forwarded-Host",
+        "Forwarded",
+        "X-Real-IP",
+        "X_Forwarded_For",
+    ]
     with serving(tools, Pool("shop", echo, (OFFICE,)), trusted_proxies=trusted) as at:
         received = json.loads(http_request(at, headers=dict.fromkeys(names, "192.0.2.1"))[1])
     assert {name: value for name, value in received.items() if re.search("forwarded|real", name)} == {
