@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -84,14 +83,13 @@ def node_policy(cluster: NewCluster, scope: ArnScope) -> dict[str, Any]:
 
     Of the resources that `kage protect` writes, only the route calls AWS.
     """
-    resource = (
-        route_parameters(cluster.name, cluster.vip)
-        if cluster.vip
-        else {"kit": "systemd", "unit": "a.service"}
-    )
-    lines = ["[hierarchy.service]", f"nodes = {json.dumps(list(cluster.nodes))}"]
-    lines += ["[hierarchy.service.resource.main]", *(f'{key} = "{value}"' for key, value in resource.items())]
-    text = render_config(replace(cluster, watchdog=None)) + "\n".join(lines)
+    text = render_config(cluster)
+    if cluster.vip:
+        text += f"[hierarchy.service]\nnodes = {json.dumps(list(cluster.nodes))}\n"
+        text += "[hierarchy.service.resource.route]\n"
+        text += "".join(
+            f'{key} = "{value}"\n' for key, value in route_parameters(cluster.name, cluster.vip).items()
+        )
     config = parse(text, Path("cluster.toml"), kits())
     return build_policy([*required_permissions(config, None), PERMISSION], scope)
 
