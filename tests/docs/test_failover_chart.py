@@ -40,9 +40,9 @@ def test_failover_chart_shows_measured_steps_and_outages() -> None:
 
 
 @pytest.mark.parametrize("page", ["README.md", "README.ja.md"])
-def test_readme_alt_text_quotes_outage_from_failover_chart(page: str) -> None:
+def test_readme_link_text_quotes_outage_from_failover_chart(page: str) -> None:
     outage = re.search(r": ([\d.]+) s without", " ".join(svg_texts(PICTURE.read_text())))
     assert outage is not None
-    told = re.search(r"!\[([^\]]*)\]\(docs/images/failover\.svg\)", (ROOT / page).read_text())
+    told = re.search(r"\[([^\]]*)\]\(docs/images/failover\.svg\)", (ROOT / page).read_text())
     assert told is not None
     assert outage[1] in told[1]
