@@ -1,9 +1,9 @@
 """Build Debian 12 root images (build/lab/NAME.img) for the User-Mode Linux guests of `uml.py`.
 
 `python -m tests.lab.debian [NAME]` builds an image with mmdebstrap, unless it is up to date with this file
-and `inside.py`. BARE (`make lab`) is a fresh system with ssh and Python, plus the lab's control server as a
-systemd unit. A guest receives its hostname and network settings at each boot, as in a cloud. DATABASE (`make
-test-long`) has additional packages preinstalled, because guests cannot reach a Debian mirror.
+and `inside.py`. BARE (`make lab`) is a fresh system with ssh, sudo and Python, plus the lab's control
+server as a systemd unit. A guest receives its hostname and network settings at each boot, as in a cloud.
+DATABASE (`make test-long`) has additional packages preinstalled, because guests cannot reach a Debian mirror.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 
 from tests.lab import image, uml
 
-PACKAGES = ("systemd-sysv", "dbus", "iproute2", "openssh-server", "openssh-client", "python3")
+PACKAGES = ("systemd-sysv", "dbus", "iproute2", "kmod", "openssh-server", "openssh-client", "python3", "sudo")
 PROGRAMS = ("mmdebstrap", "debugfs")
 CONTROL_SERVER = Path(__file__).with_name("inside.py")
 UNIT = f"""[Service]
@@ -37,13 +37,16 @@ echo "StrictHostKeyChecking accept-new" >"$1/root/.ssh/config"
 systemctl --root="$1" --quiet enable lab
 systemctl --root="$1" --quiet mask serial-getty@ttyS0 e2scrub_reap systemd-logind getty@tty0 getty@tty1
 """
-# This image has udev, which must not rename the network interfaces, and needs the guest kernel's modules.
-PREPARE_DATABASE = f"""
-ln -s /dev/null "$1/etc/systemd/network/99-default.link"
+# Installs the guest kernel's modules, which include softdog.
+PREPARE_MODULES = f"""
 mkdir -p "$1/etc/systemd/system.conf.d"
 rm -rf "$1/usr/lib/modules"
 cp -r {image.UML_MODULES} "$1/usr/lib"
 chroot "$1" depmod "$(ls {image.UML_MODULES})"
+"""
+# This image has udev, which must not rename the network interfaces.
+PREPARE_DATABASE = """
+ln -s /dev/null "$1/etc/systemd/network/99-default.link"
 """
 
 
@@ -93,13 +96,13 @@ class RootImage:
         _run("unshare", "--mount", "mmdebstrap", *options, *slim, "bookworm", str(tree))
         shutil.copyfile(CONTROL_SERVER, tree / "usr/local/lib/inside.py")
         (tree / "etc/systemd/system/lab.service").write_text(UNIT)
-        _run("sh", "-euc", PREPARE + self.prepare, "prepare", str(tree))
+        _run("sh", "-euc", PREPARE + PREPARE_MODULES + self.prepare, "prepare", str(tree))
 
     def _is_fresh(self) -> bool:
         return self._stamp.exists() and self._stamp.read_text() == self._source_digest()
 
     def _source_digest(self) -> str:
-        kernel = image.UML.read_bytes() if self.prepare else b""  # The image contains this kernel's modules.
+        kernel = image.UML.read_bytes()  # The image contains this kernel's modules.
         return hashlib.sha256(Path(__file__).read_bytes() + CONTROL_SERVER.read_bytes() + kernel).hexdigest()
 
     @property
@@ -112,7 +115,7 @@ BARE = RootImage("debian", 1024)
 DATABASE = RootImage(
     "database",
     2048,
-    ("initramfs-tools", "kmod", "mdadm", "postgresql", "procps", "udev", "xfsprogs"),
+    ("initramfs-tools", "mdadm", "postgresql", "procps", "udev", "xfsprogs"),
     PREPARE_DATABASE,
 )
 ROOTS = {root.name: root for root in (BARE, DATABASE)}

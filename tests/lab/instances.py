@@ -1,9 +1,6 @@
 """Two simulated EC2 instances with Debian and a blank data disk each.
 
-Their VPC is set up as in docs/tutorials/aws.md.
-
-They boot from `debian.DATABASE`. Their services and login shells find the AWS test server through systemd's
-default environment.
+Their services and login shells find the AWS test server through systemd's default environment.
 """
 
 from __future__ import annotations
@@ -17,9 +14,10 @@ from tests.lab import debian
 from tests.lab.guest import Guest
 from tests.lab.lab import VmLab
 from tests.lab.qemu import Card
+from tests.lab.uml import SoftdogGuest
 from tests.machines import cloud
 from tests.machines.network import Device, Network
-from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS, environment
+from tests.machines.reference import CLIENTS, KAGE, VIRTUAL_ADDRESS, environment
 
 DISK = "/dev/disk/by-id/virtio-vhost_user_blk"
 
@@ -27,10 +25,13 @@ DISK = "/dev/disk/by-id/virtio-vhost_user_blk"
 class Instances(VmLab):
     """A context manager that provides two Debian guests and fake AWS, which lists them as EC2 instances."""
 
+    ROOT = debian.DATABASE
+    CLOUD_OPTIONS: tuple[str, ...] = ()
+
     def __init__(self, disk_mb: int, files: dict[str, Path]) -> None:
         """Configure the instances. `files` maps a path in the guests to a host file that is copied there."""
-        debian.DATABASE.require()
-        super().__init__(root=debian.DATABASE.image)
+        self.ROOT.require()
+        super().__init__(root=self.ROOT.image)
         self.cloud = cloud.Cloud(self.directory / "aws.sock")
         self.world: World
         self._blank_disk_mb, self._files = disk_mb, files
@@ -46,10 +47,13 @@ class Instances(VmLab):
         guest.state.replace(self._blank_disk_mb << 20)
         with TemporaryDirectory() as folder:
             settings = Path(folder) / "aws.conf"
-            assignments = " ".join(f"{key}={value}" for key, value in environment(guest.name).items())
+            assignments = " ".join(f"{key}={value}" for key, value in self._environment(guest.name).items())
             settings.write_text(f"[Manager]\nDefaultEnvironment={assignments}\n")
             files = {**self._files, "/etc/systemd/system.conf.d/aws.conf": settings}
             debian.copy_into_image(guest.data.image, files)
+
+    def _environment(self, node: str) -> dict[str, str]:
+        return environment(node)
 
     def launch(self, node: str, offset: int) -> None:
         """Replace a powered-off node with a new instance whose addresses are higher by `offset`, without
@@ -65,7 +69,7 @@ class Instances(VmLab):
 
     def _create_network(self) -> Network:
         network = Network(self.vpc, (cloud.ADDRESS, *CLIENTS))
-        self.cloud.start(self.vpc)
+        self.cloud.start(self.vpc, *self.CLOUD_OPTIONS)
         self.world = self.cloud.world()
         return network
 
@@ -75,3 +79,24 @@ class Instances(VmLab):
             Device(interface.device, IPv4Interface(f"{interface.address}/24"), interface.mac)
             for interface in found
         )
+
+
+class NewInstances(Instances):
+    """Two bare Debian instances in an account that enforces IAM and is not prepared for a cluster.
+
+    The instances know neither their region nor any credentials, except through IMDS.
+    """
+
+    ROOT = debian.BARE
+    CLOUD_OPTIONS = ("new",)
+
+    def _guest(self, name: str) -> Guest:
+        return SoftdogGuest(name, self.vpc, self.directory, self.ROOT.image)
+
+    def _environment(self, node: str) -> dict[str, str]:
+        return {name: value for name, value in environment(node).items() if "ENDPOINT" in name}
+
+    def workstation_environment(self) -> dict[str, str]:
+        """Return the environment of an administrator's shell on the VPC machine."""
+        path = f"{Path(KAGE).parent}:/usr/bin:/bin"
+        return {**environment(self.nodes[0]), **self.cloud.administrator(), "PATH": path}

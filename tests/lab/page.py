@@ -1,6 +1,6 @@
 """Run the shell blocks of a documentation page verbatim in the lab's guests.
 
-Each block follows a line `On NODE:` or `On both nodes:`, which determines where the block runs.
+Each block follows a line such as `On db-01:` or `On both nodes:`, which determines where the block runs.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from tests.lab.guest import Guest
 from tests.lab.lab import NODES, VmLab
 
-BLOCK = re.compile(r"^On (both nodes|db-01|db-02):\n\n```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+WORKSTATION, CLIENT = "your workstation", "a client"  # Hosts that are not guests.
+_PLACES = "|".join(("both nodes", *NODES, WORKSTATION, CLIENT))
+BLOCK = re.compile(rf"^On ({_PLACES}):\n\n```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Tests that run docs/tutorials/quickstart.md verbatim on two guests with a bare Debian system.
+"""Tests that run docs/tutorials/quickstart.md verbatim on two bare Debian instances, with IAM enforced.
 
 The later tests check the resulting cluster against the table of systemd behaviour in
 docs/reference/systemd.md.
@@ -16,22 +16,32 @@ from pathlib import Path
 import pytest
 
 from agent.api.errors import ApiError
-from tests.lab import debian, image, page
+from tests.lab import image, page
 from tests.lab.channel import GuestUnresponsiveError
 from tests.lab.cluster import GuestClient
 from tests.lab.guest import Guest
-from tests.lab.lab import VmLab
+from tests.lab.instances import NewInstances
 from tests.machines.machine import PROJECT, WaitTimeoutError, wait_until
 from tests.packaging import build_cache
 from tests.support.logs import LOGS, tails
-from tests.support.messages import english
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 PAGE = (PROJECT / "docs/tutorials/quickstart.md").read_text()
 STEPS = page.steps(PAGE)
 CONNECT = "</dev/tcp/10.1.0.10/8000"
-POWER_CUT = "sync\necho o >/proc/sysrq-trigger\n"
+POWER_CUT = "sync\necho o | sudo tee /proc/sysrq-trigger\n"
+AWS_ID = re.compile(r"\b(?:i|eni|rtb|sg|subnet|vpc)-[0-9a-f…]|arn:|\b[0-9]{12}\b")
+# Lets sudo resolve the host name, as on EC2, and pass on the addresses of the AWS test server.
+PREPARE_SUDO = """
+echo "127.0.1.1 $(hostname)" >>/etc/hosts
+echo 'Defaults env_keep += "AWS_*"' >/etc/sudoers.d/lab
+"""
+# On a busy host, an agent's restart can outlast the preset's lease, and the watchdog then resets the guest.
+LENGTHEN_LEASE = """
+sed '/^preset/a dead_after = "90s"' /etc/kagemusha/cluster.toml >/root/long-lease.toml
+kage config apply /root/long-lease.toml --timeout 200s
+"""
 # Disables periodic writeback, so unsynced data stays in memory.
 DISABLE_WRITEBACK = "echo 0 >/proc/sys/vm/dirty_writeback_centisecs"
 # Puts the device of the virtual address under the control of systemd-networkd. The script fakes the udev
@@ -89,35 +99,45 @@ def package() -> Path:
 
 
 @pytest.fixture(scope="module")
-def lab(
-    package: Path, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
-) -> Iterator[VmLab]:
-    """Provide two bare Debian guests with the package file in /root."""
+def lab(package: Path, request: pytest.FixtureRequest) -> Iterator[NewInstances]:
+    """Provide two instances as the quick start requires them, with the package file in /root."""
     try:
-        debian.BARE.require()
+        instances = NewInstances(1, {f"/root/{package.name}": package})
     except image.LabUnavailableError as exc:
         pytest.skip(str(exc))
-    root = tmp_path_factory.mktemp("root") / "root.img"
-    shutil.copyfile(debian.BARE.image, root)
-    debian.copy_into_image(root, {f"/root/{package.name}": package})
-    with VmLab(root=root) as lab:
+    with instances as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start(timeout_s=WAIT_TIMEOUT_S)
         for guest in lab.guests.values():
-            guest.shell(DISABLE_WRITEBACK)
+            guest.shell(DISABLE_WRITEBACK + PREPARE_SUDO)
         yield lab
 
 
 class QuickStartRunner(page.PageRunner):
     """Runs the shell blocks of the quick start, and waits for their effect on the cluster."""
 
-    def __init__(self, lab: VmLab) -> None:
+    def __init__(self, lab: NewInstances) -> None:
         super().__init__(lab, WAIT_TIMEOUT_S)
+        self._instances = lab
+
+    def enter(self, step: page.Step, *answers: str) -> str:
+        """Run a shell block on the one host that the page names, answer its questions, return its output."""
+        (host,), stdin = step.nodes, "".join(f"{answer}\n" for answer in answers)
+        if host in self._lab.guests:
+            argv = ("bash", "-euc", f"cd /root\n{step.text}")
+            output = self._lab.guests[host].run(*argv, stdin=stdin, timeout_s=WAIT_TIMEOUT_S)
+        else:
+            env = self._instances.workstation_environment() if host == page.WORKSTATION else {}
+            output = self._lab.vpc.run(
+                "bash", "-euc", step.text, env=env, stdin=stdin, timeout_s=WAIT_TIMEOUT_S
+            )
+        print(f"{host}$ {step.text}{output}")
+        return output
 
     def run_on(self, guest: Guest, text: str) -> str:
-        """Run a shell block in one guest. For the block that cuts the power, wait until the guest is off."""
+        """Run a shell block in /root. For the block that cuts the power, wait until the guest is off."""
         if text != POWER_CUT:
-            return super().run_on(guest, text)
+            return super().run_on(guest, f"cd /root\n{text}")
         with suppress(GuestUnresponsiveError):  # The guest may power off before it responds.
             guest.shell(text)
         wait_until(lambda: not guest.on, 60.0, f"{guest.name} is off")
@@ -127,7 +147,7 @@ class QuickStartRunner(page.PageRunner):
         """Wait until `seen_by` reports the hierarchy in service on node `on`, and its web server
         accepts connections.
         """
-        what = f"{seen_by} sees hello in service on {on}"
+        what = f"{seen_by} sees app in service on {on}"
         try:
             wait_until(lambda: self._owner(seen_by) == on, WAIT_TIMEOUT_S, what, 1.0)
         except WaitTimeoutError as exc:
@@ -143,67 +163,60 @@ class QuickStartRunner(page.PageRunner):
 
     def _owner(self, node: str) -> str | None:
         try:
-            (hello,) = GuestClient(self._lab.guests[node]).status().hierarchies
+            (app,) = GuestClient(self._lab.guests[node]).status().hierarchies
         except ApiError:
             return None
-        running = hello.owner is not None and hello.nodes[hello.owner].phase == "running"
-        return hello.owner if running else None
+        running = app.owner is not None and app.nodes[app.owner].phase == "running"
+        return app.owner if running else None
 
 
-def test_every_quick_start_block_names_its_nodes() -> None:
+def test_every_quick_start_block_names_its_host_and_no_aws_id() -> None:
     assert PAGE.count("```sh") == len(STEPS) > 0
     assert [step.nodes for step in STEPS if step.text == POWER_CUT] == [("db-01",)]
+    assert [step.text for step in STEPS if AWS_ID.search(step.text)] == []
 
 
-def test_quick_start_builds_cluster_that_fails_over(lab: VmLab) -> None:
+def test_quick_start_builds_cluster_that_serves_client_after_power_cut(lab: NewInstances) -> None:
     reader = QuickStartRunner(lab)
-    install, protect, configure, check, start, look, cut, after = STEPS
-    for step in (install, protect, configure):
+    create, start, install, init, aws_setup, join, protect, status, request, cut, timeline, again = STEPS
+    for step in (create, start, install):
         reader.run_step(step)
-    for said in reader.run_step(check):
-        assert said.rstrip().endswith("no findings"), said
-    reader.run_step(start)
-    reader.wait_in_service("db-01", seen_by="db-01")
-    (said,) = reader.run_step(look)
-    assert f"hello  {english('headline.in-service', node='db-01')}" in said
-    assert said.split()[-1] == "db-01"
+    server = main_pid(lab, "app", "db-01")
+    said = reader.enter(init, "y")
+    assert aws_setup.text in said
+    (invitation,) = re.findall(r"^Invitation: (.+)$", said, re.MULTILINE)
+    reader.enter(aws_setup, "y")
+    reader.enter(join, invitation, "y")
+    assert "app is healthy on db-01 at 10.1.0.10; db-02 is ready" in reader.enter(protect, "y")
+    assert main_pid(lab, "app", "db-01") == server != "0"
+    said = reader.enter(status)
+    assert "quorum majority (db-01, db-02, arbiter)" in said
+    assert "self-fencing" not in said  # The status warns if the guardian or the watchdog is missing.
+    assert reader.enter(request) == "db-01\n"
 
     reader.run_step(cut)
     reader.wait_in_service("db-02", seen_by="db-02")
-    (said,) = reader.run_step(after)
-    assert said.split()[-1] == "db-02"
+    assert "app-route" in reader.enter(timeline)
+    assert reader.enter(again) == "db-02\n"
+    assert lab.cloud.denied_calls() == []
 
 
-def test_failed_node_rejoins_after_boot_without_switchback(lab: VmLab) -> None:
+def test_failed_node_rejoins_after_boot_without_switchback(lab: NewInstances) -> None:
     lab.start("db-01", timeout_s=WAIT_TIMEOUT_S)
     QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-01")
 
 
-def test_systemd_restarts_killed_agent_and_service_keeps_running(lab: VmLab) -> None:
-    node, peer = lab.guests["db-02"], lab.guests["db-01"]
-    agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "hello")
-    peer.shell("systemctl stop kagemusha")  # A slow agent restart may outlast the peer's `dead_after`.
-    node.shell(f"kill -KILL {agent}")
-    wait_until(
-        lambda: main_pid(lab, "kagemusha") not in ("0", agent), WAIT_TIMEOUT_S, "it is started again", 1.0
-    )
-    QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-02")
-    assert main_pid(lab, "hello") == web
-    peer.shell("systemctl start kagemusha", timeout_s=WAIT_TIMEOUT_S)
-    QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-01")
-
-
 @pytest.mark.long
-def test_package_upgrade_restarts_agent_and_leaves_service_running(lab: VmLab) -> None:
-    agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "hello")
+def test_package_upgrade_restarts_agent_and_leaves_service_running(lab: NewInstances) -> None:
+    agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "app")
     lab.guests["db-02"].shell("dpkg --install /root/kagemusha_*.deb", timeout_s=WAIT_TIMEOUT_S)
     assert main_pid(lab, "kagemusha") not in ("0", agent)
     QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-02")
-    assert main_pid(lab, "hello") == web
+    assert main_pid(lab, "app") == web
 
 
 @pytest.mark.long
-def test_virtual_address_returns_within_one_second_after_networkd_restart(lab: VmLab) -> None:
+def test_virtual_address_returns_within_one_second_after_networkd_restart(lab: NewInstances) -> None:
     """systemd-networkd removes every address that it did not configure; see
     docs/reference/supported-systems.md.
     """
@@ -226,16 +239,16 @@ def test_virtual_address_returns_within_one_second_after_networkd_restart(lab: V
     assert len(back) == 3, [event.text for event in events]
 
 
-def main_pid(lab: VmLab, unit: str) -> str:
-    """Return the main pid of a systemd unit on db-02, or "0" if the unit is not running."""
-    return lab.guests["db-02"].shell(f"systemctl show --property MainPID --value {unit}").strip()
+def main_pid(lab: NewInstances, unit: str, node: str = "db-02") -> str:
+    """Return the main pid of a systemd unit, or "0" if the unit is not running."""
+    return lab.guests[node].shell(f"systemctl show --property MainPID --value {unit}").strip()
 
 
 @pytest.mark.parametrize(
     ("verb", "active", "other"), [("reboot", "db-02", "db-01"), ("poweroff", "db-01", "db-02")]
 )
 def test_owner_hands_over_service_before_reboot_or_poweroff(
-    lab: VmLab, verb: str, active: str, other: str
+    lab: NewInstances, verb: str, active: str, other: str
 ) -> None:
     reader, there = QuickStartRunner(lab), GuestClient(lab.guests[other])
 
@@ -258,9 +271,22 @@ def test_owner_hands_over_service_before_reboot_or_poweroff(
     reader.wait_in_service(other, seen_by=active)
 
 
-def test_package_removal_keeps_service_running_and_configuration(lab: VmLab) -> None:
-    web = main_pid(lab, "hello")
+def test_systemd_restarts_killed_agent_and_service_keeps_running(lab: NewInstances) -> None:
+    node = lab.guests["db-02"]
+    node.shell(LENGTHEN_LEASE, timeout_s=WAIT_TIMEOUT_S)
+    QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-02")
+    agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "app")
+    node.shell(f"kill -KILL {agent}")
+    wait_until(
+        lambda: main_pid(lab, "kagemusha") not in ("0", agent), WAIT_TIMEOUT_S, "it is started again", 1.0
+    )
+    QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-02")
+    assert main_pid(lab, "app") == web
+
+
+def test_package_removal_keeps_service_running_and_configuration(lab: NewInstances) -> None:
+    web = main_pid(lab, "app")
     lab.guests["db-02"].shell("apt-get remove --yes kagemusha", timeout_s=WAIT_TIMEOUT_S)
     assert main_pid(lab, "kagemusha") == "0"
-    assert main_pid(lab, "hello") == web != "0"
+    assert main_pid(lab, "app") == web != "0"
     assert lab.guests["db-02"].shell("ls /etc/kagemusha").split() == ["cluster.key", "cluster.toml"]

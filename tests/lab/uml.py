@@ -190,3 +190,11 @@ class InstalledGuest(UmlGuest):
             "rootflags=barrier=0",
             *(f"systemd.hostname={self.name}", f"systemd.machine_id={machine_id}"),
         )
+
+
+class SoftdogGuest(InstalledGuest):
+    """An installed guest that, like an EC2 instance, has no watchdog device until softdog is loaded."""
+
+    def _options(self, cards: tuple[Card, ...]) -> tuple[str, ...]:
+        # This kernel has a built-in watchdog that needs a program on the host, and it defaults to nowayout.
+        return (*super()._options(cards), "initcall_blacklist=harddog_miscdev_init", "softdog.nowayout=0")

@@ -1,9 +1,10 @@
 """Fake AWS for the lab: one process in the simulated VPC that runs the AWS test server, IMDS and the router.
 
 Tests run outside the VPC's network namespace, so they control the process through a Unix socket. Run it as
-`python -m tests.machines.cloud SOCKET [bare]`. `/_test/world` on the socket returns the `World`, which lists
-the AWS resources created for the cluster. With `bare`, the process creates no resources; the caller
-provisions them and posts its own `World` to that path.
+`python -m tests.machines.cloud SOCKET [bare|new]`. `/_test/world` on the socket returns the `World`, which
+lists the AWS resources created for the cluster. With `bare`, the process creates no resources; the caller
+provisions them and posts its own `World` to that path. With `new`, the account has the instances but is not
+prepared for a cluster, the nodes get their role's credentials from IMDS, and IAM is enforced.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Any
 import msgspec
 from werkzeug.serving import WSGIRequestHandler, make_server
 
-from tests.aws_server import REGION, AwsServer, Control, World
+from tests.aws_server import REGION, AwsServer, Control, World, iam, new_account
 from tests.aws_server.app import AwsApp
 from tests.aws_server.metadata import MetadataServer
 from tests.aws_server.world import with_instance
@@ -116,6 +117,14 @@ class Cloud(Control):
         """Return the records in the arbiter's table."""
         return [json.loads(document).get("record", {}) for document in self._request("arbiter")]
 
+    def administrator(self) -> dict[str, str]:
+        """Return the environment variables with the credentials of a `new` account's administrator."""
+        return dict(self._request("administrator"))
+
+    def denied_calls(self) -> list[str]:
+        """Return the calls that IAM has denied."""
+        return list(self._request("denied"))
+
     def _request(self, name: str, body: Sequence[Any] | dict[str, Any] | None = None) -> Any:
         connection = http.client.HTTPConnection("localhost", timeout=REQUEST_TIMEOUT_S)
         connection.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -206,6 +215,17 @@ class _AwsResources:
         self.adopt(self._server.load_reference_cluster())
         _create_arbiter_table(self._server)
 
+    def create_new(self) -> dict[str, str]:
+        """Create an unprepared account, enforce IAM, and return the credentials of its administrator."""
+        self.adopt(self._server.load_reference_cluster())
+        new_account.unprepare(self._server, self.world)
+        for node, server in self._metadata.items():
+            credentials = new_account.role_credentials(self._server, node)
+            server.profile = replace(server.profile, role=new_account.ROLE, credentials=credentials)
+        administrator = new_account.create_administrator(self._server)
+        iam.enforce(on=True)
+        return administrator
+
     def reset(self) -> None:
         """Recreate the initial AWS resources with the same ids, restore IMDS, and clear the journal and
         faults.
@@ -220,13 +240,14 @@ class _AwsResources:
 
 def main() -> None:
     """Run the fake AWS services until SIGTERM or SIGINT arrives."""
-    path, *bare = sys.argv[1:]
+    path, *mode = sys.argv[1:]
     stop = {signal.SIGTERM, signal.SIGINT}
     # Block the signals before any thread starts, so that only sigwait receives them.
     signal.pthread_sigmask(signal.SIG_BLOCK, stop)
     with AwsServer(ADDRESS, PORT, warm=("ec2", "dynamodb")) as server:
         resources = _AwsResources(server)
-        if not bare:
+        administrator = resources.create_new() if mode == ["new"] else {}
+        if not mode:
             resources.create()
         router = Router(REGION)
         app = server._app
@@ -238,6 +259,8 @@ def main() -> None:
         app._controls["/_test/routes"] = lambda _body: route_targets(resources.world)
         app._controls["/_test/running"] = lambda _body: running_instances(REGION)
         app._controls["/_test/arbiter"] = lambda _body: _arbiter_documents(server)
+        app._controls["/_test/administrator"] = lambda _body: administrator
+        app._controls["/_test/denied"] = lambda _body: iam.denied
         local = make_server(f"unix://{path}", 0, app, threaded=True, request_handler=_QuietRequestHandler)
         threading.Thread(target=local.serve_forever, daemon=True).start()
         signal.sigwait(stop)
