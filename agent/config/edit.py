@@ -7,7 +7,7 @@ ConfigEditError if the edit cannot be made.
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.config.aliases import ALIASES, kit_aliases
@@ -64,7 +64,7 @@ def _existing_spelling(table: Mapping[str, Any], node: str, key: str) -> str:
 
 
 def with_replacement_host(text: str, node: str, addresses: Mapping[str, str]) -> str:
-    """Add `node` to `cluster.replaced`, and set the address of its new host on each comm path."""
+    """Set the address of the new host of `node` on each comm path, and add a voter to `cluster.replaced`."""
     editor = TomlEditor(text)
     _record_replacement(editor, node)
     for comm_path, address in addresses.items():
@@ -80,12 +80,48 @@ def with_node(text: str, node: str, addresses: Mapping[str, str]) -> str:
     return editor.text()
 
 
+def with_worker(text: str, node: str, addresses: Mapping[str, str]) -> str:
+    """Add a worker that belongs to no pool. `addresses` maps each comm path to its address."""
+    editor = TomlEditor(with_node(text, node, addresses))
+    editor.set_list(("cluster", "workers"), [*editor.values["cluster"].get("workers", ()), node])
+    return editor.text()
+
+
+def with_pool_worker(text: str, node: str, pools: Iterable[str]) -> str:
+    """Append a worker to the nodes of each of the managed `pools` that does not list it yet."""
+    editor = TomlEditor(text)
+    for name in pools:
+        if node not in (nodes := editor.values["pool"][name]["nodes"]):
+            editor.set_list(("pool", name, "nodes"), [*nodes, node])
+    return editor.text()
+
+
+def without_pool_worker(text: str, node: str, pools: Iterable[str]) -> str:
+    """Remove a worker and its overrides from `pools`, and limit their sizes to the remaining workers."""
+    editor = TomlEditor(text)
+    for name in pools:
+        pool = editor.values["pool"][name]
+        editor.set_list(("pool", name, "nodes"), [other for other in pool["nodes"] if other != node])
+        for key in ("min", "least", "max", "most"):
+            if pool.get(key, 0) > len(pool["nodes"]):
+                editor.set(("pool", name, key), len(pool["nodes"]))
+        for tag, table in pool["resource"].items():
+            if node in table.get("node", ()):
+                _delete_overrides(editor, ("pool", name, "resource", tag), table, node)
+    return editor.text()
+
+
 def without_node(text: str, node: str) -> str:
-    """Remove a node from every table, and add it to `cluster.replaced` so that its host no longer votes."""
+    """Remove a node from every table, and add a voter to `cluster.replaced` so that its host no longer votes.
+
+    A worker must have left its pools before; see `without_pool_worker`.
+    """
     editor = TomlEditor(text)
     _record_replacement(editor, node)
     values = editor.values
-    lists: dict[KeyPath, list[str]] = {("cluster", "witnesses"): values["cluster"].get("witnesses", [])}
+    lists: dict[KeyPath, list[str]] = {
+        ("cluster", key): values["cluster"].get(key, []) for key in ("witnesses", "workers")
+    }
     for name, hierarchy in values.get("hierarchy", {}).items():
         lists["hierarchy", name, "nodes"] = hierarchy.get("nodes", [])
     for path, nodes in lists.items():
@@ -141,14 +177,18 @@ def without_former_arbiter(text: str) -> str:
 
 
 def _record_replacement(editor: TomlEditor, node: str) -> None:
-    editor.set_list(("cluster", "replaced"), [*editor.values["cluster"].get("replaced", ()), node])
+    """Record that a voter's host is gone. Skip a worker, because the list identifies the voters."""
+    cluster = editor.values["cluster"]
+    if node not in cluster.get("workers", ()):
+        editor.set_list(("cluster", "replaced"), [*cluster.get("replaced", ()), node])
 
 
 def _tables_with_overrides(values: dict[str, Any]) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
     """Yield the key path and table of each resource and fencing level. These allow per-node overrides."""
-    for name, hierarchy in values.get("hierarchy", {}).items():
-        for tag, table in hierarchy.get("resource", {}).items():
-            yield ("hierarchy", name, "resource", tag), table
+    for kind in ("hierarchy", "pool"):
+        for name, group in values.get(kind, {}).items():
+            for tag, table in group.get("resource", {}).items():
+                yield (kind, name, "resource", tag), table
     for name, table in values.get("fencing", {}).get("level", {}).items():
         yield ("fencing", "level", name), table
 

@@ -32,7 +32,7 @@ def local_node(config: Config, wanted: str | None) -> NodeId | None:
 
 def named_node(config: Config, wanted: str | None) -> NodeId | None:
     """Return the voter or worker named `wanted`, or else named like the host, or None."""
-    return this_node([*config.cluster.nodes, *config.guests], wanted)
+    return this_node(config.node_names, wanted)
 
 
 def local_voter(config: Config, wanted: str | None) -> NodeId | None:

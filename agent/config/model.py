@@ -168,6 +168,11 @@ class Config:
         }
 
     @property
+    def node_names(self) -> tuple[NodeId, ...]:
+        """Return the names of the voting nodes and the workers."""
+        return (*self.cluster.nodes, *self.guests)
+
+    @property
     def content(self) -> str:
         """Return a hash that is equal for two files only if they differ in nothing but comments or layout."""
         return self.digest + self.order

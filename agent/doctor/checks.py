@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from agent.aws import AwsSession
 from agent.aws.session import METADATA_TIMEOUT_S
 from agent.config.model import Config
+from agent.config.resolve.workers import is_worker
 from agent.config.schema.fencing import Ec2Level
 from agent.core.ids import NodeId
 from agent.doctor import account, host, limits, networks, role, zone_outages
@@ -105,6 +106,8 @@ def _check_source_routing(facts: DoctorFacts) -> Iterable[DoctorVerdict]:
 
 
 ACCOUNT, ZONE_OUTAGES = "account", "zone outages"
+# These checks concern ownership and quorum, in which a worker has no part.
+VOTER_CHECKS = frozenset({"last-means", "watchdog", "cold-starts", "outage-tolerance", "zones", "zone-votes"})
 AWS_GROUPS = (ACCOUNT, ZONE_OUTAGES)  # These groups apply only to a configuration that uses AWS.
 CHECKS = (
     DoctorCheck(
@@ -259,6 +262,8 @@ async def run_checks(config: Config, node: NodeId) -> list[tuple[DoctorCheck, Do
     `node` is the local node. The AWS account checks are skipped if the configuration does not use AWS.
     """
     applicable = [check for check in CHECKS if check.group not in AWS_GROUPS or uses_aws(config)]
+    if is_worker(node, config):
+        applicable = [check for check in applicable if check.name not in VOTER_CHECKS]
     host_facts, cloud_facts, open_to_all, network = await asyncio.gather(
         _collect_host(config),
         _collect_cloud(config),

@@ -18,9 +18,12 @@ from agent.config.edit import (
     with_node,
     with_node_overrides,
     with_nodes,
+    with_pool_worker,
     with_replacement_host,
+    with_worker,
     without_former_arbiter,
     without_node,
+    without_pool_worker,
 )
 
 TEXT = """# ours
@@ -122,8 +125,15 @@ def test_removing_node_deletes_its_per_node_settings() -> None:
 
 
 VALUES = {
-    "cluster": {"name": "x", "witnesses": ["c"]},
+    "cluster": {"name": "x", "witnesses": ["c"], "workers": ["v", "w"]},
     "arbiter": {"kind": "dynamodb", "table": "new"},
+    "pool": {
+        "shop": {
+            "nodes": ["v", "w"],
+            "max": 2,
+            "resource": {"shop": {"kit": "generic", "node": {"w": {"id": "w"}}}},
+        }
+    },
     "comm_path": {"one": {"a": "10.0.1.1", "b": "10.0.1.2", "c": "10.0.1.3"}},
     "hierarchy": {
         "app": {
@@ -145,6 +155,8 @@ EDITS = (
     lambda text: with_node_overrides(text, "b", {"data.disk": "/dev/z", "ip.label": "l"}),
     lambda text: without_node(text, "b"),
     lambda text: without_node(text, "c"),
+    lambda text: with_pool_worker(with_worker(text, "x", {"one": "10.0.1.5"}), "x", ["shop"]),
+    lambda text: without_node(without_pool_worker(text, "w", ["shop"]), "w"),
     lambda text: with_former_arbiter(text, '[arbiter]\nkind = "s3"\nbucket = "old"\n', "eu-west-1"),
     lambda text: without_former_arbiter(with_former_arbiter(text, '[arbiter]\nkind = "s3"\n', None)),
 )

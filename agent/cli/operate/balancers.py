@@ -6,17 +6,28 @@ import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 
+from msgspec import structs
+
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import ClassView, PoolMemberView, PoolReport, has_address
 from agent.cli import exits
 from agent.cli.operate.pools import describe_drain, format_in_flight, format_weight
 from agent.cli.operate.pools import managed_pools_page as instances_page
+from agent.cli.ui.pool_warnings import fetch_managed_pools
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_response
+from agent.pools.reports import PoolShown
 
 DRAIN_POLL_INTERVAL_S = 1.0  # The interval at which a load balancer advances its drains.
 STATE_STYLES = {"up": "green", "down": "bold red"}
+
+
+class PoolEntry(PoolReport, frozen=True, kw_only=True):
+    """One entry of `kage pools --json`. Its `tag` is empty if no load balancer reports the pool."""
+
+    name: str  # Empty if no node of the load balancer responds.
+    managed: PoolShown | None  # The instances, if the cluster runs them.
 
 
 def show_pools(options: Namespace) -> int:
@@ -24,17 +35,35 @@ def show_pools(options: Namespace) -> int:
     client = AgentClient(options.socket)
     pools = client.pools()
     if options.json:
-        print_json(pools)
+        print_json(_join_pools(pools, fetch_managed_pools(client)))
     else:
-        backends = {
-            backend.name: backend
-            for pool in pools
-            if pool.owner in pool.nodes
-            for backend in pool.nodes[pool.owner].members
-        }
-        rows = [*instances_page(client.run_pools(), backends), *(balancers_page(pools) if pools else ())]
-        Screen.for_stdout().show(rows or balancers_page(pools))
+        Screen.for_stdout().show(pools_page(pools, client.run_pools()))
     return exits.OK
+
+
+def pools_page(pools: Sequence[PoolReport], managed: Sequence[PoolShown]) -> Page:
+    """Render the instances of the managed pools, followed by the backends of the load balancers."""
+    backends = {
+        backend.name: backend
+        for pool in pools
+        if pool.owner in pool.nodes
+        for backend in pool.nodes[pool.owner].members
+    }
+    return [*instances_page(managed, backends), *(balancers_page(pools) if pools or not managed else ())]
+
+
+def _join_pools(balanced: Sequence[PoolReport], managed: Sequence[PoolShown]) -> list[PoolEntry]:
+    """Return an entry for each load balancer pool, followed by one for each other managed pool."""
+    by_name, entries = {pool.name: pool for pool in managed}, []
+    for pool in balanced:
+        name = next((details.pool for details in pool.nodes.values()), "")
+        entries.append(PoolEntry(**structs.asdict(pool), name=name, managed=by_name.get(name)))
+    listed = {entry.name for entry in entries}
+    return entries + [
+        PoolEntry(tag="", hierarchy="", owner=None, nodes={}, name=pool.name, managed=pool)
+        for pool in managed
+        if pool.name not in listed
+    ]
 
 
 def show_classes(options: Namespace) -> int:

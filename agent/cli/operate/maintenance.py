@@ -83,7 +83,7 @@ def _wait(client: AgentClient, options: Namespace, started_at: float) -> tuple[s
             status = client.status()
             is_pooled = bool(status.workers) and options.name in {*status.pools, *status.workers}
             pending = (
-                _describe_pending_instances(client.run_pools(), options)
+                describe_pending_instances(client.run_pools(), options)
                 if is_pooled
                 else _describe_pending(status, options)
             )
@@ -112,7 +112,7 @@ def _describe_pending(status: StatusReport, options: Namespace) -> str:
     return "; ".join(_describe_pending_move(view, options.name) for view in unmoved) if options.move else ""
 
 
-def _describe_pending_instances(pools: Sequence[PoolShown], options: Namespace) -> str:
+def describe_pending_instances(pools: Sequence[PoolShown], options: Namespace) -> str:
     """Describe the instances that the maintenance of a pool or worker has yet to stop, or return ""."""
     pending = []
     for pool in pools if options.stop or options.move else ():

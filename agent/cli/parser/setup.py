@@ -207,7 +207,10 @@ def _node(commands: CommandGroup) -> None:
     actions = commands.add_actions(
         commands.add("node", "setup.node:replace", "list, add, remove or replace cluster nodes")
     )
-    actions.add("list", "show.status:show_nodes", "show details of each node and its comm paths")
+    parser = actions.add("list", "setup.node:list_nodes", "show details of each node and its comm paths")
+    parser.add_argument(
+        "--workers", action="store_true", help="show the workers, with their addresses and pools, instead"
+    )
     parser = actions.add(
         "replace", "setup.node:replace", "replace a node's host with a new host that keeps the node name"
     )
@@ -219,6 +222,7 @@ def _node(commands: CommandGroup) -> None:
         type=path_address,
         help="the new host's address on a comm path, if it differs from the old host's",
     )
+    _add_pools(parser)
     _add_node_overrides(parser)
     _add_change_options(parser)
     add_force_quorum(parser)
@@ -235,15 +239,36 @@ def _node(commands: CommandGroup) -> None:
         type=path_address,
         help="the new node's address on each comm path",
     )
+    parser.add_argument(
+        "--worker", action="store_true", help="add a worker, which runs pool instances and does not vote"
+    )
+    _add_pools(parser)
     _add_node_overrides(parser)
     _add_change_options(parser)
     add_force_quorum(parser)
     parser = actions.add(
-        "remove", "setup.node:remove", "remove a node from the cluster configuration; stop its agent first"
+        "remove",
+        "setup.node:remove",
+        "remove a voting node whose agent is stopped, or drain and remove a worker",
     )
     parser.add_argument("node", metavar="NODE", help="the node to remove")
     _add_change_options(parser)
     add_force_quorum(parser)
+    _node_invite(actions)
+
+
+def _add_pools(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--pool",
+        dest="pools",
+        action="append",
+        default=[],
+        metavar="POOL",
+        help="also add the worker to the nodes of this managed pool; may be repeated",
+    )
+
+
+def _node_invite(actions: CommandGroup) -> None:
     parser = actions.add(
         "invite",
         "setup.invite:invite",

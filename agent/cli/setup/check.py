@@ -18,9 +18,10 @@ from agent.cli.common.config_file import AGENT_TIMEOUT_S, load_file
 from agent.cli.common.host_checks import run_host_checks
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
-from agent.config.local_node import local_voter
+from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.resolve.quorum import describe_voter_change
+from agent.config.resolve.workers import config_to_check
 from agent.core.enums import Quorum
 from agent.core.ids import NodeId
 from agent.system.text import sanitize
@@ -36,15 +37,17 @@ def check(options: Namespace) -> int:
         config = load_file(source, options.socket)
     except ConfigError as exc:
         return _report_invalid(exc, json=options.json)
-    node = local_voter(config, options.node)
+    node = local_node(config, options.node)
     if options.node is not None and node is None:
         print_error(
-            f'unknown node "{options.node}"', f"the configured nodes are {', '.join(config.cluster.nodes)}"
+            f'unknown node "{options.node}"', f"the configured nodes are {', '.join(config.node_names)}"
         )
         return exits.USAGE
     if options.offline:
         node = None
-    findings, notes = ([], []) if node is None else asyncio.run(run_host_checks(config, node))
+    findings, notes = (
+        ([], []) if node is None else asyncio.run(run_host_checks(config_to_check(node, config), node))
+    )
     report = CheckReport(
         source=str(source),
         valid=True,
@@ -103,7 +106,7 @@ def _format_report(report: CheckReport, config: Config, *, offline: bool) -> str
             1, f"{_pluralize(len(config.pools), 'pool')} on {_pluralize(len(config.guests), 'worker')}"
         )
     host_is_unknown = report.node is None and not offline
-    lines = [_unknown_host_note(cluster.nodes)] if host_is_unknown else []
+    lines = [_unknown_host_note(config.node_names)] if host_is_unknown else []
     valid = f"{report.source}: valid; cluster {cluster.name}, nodes {', '.join(cluster.nodes)}"
     lines += [f"{valid}, {', '.join(counts)}, digest {report.digest}"]
     lines += [f"note: {note}" for note in report.notes]

@@ -170,7 +170,7 @@ def apply_config_text(
     """
     client, started_at = AgentClient(options.socket, APPLIED_WITHIN_S + 5), time.monotonic()
     if options.dry_run and not options.json:
-        _print_diff(client.config().text, text, "active", "new")
+        print_diff(client.config().text, text, "active", "new")
     interrupt_hint = "" if options.dry_run else _FOLLOW_HINT
     with ProgressLine(enabled=not options.json, interrupt_hint=interrupt_hint) as progress:
         progress.update("validating the configuration on every node")
@@ -216,11 +216,12 @@ def diff(options: Namespace) -> int:
     elif local.text == remote.text:
         print_line(f"{options.node} has the same configuration as this node.")
     else:
-        _print_diff(local.text, remote.text, "this node", options.node)
+        print_diff(local.text, remote.text, "this node", options.node)
     return exits.OK
 
 
-def _print_diff(before: str, after: str, before_label: str, after_label: str) -> None:
+def print_diff(before: str, after: str, before_label: str, after_label: str) -> None:
+    """Print a unified diff of two configuration texts."""
     lines = difflib.unified_diff(
         before.splitlines(), after.splitlines(), before_label, after_label, lineterm=""
     )

@@ -14,8 +14,9 @@ from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.common.host_checks import run_host_checks
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
-from agent.config.local_node import local_voter
+from agent.config.local_node import local_node
 from agent.config.model import Config
+from agent.config.resolve.workers import config_to_check, is_worker
 from agent.core.ids import NodeId
 from agent.doctor.checks import ACCOUNT, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
@@ -35,16 +36,16 @@ def show_doctor(options: Namespace) -> int:
     except ConfigError as exc:
         print_error(str(exc), load_error_hint(source, "kage doctor FILE"))
         return exits.USAGE
-    node = local_voter(config, options.node)
+    node = local_node(config, options.node)
     if node is None:
         error = (
             f'unknown node "{options.node}"'
             if options.node
             else "neither the name nor the addresses of this host identify a configured node"
         )
-        print_error(error, f"specify --node with one of: {', '.join(config.cluster.nodes)}")
+        print_error(error, f"specify --node with one of: {', '.join(config.node_names)}")
         return exits.USAGE
-    report = asyncio.run(_build_report(config, node))
+    report = asyncio.run(_build_report(config_to_check(node, config), node))
     if options.json:
         print_json(report)
     else:
@@ -58,7 +59,8 @@ async def _build_report(config: Config, node: NodeId) -> DoctorReport:
     )
     notes = [*config.notes, *host_notes]
     if not uses_aws(config):
-        notes.append(f"the AWS {ACCOUNT} was not checked, because this configuration does not use AWS.")
+        subject = "this worker" if is_worker(node, config) else "this configuration"
+        notes.append(f"the AWS {ACCOUNT} was not checked, because {subject} does not use AWS.")
     rows = [*_rows_from_findings(findings), *(_row(*result) for result in verdicts)]
     return DoctorReport(source=str(config.source), digest=config.digest, node=node, notes=notes, rows=rows)
 

@@ -28,6 +28,7 @@ from agent.config.errors import ConfigError
 from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.resolve.quorum import even_votes_notes
+from agent.config.resolve.workers import config_for_node
 from agent.decoding import decode_json
 from agent.reconfig.history import HISTORY_FILE
 
@@ -46,8 +47,8 @@ def invite(options: Namespace) -> int:
     """Run `kage node invite`: print a one-time invitation, and wait for the new host to join with it."""
     try:
         config = load_file(options.config, options.socket)
-        if options.node not in config.cluster.nodes:
-            node_names = ", ".join(config.cluster.nodes)
+        if options.node not in config.node_names:
+            node_names = ", ".join(config.node_names)
             print_error(
                 f"{options.node} is not a node of this cluster",
                 f"the nodes are {node_names}; to add one, use `kage node add`",
@@ -73,18 +74,17 @@ def invite(options: Namespace) -> int:
 def _wait_for_join(options: Namespace, config: Config) -> int:
     """Print a new invitation, and retry the invited node's addresses until it responds or time runs out."""
     node, deadline = options.node, time.monotonic() + options.timeout / 1_000
-    addresses = {str(path.addresses[node]): "" for path in config.paths if node in path.addresses}
+    addresses = {
+        str(path.addresses[node]): ""
+        for path in config_for_node(node, config).paths
+        if node in path.addresses
+    }
     invitation = Invitation(config.paths[0].port)
     if options.json:
         print_json_line({"node": node, "invitation": str(invitation)})
     else:
-        for note in even_votes_notes(config.cluster):
-            print_line(f"warning: {note}")
-        if (needed := config.cluster.votes_needed) >= config.cluster.voters - 1 > 0:
-            print_line(
-                f"Quorum needs {needed} of {config.cluster.voters} votes, so no "
-                f"other voter may stop until {node} has joined."
-            )
+        if node in config.cluster.nodes:
+            _print_quorum_notes(config, node)
         print_line(
             f"The new host needs the Kagemusha package, the host name {node}, and the address "
             f"{' or '.join(addresses)} (to change addresses, use `kage node replace`).\nRun `kage join` "
@@ -107,6 +107,16 @@ def _wait_for_join(options: Namespace, config: Config) -> int:
         f"run `kage node invite {node}` again to create a new invitation",
     )
     return exits.TIMED_OUT
+
+
+def _print_quorum_notes(config: Config, node: str) -> None:
+    for note in even_votes_notes(config.cluster):
+        print_line(f"warning: {note}")
+    if (needed := config.cluster.votes_needed) >= config.cluster.voters - 1 > 0:
+        print_line(
+            f"Quorum needs {needed} of {config.cluster.voters} votes, so no "
+            f"other voter may stop until {node} has joined."
+        )
 
 
 def send_bundle(invitation: Invitation, address: str, node: str, options: Namespace) -> AnswerReport:

@@ -1,4 +1,4 @@
-"""`kage node add | remove | replace`: change the membership of a running cluster."""
+"""`kage node list | add | remove | replace`: change the membership of a running cluster."""
 
 from __future__ import annotations
 
@@ -10,11 +10,18 @@ from agent.api.analysis.quorum_loss import force_command
 from agent.api.client import AgentClient
 from agent.api.reports import StatusReport
 from agent.cli import exits
+from agent.cli.setup import workers
 from agent.cli.setup.config import apply_config_text
+from agent.cli.show.status import show_nodes
 from agent.cli.ui.terminal import print_error, print_line
 
 ConfigEdit = Callable[[str, str, Mapping[str, str]], str]
 ErrorWithHint = tuple[str, str]  # An error message and a hint for fixing the error.
+
+
+def list_nodes(options: Namespace) -> int:
+    """Run `kage node list`. Workers have their own list, so that scripts do not mistake them for voters."""
+    return workers.show(options) if options.workers else show_nodes(options)
 
 
 def replace(options: Namespace) -> int:
@@ -52,14 +59,22 @@ def _change_membership(options: Namespace, change: ConfigEdit, *, is_new: bool =
     node, text, addresses = options.node, client.config().text, dict(getattr(options, "addresses", ()))
     paths = tomllib.loads(text)["comm_path"]
     given_paths = [name for name, _ in getattr(options, "addresses", ())]
-    usage_error = _check_node_name(
-        node, client.status(), is_new=is_new, is_removal=change is _remove_from_config
-    )
+    status, is_removal = client.status(), change is _remove_from_config
+    is_worker = getattr(options, "worker", False) if is_new else node in status.workers
+    usage_error = _check_node_name(node, status, is_new=is_new, is_removal=is_removal)
+    if getattr(options, "pools", ()) and not is_worker:
+        usage_error = usage_error or (
+            f"--pool applies only to workers, and {node} is not one",
+            "add a worker with: kage node add NODE PATH=ADDRESS --worker --pool POOL",
+        )
     if usage_error := usage_error or _check_paths(node, given_paths, list(paths), is_new=is_new):
         print_error(*usage_error)
         return exits.REFUSED
     settings = dict(getattr(options, "settings", ()))
     try:
+        if is_worker:
+            run = workers.add if is_new else workers.remove if is_removal else workers.replace
+            return run(options, text)
         new_text = with_node_overrides(change(text, node, addresses), node, settings)
         code = apply_config_text(options, new_text, digest_of(text))
     except ConfigEditError as error:
@@ -67,7 +82,7 @@ def _change_membership(options: Namespace, change: ConfigEdit, *, is_new: bool =
         return exits.REFUSED
     if code not in {exits.OK, exits.TIMED_OUT} or options.json:
         return code
-    if change is _remove_from_config:
+    if is_removal:
         _warn_about_missing_standbys(text, node)
         return code
     previous = {name: path[node] for name, path in paths.items() if node in path} | node_overrides(text, node)
@@ -83,7 +98,9 @@ def _change_membership(options: Namespace, change: ConfigEdit, *, is_new: bool =
 def _check_node_name(
     node: str, status: StatusReport, *, is_new: bool, is_removal: bool
 ) -> ErrorWithHint | None:
-    names = [view.name for view in status.nodes]
+    names = [*(view.name for view in status.nodes), *status.workers]
+    if status.pools and not status.workers:  # Only voting nodes report the workers.
+        return f"cannot change the nodes: {status.node} is a worker", "run the command on a voting node"
     if "=" in node:
         return "the node name is missing", f"put the node name before the argument {node} on the command line"
     if is_new:
@@ -100,7 +117,7 @@ def _check_node_name(
             f"cannot change the nodes: {status.node} has no quorum",
             f"start the unreachable voters. If they are permanently lost, run: {command}",
         )
-    if is_removal and len(names) == 2:
+    if is_removal and len(status.nodes) == 2 and node not in status.workers:
         return (
             f"cannot remove {node}: a cluster needs at least two nodes",
             f"add another node first, or replace the host with `kage node replace {node}`",

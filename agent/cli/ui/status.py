@@ -317,7 +317,9 @@ def roles_table(report: StatusReport, pools: Sequence[PoolShown]) -> Grid:
     for node in report.nodes:
         cells = [*_voter_roles(node, report.hierarchies, pools)] or [Cell("voter")]
         rows += [(Cell("" if index else node.name), cell) for index, cell in enumerate(cells)]
-    for name in dict.fromkeys(instance.node for pool in pools for instance in pool.instances):
+    for name in dict.fromkeys(
+        [*(instance.node for pool in pools for instance in pool.instances), *report.workers]
+    ):
         rows.append((Cell(name), _worker_role(name, pools)))
     return Grid(rows)
 
@@ -341,6 +343,8 @@ def _voter_roles(
 
 def _worker_role(name: str, pools: Sequence[PoolShown]) -> Cell:
     by_pool = {pool.name: instance for pool in pools for instance in pool.instances if instance.node == name}
+    if not by_pool:
+        return Cell("worker")
     if any(instance.state == "lost" for instance in by_pool.values()):
         return Cell("worker: unreachable", "bold red")
     states = [

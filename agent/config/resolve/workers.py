@@ -101,6 +101,14 @@ def config_for_node(me: NodeId, config: Config) -> Config:
     )
 
 
+def config_to_check(me: NodeId, config: Config) -> Config:
+    """Return the part of the configuration whose requirements the host of `me` must meet."""
+    if me not in config.guests:
+        return config
+    resources = {tag: setup for tag, setup in config.resources.items() if me in setup.parameters}
+    return replace(config_for_node(me, config), resources=resources)
+
+
 def is_worker(me: NodeId, config: Config) -> bool:
     """Return whether `me` is a worker, given the configuration that `config_for_node` returned for it."""
     return config.cluster.nodes == (me,) and bool(config.guests) and config.cluster.quorum is Quorum.NONE

@@ -16,6 +16,8 @@ from typing import Any
 
 from agent.config.toml.positions import KeyPath, find_lines, quoted, show_key
 
+Value = str | int | Sequence[str]
+
 
 class ConfigEditError(Exception):
     """Raised if a configuration text cannot be edited automatically. The message includes the next step."""
@@ -34,13 +36,13 @@ class TomlEditor:
         text = _attach_preambles(self._body, self._preambles)
         return text.replace("\n", "\r\n") if self._crlf else text
 
-    def set(self, path: KeyPath, value: str | Sequence[str]) -> None:
+    def set(self, path: KeyPath, value: Value) -> None:
         """Set the value at the key path `path`, creating any missing parent tables."""
         table, depth = self.values, 0
         for key in map(str, path[:-1]):
             depth += key in table
             table = table.setdefault(key, {})
-        table[str(path[-1])] = value if isinstance(value, str) else list(value)
+        table[str(path[-1])] = value if isinstance(value, str | int) else list(value)
         assign = partial(_assign, path=path, depth=depth, value=value)
         dotted = [partial(_add_dotted, path=path, depth=level, value=value) for level in range(depth, -1, -1)]
         self._apply(path, [assign, *dotted] if depth == len(path) - 1 else [*dotted, assign])
@@ -86,17 +88,20 @@ def _lookup(root: Any, path: KeyPath) -> Any:
     return reduce(getitem, path, root)
 
 
-def _literal(value: str | Sequence[str], inside: KeyPath = ()) -> Any:
+def _literal(value: Value, inside: KeyPath = ()) -> Any:
     """Return a tomlkit value, wrapped in one inline table for each key of `inside`."""
     import tomlkit  # noqa: PLC0415
 
-    text = quoted(value) if isinstance(value, str) else f"[{', '.join(map(quoted, value))}]"
+    if isinstance(value, int):
+        text = str(value)
+    else:
+        text = quoted(value) if isinstance(value, str) else f"[{', '.join(map(quoted, value))}]"
     for key in reversed(inside):
         text = f"{{ {show_key((key,))} = {text} }}"
     return tomlkit.value(text)
 
 
-def _assign(document: Any, *, path: KeyPath, depth: int, value: str | Sequence[str]) -> None:
+def _assign(document: Any, *, path: KeyPath, depth: int, value: Value) -> None:
     """Set the value at `path` by assigning to `path[:depth]`, the deepest table that already exists."""
     import tomlkit  # noqa: PLC0415
 
@@ -107,7 +112,7 @@ def _assign(document: Any, *, path: KeyPath, depth: int, value: str | Sequence[s
     table[path[depth]] = _literal(value, path[depth + 1 :])
 
 
-def _add_dotted(document: Any, *, path: KeyPath, depth: int, value: str | Sequence[str]) -> None:
+def _add_dotted(document: Any, *, path: KeyPath, depth: int, value: Value) -> None:
     """Add the rest of the path as one dotted key to the table `path[:depth]`, which must have a header."""
     import tomlkit  # noqa: PLC0415
 

@@ -12,6 +12,8 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import AnswerReport, TaskView, WholeStatus
+from agent.cli.operate.balancers import PoolEntry, pools_page
+from agent.cli.ui.screen import Screen
 from agent.core.messages import AskKit
 from agent.pools.reports import InstanceView
 from tests.api.example_reports import status
@@ -89,6 +91,25 @@ def test_pools_shows_instances_with_their_backend_state(
     agent.pool_snapshots = [[structs.replace(pool, instances=instances)]]
     assert kage("pools") == 0
     assert capsys.readouterr().out == INSTANCES_OUTPUT + BALANCER_OUTPUT
+
+
+@pytest.mark.parametrize("name", ["shop", "batch"], ids=["balanced", "without a load balancer"])
+def test_pools_json_suffices_to_render_the_text(
+    name: str, agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pool = managed_pool("exited with 1", load=0.61)
+    first, *others = pool.instances
+    instances = [structs.replace(first, member=FIRST, drain="sessions"), *others]
+    agent.pool_snapshots = [[structs.replace(pool, name=name, instances=instances, rolling="halted: x")]]
+    assert kage("pools") == 0
+    text = capsys.readouterr().out
+    assert kage("pools", "--json") == 0
+    entries = msgspec.json.decode(capsys.readouterr().out, type=list[PoolEntry])
+    assert [entry.name for entry in entries] == list(dict.fromkeys(["shop", name]))
+    balanced = [entry for entry in entries if entry.tag]
+    Screen.for_stdout().show(pools_page(balanced, [entry.managed for entry in entries if entry.managed]))
+    assert capsys.readouterr().out == text
+    assert "2210 MiB" in text
 
 
 def test_classes_shows_statistics_of_each_request_class(
