@@ -158,7 +158,8 @@ def remove(options: Namespace, text: str) -> int:
 
 def _pool_step(options: Namespace, text: str) -> _Step:
     """Return the change that applies `--pool` and `--set` to `text`."""
-    from agent.config.edit import ConfigEditError, with_node_overrides, with_pool_worker  # noqa: PLC0415
+    from agent.config.edit import with_node_overrides, with_pool_worker  # noqa: PLC0415
+    from agent.config.toml.editor import ConfigEditError  # noqa: PLC0415
 
     managed = [name for name, pool in tomllib.loads(text).get("pool", {}).items() if "nodes" in pool]
     if unknown := [name for name in options.pools if name not in managed]:
@@ -191,6 +192,7 @@ def _apply(options: Namespace, active: str, steps: Sequence[_Step], *, drains: b
             return print_response(report, "nothing was changed", json=options.json, refusal_prefix="")
         if code := _drain(options):
             return code
+    reports = []
     for index, step in enumerate(steps):
         _report(options, f"Step {index + 1} of {len(steps)}: {step.action}.")
         try:
@@ -209,14 +211,15 @@ def _apply(options: Namespace, active: str, steps: Sequence[_Step], *, drains: b
         if drains and index == 0:  # The worker stores its maintenance, which must not outlast its removal.
             AgentClient(options.socket).maintain(options.node, for_ms=0)
         active = step.text
-    return print_response(report, "", json=options.json)
+        reports.append(report)
+    return print_response(reports[-1], "", json=options.json)
 
 
 def _validate(options: Namespace, steps: Sequence[_Step]) -> None:
     """Raise ConfigEditError unless the text of every step is a valid configuration."""
-    from agent.config.edit import ConfigEditError  # noqa: PLC0415
     from agent.config.errors import ConfigError  # noqa: PLC0415
     from agent.config.load import parse  # noqa: PLC0415
+    from agent.config.toml.editor import ConfigEditError  # noqa: PLC0415
     from recovery_kits.registry import kits  # noqa: PLC0415
 
     for step in steps:
