@@ -12,7 +12,8 @@ from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import ClassView, PoolMemberView, PoolReport, has_address
 from agent.cli import exits
-from agent.cli.operate.pools import describe_drain, format_in_flight, format_weight
+from agent.cli.common.drain import describe_drain
+from agent.cli.operate.pools import format_in_flight, format_weight
 from agent.cli.operate.pools import managed_pools_page as instances_page
 from agent.cli.ui.pool_warnings import fetch_managed_pools
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen

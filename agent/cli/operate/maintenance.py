@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import time
 from argparse import Namespace
-from collections.abc import Sequence
 
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
+from agent.cli.common.drain import describe_pending_instances
 from agent.cli.common.polling import POLL_INTERVAL_S
-from agent.cli.operate.pools import describe_drain
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
-from agent.pools.reports import PoolShown
 
 
 def enable_maintenance(options: Namespace) -> int:
@@ -83,7 +81,9 @@ def _wait(client: AgentClient, options: Namespace, started_at: float) -> tuple[s
             status = client.status()
             is_pooled = bool(status.workers) and options.name in {*status.pools, *status.workers}
             pending = (
-                describe_pending_instances(client.run_pools(), options)
+                describe_pending_instances(
+                    client.run_pools() if options.stop or options.move else (), options.name
+                )
                 if is_pooled
                 else _describe_pending(status, options)
             )
@@ -110,23 +110,6 @@ def _describe_pending(status: StatusReport, options: Namespace) -> str:
     if options.move and (instances := [view.name for view in unmoved if view.name in status.pools]):
         return f"waiting for the coordinator to replace and drain {', '.join(instances)}; see `kage pools`"
     return "; ".join(_describe_pending_move(view, options.name) for view in unmoved) if options.move else ""
-
-
-def describe_pending_instances(pools: Sequence[PoolShown], options: Namespace) -> str:
-    """Describe the instances that the maintenance of a pool or worker has yet to stop, or return ""."""
-    pending = []
-    for pool in pools if options.stop or options.move else ():
-        for instance in pool.instances:
-            if options.name not in {pool.name, instance.node}:
-                continue
-            subject = f"{pool.name} on {instance.node}"
-            if instance.belongs and (pool.mode == "manual" or pool.maintenance):
-                pending.append(f"{subject} stays, because the pool is in manual mode or in maintenance")
-            elif instance.belongs:
-                pending.append(f"{subject} stays until an instance on another worker serves clients")
-            elif instance.state not in {"down", "lost"}:
-                pending.append(f"{subject} is {describe_drain(instance.drain) or 'stopping'}")
-    return "; ".join(pending)
 
 
 def _is_down(hierarchy: HierarchyView) -> bool:

@@ -13,6 +13,7 @@ from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import PoolMemberView
 from agent.cli import exits
+from agent.cli.common.drain import describe_drain
 from agent.cli.common.polling import POLL_INTERVAL_S
 from agent.cli.ui.pool_warnings import NO_COORDINATOR
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
@@ -21,16 +22,6 @@ from agent.pools.reports import InstanceView, PoolShown
 
 STYLES = {"up": "green", "failed": "bold red", "lost": "bold red", "down": "dim"}
 ROLL_START_TIMEOUT_S = 3.0  # The pool coordinator runs twice a second.
-_DRAIN_STAGES = {
-    "sessions": "draining: waiting for sessions",
-    "requests": "draining: waiting for requests in flight",
-    "done": "drained and ready to stop",
-}
-
-
-def describe_drain(stage: str) -> str:
-    """Describe the stage of a drain, or return "" if there is none."""
-    return _DRAIN_STAGES.get(stage, stage)
 
 
 def show_managed_pools(options: Namespace) -> int:

@@ -207,7 +207,7 @@ def _node(commands: CommandGroup) -> None:
     actions = commands.add_actions(
         commands.add("node", "setup.node:replace", "list, add, remove or replace cluster nodes")
     )
-    parser = actions.add("list", "setup.node:list_nodes", "show details of each node and its comm paths")
+    parser = actions.add("list", "show.status:show_nodes", "show details of each node and its comm paths")
     parser.add_argument(
         "--workers", action="store_true", help="show the workers, with their addresses and pools, instead"
     )

@@ -1,4 +1,4 @@
-"""`kage node list | add | remove | replace`: change the membership of a running cluster."""
+"""`kage node add | remove | replace`: change the membership of a running cluster."""
 
 from __future__ import annotations
 
@@ -12,16 +12,10 @@ from agent.api.reports import StatusReport
 from agent.cli import exits
 from agent.cli.setup import workers
 from agent.cli.setup.config import apply_config_text
-from agent.cli.show.status import show_nodes
 from agent.cli.ui.terminal import print_error, print_line
 
 ConfigEdit = Callable[[str, str, Mapping[str, str]], str]
 ErrorWithHint = tuple[str, str]  # An error message and a hint for fixing the error.
-
-
-def list_nodes(options: Namespace) -> int:
-    """Run `kage node list`. Workers have their own list, so that scripts do not mistake them for voters."""
-    return workers.show(options) if options.workers else show_nodes(options)
 
 
 def replace(options: Namespace) -> int:

@@ -1,4 +1,4 @@
-"""The worker side of `kage node list | add | remove | replace`.
+"""The worker side of `kage node add | remove | replace`.
 
 A change of the workers restarts the voters' agents, whereas a change of a pool's nodes reconfigures its load
 balancer, which only a running agent can do. A command therefore applies them as separate changes.
@@ -14,33 +14,20 @@ import time
 import tomllib
 from argparse import Namespace
 from collections.abc import Sequence
-from typing import Any, NamedTuple
-
-import msgspec
+from typing import NamedTuple
 
 from agent.api.client import AgentClient
 from agent.api.reports import ChangeReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
+from agent.cli.common.drain import describe_pending_instances
 from agent.cli.common.polling import POLL_INTERVAL_S
-from agent.cli.operate.maintenance import describe_pending_instances
+from agent.cli.common.workers import pools_of, worker_view
 from agent.cli.setup.config import apply_config_text, follow_change, print_diff
 from agent.cli.ui.pool_warnings import fetch_managed_pools
-from agent.cli.ui.screen import Cell, Grid, Row, Screen
-from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
-from agent.pools.reports import PoolShown
+from agent.cli.ui.terminal import ProgressLine, print_error, print_line, print_response
 
 DRAIN_TIMEOUT_MS = 3_600_000  # Applies without --timeout. The pools' own limits normally end a drain earlier.
-
-
-class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
-    """One entry of `kage node list --workers`."""
-
-    name: str
-    reachable: bool | None  # None if unknown, as for a worker that belongs to no pool.
-    addresses: dict[str, str]  # By comm path.
-    pools: dict[str, str]  # The state of the instance of each pool that the worker may run.
-    in_maintenance: bool
 
 
 class _Step(NamedTuple):
@@ -48,48 +35,6 @@ class _Step(NamedTuple):
 
     action: str
     text: str
-
-
-def show(options: Namespace) -> int:
-    """List the workers with their addresses and instances."""
-    client = AgentClient(options.socket)
-    values, pools = tomllib.loads(client.config().text), fetch_managed_pools(client)
-    views = [_view(name, values, pools) for name in values["cluster"].get("workers", ())]
-    if options.json:
-        print_json(views)
-        return exits.OK
-    rows = [[Cell(title, "dim") for title in ("WORKER", "STATUS", "ADDRESSES", "POOLS")]]
-    for view in views:
-        status = {True: "reachable", False: "unreachable", None: "unknown"}[view.reachable]
-        rows.append(
-            [
-                Cell(view.name),
-                Cell(status + ", in maintenance" * view.in_maintenance, "" if view.reachable else "yellow"),
-                Cell(" ".join(f"{path}={address}" for path, address in view.addresses.items())),
-                Cell(", ".join(f"{pool} {state}" for pool, state in view.pools.items()) or "-"),
-            ]
-        )
-    Screen.for_stdout().show([Grid(rows) if views else Row((Cell("No workers are configured.", "dim"),))])
-    return exits.OK
-
-
-def _view(node: str, values: dict[str, Any], pools: Sequence[PoolShown]) -> WorkerView:
-    instances = {pool.name: view for pool in pools for view in pool.instances if view.node == node}
-    states = {view.state for view in instances.values()} - {"unknown"}
-    return WorkerView(
-        name=node,
-        reachable="lost" not in states if states else None,
-        addresses={name: path[node] for name, path in values["comm_path"].items() if node in path},
-        pools={
-            name: instances[name].state if name in instances else "unknown"
-            for name in _pools_of(node, values)
-        },
-        in_maintenance=any(view.in_maintenance for view in instances.values()),
-    )
-
-
-def _pools_of(node: str, values: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    return {name: pool for name, pool in values.get("pool", {}).items() if node in pool.get("nodes", ())}
 
 
 def add(options: Namespace, text: str) -> int:
@@ -106,7 +51,7 @@ def replace(options: Namespace, text: str) -> int:
     from agent.config.edit import with_replacement_host, without_pool_worker  # noqa: PLC0415
 
     node, values, addresses = options.node, tomllib.loads(text), dict(options.addresses)
-    view = _view(node, values, AgentClient(options.socket).run_pools())
+    view = worker_view(node, values, AgentClient(options.socket).run_pools())
     steps, moved = [], text
     if not addresses.items() <= view.addresses.items():
         if view.reachable:
@@ -116,7 +61,7 @@ def replace(options: Namespace, text: str) -> int:
             )
             return exits.REFUSED
         # The worker's address is also that of a backend, so it leaves the balanced pools for the change.
-        pools = _pools_of(node, values)
+        pools = pools_of(node, values)
         balanced = [name for name, pool in pools.items() if "port" in pool and len(pool["nodes"]) > 1]
         outside, moved = (
             without_pool_worker(text, node, balanced),
@@ -134,7 +79,7 @@ def remove(options: Namespace, text: str) -> int:
     from agent.config.edit import without_node, without_pool_worker  # noqa: PLC0415
 
     node = options.node
-    pools = _pools_of(node, tomllib.loads(text))
+    pools = pools_of(node, tomllib.loads(text))
     for name, pool in pools.items():
         if (minimum := pool.get("min", pool.get("least", 1))) >= len(pool["nodes"]):
             print_error(
@@ -281,9 +226,8 @@ def _drain(options: Namespace) -> int:
     _report(options, f"Draining the instances on {node}.")
     hint = f"repeat this command to continue, or cancel the removal with `kage maintenance off {node}`"
     deadline = time.monotonic() + (options.timeout or DRAIN_TIMEOUT_MS) / 1_000
-    selection = Namespace(name=node, stop=False, move=True)
     with ProgressLine(enabled=not options.json, interrupt_hint=hint) as progress:
-        while pending := _describe_drain(client, selection):
+        while pending := _describe_drain(client, node):
             if time.monotonic() >= deadline:
                 break
             progress.update(pending)
@@ -293,9 +237,9 @@ def _drain(options: Namespace) -> int:
     return exits.TIMED_OUT if pending else exits.OK
 
 
-def _describe_drain(client: AgentClient, selection: Namespace) -> str:
+def _describe_drain(client: AgentClient, node: str) -> str:
     pools = fetch_managed_pools(client)
-    return describe_pending_instances(pools, selection) if pools else "waiting for a pool coordinator"
+    return describe_pending_instances(pools, node) if pools else "waiting for a pool coordinator"
 
 
 def _print_next_step(options: Namespace, code: int) -> int:

@@ -181,6 +181,10 @@ def _fetch_mirrors_if_stale(client: AgentClient, report: StatusReport) -> list[M
 
 def show_nodes(options: Namespace) -> int:
     """Run `kage node list`: show the details of all nodes and comm paths."""
+    if getattr(options, "workers", False):  # A separate list, so that scripts do not mistake them for voters.
+        from agent.cli.common.workers import show_workers  # noqa: PLC0415 (`kage status` must start quickly)
+
+        return show_workers(options)
     client, screen = AgentClient(options.socket), Screen.for_stdout()
     report = client.status()
     if options.json:
