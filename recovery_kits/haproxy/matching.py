@@ -37,23 +37,17 @@ _RESOLVE_DOTS = (
     *[_replace("/(?![.][.]/)[^/]*/[.][.](?=/)", "")] * MAX_PARENT_DEPTH,
     _replace("^(/[.][.])+(?=/)", ""),
 )
+# WHATWG URL parsers read a backslash as a slash, and resolve dot segments before anything is decoded.
+_RESOLVE_WHATWG = (_replace(r"\x5c", "/"), _replace("%2e", "."), *_RESOLVE_DOTS)
 _NORMALIZED = "txn.path"
-# The converters for each interpretation that resolves dot segments, by the variable that holds the result.
-_RESOLVED = {
+# The converters for each interpretation of a path, by the variable that holds the result.
+_INTERPRETATIONS = {
     _NORMALIZED: (*_DECODE, _MERGE_SLASHES, *_RESOLVE_DOTS),  # As in nginx.
     # Servlet containers first remove path parameters.
     "txn.path_servlet": (_replace(";[^/]*", ""), *_DECODE, _MERGE_SLASHES, *_RESOLVE_DOTS),
-    # WHATWG URL parsers read a backslash as a slash, and resolve dot segments before anything is decoded.
-    "txn.path_whatwg": (
-        _replace(r"\x5c", "/"),
-        _replace("%2e", "."),
-        *_RESOLVE_DOTS,
-        *_DECODE,
-        _MERGE_SLASHES,
-    ),
+    "txn.path_whatwg": (*_RESOLVE_WHATWG, *_DECODE, _MERGE_SLASHES),
+    "txn.path_wsgi": (*_DECODE, _MERGE_SLASHES),  # WSGI servers leave dot segments to the application.
 }
-# WSGI servers leave dot segments to the application.
-_INTERPRETATIONS = {**_RESOLVED, "txn.path_wsgi": (*_DECODE, _MERGE_SLASHES)}
 # Normalization would change the meaning of such a pattern: `//*` would match every request.
 _LITERAL_PATTERN = re.compile(r"//|/(\.|%2e){1,2}(/|\Z)|%2f|%00|%(?![0-9a-f]{2})", re.IGNORECASE)
 
@@ -76,9 +70,10 @@ def normalization_directives(pool: Pool) -> Iterator[str]:
         yield f"http-request set-var({variable}) {expression} if {_IS_UNUSUAL}"
     if has_path_rules:
         yield f"{_BAD_REQUEST} unless {{ url -m reg -i '^(/|[*]$|https?://[^/?]+(/|$|[?][^/]*$))' }}"
-        # The WHATWG interpretation may keep a `..` that was next to an encoded slash.
-        for variable in (_NORMALIZED, "txn.path_servlet"):
-            yield f"{_BAD_REQUEST} if {_IS_UNUSUAL} {{ var({variable}) -m sub /../ }}"
+        # A remaining `..` was nested too deeply. Decoding may add a harmless one to the WHATWG variable.
+        whatwg = quoted(",".join(("path", *_RESOLVE_WHATWG)))
+        for resolved in (f"var({_NORMALIZED})", "var(txn.path_servlet)", whatwg):
+            yield f"{_BAD_REQUEST} if {_IS_UNUSUAL} {{ {resolved} -m sub /../ }}"
 
 
 def path_condition(pattern: str, variable: str = _NORMALIZED) -> str:

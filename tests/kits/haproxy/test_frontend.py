@@ -113,11 +113,13 @@ def test_path_rule_matches_every_spelling_and_forwards_other_targets_unchanged(
         "/100%",
         "/a/../b",
         "/a;b",
+        "/a/..%2Fb",
         "/%2561dmin/x",
         "/exact/",
         "/a+b",
     ]
-    malformed = ["/a" * 9 + "/.." * 9 + "/admin/x", "admin/x", "http://shop.test?/x"]
+    too_deep = ["/a" + f"{slash}a" * 8 + f"{slash}.." * 9 + "/admin/x" for slash in "/\\"]
+    malformed = [*too_deep, "admin/x", "http://shop.test?/x"]
     paths = ("/admin/*", "/caf%C3%A9", "/.*", "/exact")
     with serving(tools, denying(echo, paths=paths)) as at:
         assert {target: get(at, target)[0] for target in denied} == dict.fromkeys(denied, 403)
