@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterator, Sequence
 
 from agent.config.schema.balancer_pools import Pool
-from agent.config.toml.values import show
 
 REJECTED_METHODS = ("TRACE", "CONNECT")  # The frontend rejects these before it evaluates the rules.
 _HOST = re.compile(r"(\*\.)?[^.-][^.]*(\.[^.]+)*\.?")
@@ -23,13 +22,13 @@ def unmatchable_notes(pool: Pool) -> Iterator[str]:
         for host in settings.hosts:
             if not _HOST.fullmatch(host):
                 yield (
-                    f"{where}.hosts: {show(host)} can never match, because it is not a host name. Use a name "
+                    f'{where}.hosts: "{host}" can never match, because it is not a host name. Use a name '
                     'such as "shop.example.com" or "*.example.com".'
                 )
         for method in settings.methods:
             if method in REJECTED_METHODS:
                 yield (
-                    f"{where}.methods: {show(method)} can never match, because the load balancer always "
+                    f'{where}.methods: "{method}" can never match, because the load balancer always '
                     "rejects this method with status 405. Remove it."
                 )
     for request_class in pool.classes:
@@ -41,5 +40,5 @@ def _path_notes(where: str, paths: Sequence[str]) -> Iterator[str]:
         if separator := re.search(r"[?#]", path):
             yield (
                 f"{where}.paths: {show(path)} can never match, because a request's path ends before \""
-                f'{separator[0]}". Use {show(path[: separator.start()])}.'
+                f'"{separator[0]}". Use "{path[: separator.start()]}".'
             )
