@@ -28,6 +28,8 @@ BALANCER_SETTINGS: Settings = {
     f"{RESOURCE}.lb-web.pool": "shop",
     "pool.shop.members": tuple(f"{address}:{BACKEND_PORT}" for address in BACKENDS.values()),
     "pool.shop.check_path": "/health",
+    "pool.shop.check_interval": "1s",  # The default of 2 s would make each change of health twice as slow.
+    "pool.shop.check_timeout": "2s",
 }
 
 

@@ -91,23 +91,29 @@ def assert_all_served(visitors: LoadGenerator, since_s: float) -> None:
 
 
 @pytest.mark.usefixtures("stays")
-def test_backend_crash_or_hang_causes_no_failed_request(
+def test_backend_crash_or_hang_fails_only_requests_that_it_had_accepted(
     cluster: Cluster, members: Backends, visitors: LoadGenerator
 ) -> None:
     mark, begun_s = now_ms(), now_s()
     members.kill(FIRST)
+    killed_s = now_s()
     wait_state(cluster, "down", FIRST)
     members.start(FIRST)
     wait_state(cluster, "up", FIRST)
+    wait_backend_responds(cluster, visitors, FIRST)
+    assert_all_served(visitors, killed_s)
 
     members.send(FIRST, signal.SIGSTOP)
     wait_state(cluster, "down", FIRST)
+    excluded_s = now_s()
     members.kill(FIRST)
     members.start(FIRST)
     wait_state(cluster, "up", FIRST)
     wait_backend_responds(cluster, visitors, FIRST)
 
-    assert_all_served(visitors, begun_s)
+    assert_all_served(visitors, excluded_s)
+    # The backend may have begun the requests that it had accepted, so they are not repeated.
+    assert {result.status for result in visitors.results(begun_s)} <= {200, 502}
     told = cluster.events_since(mark, "db-01", "member-down", "member-up")
     of_first = [each.kind for each in told if BACKENDS[FIRST] in each.text]
     # On a busy host, a backend may miss three checks at any time, which adds further events.

@@ -207,7 +207,8 @@ def test_every_request_is_counted_in_its_class(
     table = PoolTable(members=(members[0].at,), requests_at_once=1, queue_most=8, guarantee=0, check="tcp")
 
     def counts() -> dict[str, RequestCounts]:
-        return dict(read_counts(admin_command(admin_socket_path(tools), "show table shop:classes")))
+        table = read_counts(admin_command(admin_socket_path(tools), "show table shop:classes"))
+        return {name: RequestCounts(row.requests, row.refused, row.in_time) for name, row in table.items()}
 
     with serving(tools, Pool("shop", table, (), (soon, late))) as at, ThreadPoolExecutor(9) as clients:
         assert http_get(at, "/orders/1")
