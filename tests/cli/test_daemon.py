@@ -21,7 +21,7 @@ import pytest
 
 from agent import daemon
 from agent.runtime.agent import Agent
-from tests.support.capabilities import ROOT, needs
+from tests.support.capabilities import READ_ANY_FILE, needs
 from tests.support.loopback import (
     AS_NOBODY,
     EXIT_TIMEOUT_S,
@@ -330,10 +330,7 @@ def test_internal_error_exits_1_and_leaves_applications_running(cluster: Loopbac
     assert not (agent.runtime / "agent.sock").exists()
 
 
-as_root = needs(ROOT)
-
-
-@as_root
+@needs(READ_ANY_FILE)
 def test_agent_runs_as_unprivileged_user(cluster: Loopback) -> None:
     chown_to_nobody(cluster.home)
     agent = cluster.start("a", program=(*AS_NOBODY, *KAGE))
@@ -342,7 +339,7 @@ def test_agent_runs_as_unprivileged_user(cluster: Loopback) -> None:
     assert agent.stop() == 0
 
 
-@as_root
+@needs(READ_ANY_FILE)
 @pytest.mark.parametrize("which", ["state", "run"])
 def test_unwritable_directory_is_reported_at_startup(cluster: Loopback, which: str) -> None:
     chown_to_nobody(cluster.home)

@@ -161,6 +161,12 @@ ROOT = Requirement("root", _probe_root)
 MOUNTS = Requirement(
     "the privilege to mount", lambda: _attempt("unshare", "--mount", "sh", "-ec", _MOUNT), ROOT
 )
+# Root that can let another user read every file, including a checkout in root's home directory.
+READ_ANY_FILE = Requirement(
+    "CAP_DAC_READ_SEARCH",
+    lambda: _attempt("setpriv", "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", "true"),
+    ROOT,
+)
 # The simulated machines of tests.machines, either as root or in a user namespace. The marker `cluster`
 # implies this requirement. Add ROOT if a user namespace is not enough.
 NAMESPACES = Requirement(
