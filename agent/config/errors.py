@@ -73,8 +73,11 @@ Borne = Clash | Excess | Loopback
 
 
 class ConfigError(Exception):
-    """Raised for an unreadable or invalid configuration. `problems` lists all errors, sorted by line."""
+    """Raised for an unreadable or invalid configuration. `problems` lists all errors, sorted by line.
 
-    def __init__(self, source: Path, problems: Sequence[Problem]) -> None:
+    The errors may quote `secrets`, which must be redacted before the errors are logged or sent to others.
+    """
+
+    def __init__(self, source: Path, problems: Sequence[Problem], secrets: Sequence[str] = ()) -> None:
         super().__init__("\n".join(problem.text(source) for problem in problems))
-        self.source, self.problems = source, tuple(problems)
+        self.source, self.problems, self.secrets = source, tuple(problems), secrets

@@ -17,6 +17,7 @@ from agent.config.additions import find_additions
 from agent.config.aliases import resolve_aliases
 from agent.config.errors import Borne, ConfigError, Excess, Loopback, Problem
 from agent.config.model import AwsSetup, Config, PathAddresses, SelfFence, SelfFenceTable
+from agent.config.redaction import find_secrets, redact
 from agent.config.resolve import (
     address_warnings,
     comm_paths,
@@ -156,8 +157,9 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
     }
     for where, reason in _not_grandfathered(violations, borne):
         problems.add(where, reason)
+    secrets = find_secrets(document, kits)
     if errors := problems.sorted():
-        raise ConfigError(source, errors)
+        raise ConfigError(source, errors, secrets)
     assert draft.cluster is not None, "an invalid [cluster] table must have produced an error"
     assert draft.aws is not None, "an invalid [aws] table must have produced an error"
     assert draft.self_fence is not None, "an invalid [self_fence] table must have produced an error"
@@ -196,10 +198,11 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
             *quorum.notes(cluster, draft.watchdog),
             *hierarchies.notes(runnable),
             *address_warnings.notes(draft.hierarchies),
-            *(f"{show_key(where)}: {reason}" for where, reason in violations.values()),
+            *(f"{show_key(where)}: {redact(reason, secrets)}" for where, reason in violations.values()),
         ),
         new_syntax=dict.fromkeys(aliased_keys, KEY_ALIASES) | find_additions(document),
         borne=tuple(violations),
+        secrets=secrets,
     )
 
 

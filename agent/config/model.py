@@ -157,6 +157,8 @@ class Config:
     # The keys, spellings and kits in the file that earlier releases cannot read, each with the first protocol
     # version that can. See `agent.config.additions`.
     new_syntax: Mapping[str, int] = field(default_factory=dict, compare=False)
+    # The strings that must not appear in logs and events. See `agent.config.redaction`.
+    secrets: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     def mirror_ports(self) -> dict[Tag, tuple[int, frozenset[NodeId]]]:
         """Return the TCP port of each mirror, and the nodes between which it replicates."""

@@ -14,6 +14,7 @@ import tomllib
 KeyPath = tuple[str | int, ...]
 
 _GAP = re.compile(r"(?:[ \t\n]|#[^\n]*)*")
+_COMMENT = re.compile(r"#[^\n]*")
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 _SHORT_STRING = r"""(?:"(?:\\.|[^"\\\n])*"|'[^'\n]*')"""
 _QUOTED_KEY = re.compile(_SHORT_STRING)
@@ -30,6 +31,16 @@ def find_lines(text: str) -> dict[KeyPath, int]:
     RecursionError if arrays are nested too deeply.
     """
     return _LineScanner(text.replace("\r\n", "\n")).run()
+
+
+def find_spans(text: str) -> list[tuple[int, int, KeyPath | None]]:
+    """Return the start, end and key path of every scalar in a valid TOML text with LF line endings.
+
+    Comments are included, with None as their key path. The spans are in the order of the text.
+    """
+    scanner = _LineScanner(text)
+    scanner.run()
+    return scanner.spans
 
 
 def show_key(where: KeyPath) -> str:
@@ -57,6 +68,7 @@ class _LineScanner:
         self._found: dict[KeyPath, int] = {}
         # Number of [[…]] headers seen so far, for each array of tables.
         self._array_lengths: dict[KeyPath, int] = {}
+        self.spans: list[tuple[int, int, KeyPath | None]] = []
 
     def run(self) -> dict[KeyPath, int]:
         table: KeyPath = ()
@@ -107,6 +119,7 @@ class _LineScanner:
         if opening not in ("[", "{"):
             scalar = _SCALAR.match(self._text, self._offset)
             assert scalar is not None, where
+            self.spans.append((*scalar.span(), where))
             self._offset = scalar.end()
             return
         closing = "]" if opening == "[" else "}"
@@ -141,6 +154,8 @@ class _LineScanner:
         """Skip whitespace and comments, and peek at the next character ("" at the end of the text)."""
         gap = _GAP.match(self._text, self._offset)
         assert gap is not None
+        if "#" in gap[0]:
+            self.spans += [(*comment.span(), None) for comment in _COMMENT.finditer(self._text, *gap.span())]
         self._offset = gap.end()
         return self._text[self._offset : self._offset + 1]
 

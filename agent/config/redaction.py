@@ -1,0 +1,344 @@
+"""Separates the values of a configuration that are safe to show from those that may contain a secret.
+
+A value is safe only if its key is declared safe: by a type that cannot hold free-form text, by an entry in
+`_SAFE_TEXT`, or by `Meta(extra={"safe": True})` in a third-party kit. Every other value is masked, including
+the values of unknown keys.
+
+Invariants:
+- Neither the name of a key nor the look of a value makes that value safe.
+- `redact_toml` preserves line numbers, and its result is valid TOML.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import tomllib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from enum import Enum, EnumMeta
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+from urllib.parse import quote
+
+from agent.config.aliases import ALIASES, kit_aliases
+from agent.config.model import AwsSetup, ResourceSetup, SelfFenceTable
+from agent.config.resolve.managed_pools import InstancesTable
+from agent.config.resolve.resources import Kits
+from agent.config.schema import arbiter, health_check, notify
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.schema.console import ConsoleTable, ConsoleUserTable
+from agent.config.schema.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
+from agent.config.schema.health import HealthTable
+from agent.config.schema.request_classes import ClassTable
+from agent.config.schema.rules import RuleTable
+from agent.config.schema.watchdog import WatchdogSetup
+from agent.config.tables import ClusterTable, HierarchyTable, ResourceTable
+from agent.config.toml.durations import format_duration
+from agent.config.toml.host_port import HostPort
+from agent.config.toml.positions import KeyPath, find_spans, quoted, show_key
+from agent.config.toml.reader import Parameter, Table, inner_table, parameters_of
+from agent.config.toml.values import Duration, unwrap
+from agent.core.ids import NodeId
+
+HIDDEN = "(hidden)"
+MIN_SECRET_LENGTH = 4  # A shorter value is not searched for in text, where it would match everywhere.
+MIN_SUBSTRING_LENGTH = 8  # A shorter value is replaced only where it is a whole word.
+_QUOTED_LENGTH = 56  # `values.show` truncates a long value to this many characters.
+
+# The text keys of the built-in tables and kits that hold only names and identifiers, by class name.
+_SAFE_TEXT = {
+    "ClusterTable": "name witnesses workers replaced forced",
+    "HierarchyTable": "nodes probe_exclude after waits_for avoid",
+    "ResourceTable": "kit depends_on",
+    "HealthCheckTable": "path host expect tls_name",
+    "PoolTable": "members members_by vpcs drained affinity_cookie tls_name check_path check_host "
+    "check_expect check_closing check_user check_service error_pages affinity_cookie_attributes",
+    "InstancesTable": "nodes after",
+    "HealthTable": "of not_between",
+    "RuleTable": "answer paths hosts methods hours balancers",
+    "ClassTable": "paths",
+    "AwsSetup": "region",
+    "DynamoDbParameters": "table region",
+    "S3Parameters": "bucket prefix region",
+    "Ec2Target": "instance",
+    "ClusterLabsTarget": "agent",
+    "NotifyTable": "hierarchies",
+    "SnsParameters": "topic",
+    "SesParameters": "sender to region",
+    "SmtpParameters": "host sender to",
+    "CloudWatchParameters": "namespace alarm_topics region",
+    "ConsoleTable": "domain",
+    "ContainerParameters": "name image",
+    "DatabaseParameters": "user",
+    "EbsParameters": "volume device_name",
+    "ElasticIpParameters": "allocation_id device interface",
+    "EniParameters": "interface mac",
+    "FilesystemParameters": "device type",
+    "GenericParameters": "id",
+    "HaproxyParameters": "lifecycle_hook access_log_to",
+    "IpParameters": "device",
+    "LbHealthParameters": "path",
+    "LvmParameters": "group",
+    "MirrorParameters": "name comm_path",
+    "NfsParameters": "exports",
+    "OcfParameters": "agent",
+    "PrivateIpParameters": "device interface",
+    "Route53Parameters": "hosted_zone_id name value device role_arn",
+    "RouteParameters": "destination route_tables route_tables_by vpc role_arn device interface",
+    "SystemdParameters": "unit",
+    "TargetGroupParameters": "target_groups instances",
+    "TransitGatewayRouteParameters": "route_tables attachments role_arn",
+}
+_ARBITER = (arbiter.ArbiterTable, *arbiter.KINDS.values())
+# The classes that declare the keys of each table, other than a resource's. The first match applies.
+_TABLES: Sequence[tuple[list[str], tuple[type[Any], ...]]] = [
+    (pattern.split("."), classes)
+    for pattern, classes in {
+        "cluster": (ClusterTable,),
+        "hierarchy.*": (HierarchyTable,),
+        "pool.*": (PoolTable, InstancesTable),
+        "health.*": (HealthTable,),
+        "rule.*": (RuleTable,),
+        "class.*": (ClassTable,),
+        "aws": (AwsSetup,),
+        "arbiter.former": _ARBITER,
+        "arbiter": _ARBITER,
+        "fencing.level.*.node.*": (LevelTable, Ec2Target, ClusterLabsTarget),
+        "fencing.level.*": (LevelTable, Ec2Target, ClusterLabsTarget),
+        "fencing": (FencingTable,),
+        "watchdog": (WatchdogSetup,),
+        "self_fence": (SelfFenceTable,),
+        "notify.*": (notify.NotifyTable, *notify.KINDS.values()),
+        "console.user.*": (ConsoleUserTable,),
+        "console": (ConsoleTable,),
+    }.items()
+]
+# Parts of a masked value that stay readable in messages: a short word or number, an option without a value,
+# an IPv4 address, and a path in a standard directory.
+_ORDINARY = re.compile(
+    r"[a-z]{1,7}|\d{1,4}|--?[a-z-]+|\d+(?:\.\d+){3}(?:/\d+)?"
+    r"|/(?:bin|data|dev|etc|home|lib|mnt|opt|proc|run|sbin|srv|sys|tmp|usr|var)(?:/[\w./@+-]*)?"
+)
+_WORD = re.compile(r"[a-z]+|[A-Z]+")
+_TOKEN = re.compile(r"""([^\s=:@,&;?'"]+)(=?)""")
+_MAX_SUFFIXES = 4
+
+
+def resource_parameters(setup: ResourceSetup, node: NodeId, role: str) -> dict[str, str]:
+    """Return the kit parameters of a resource on `node` in TOML syntax, by key, as `role` may see them.
+
+    Only the role "administrator", which may read the whole configuration, sees values that are not declared
+    safe. The caller must have verified the role. Unset and empty parameters are omitted.
+    """
+    parameters, shown = setup.parameters[node], {}
+    for key, parameter in parameters_of(type(parameters)).items():
+        value = getattr(parameters, parameter.name)
+        if value is None or value in ("", (), {}):
+            continue
+        if isinstance(value, Pool):
+            value = value.name
+        elif unwrap(parameter.hint)[0] == (Duration,):
+            value = format_duration(value)
+        text = _format(value, (type(parameters),), (key,), reveal=role == "administrator")
+        shown[kit_aliases(setup.kit).get(key, key)] = text
+    return shown
+
+
+def redact_toml(text: str, kits: Kits) -> str:
+    """Mask the unsafe values of a configuration and remove its comments. Raise ValueError for bad TOML."""
+    text = text.replace("\r\n", "\n")
+    document = tomllib.loads(text)
+    masked = {where: shown for where, value, shown in _classify(document, kits) if shown is not value}
+    parts, position = [], 0
+    for start, end, where in find_spans(text):
+        if where is None:
+            replacement = ""
+        elif where not in masked:
+            continue
+        elif newlines := text.count("\n", start, end):  # A line continuation adds nothing to the string.
+            replacement = '"""' + "\\\n" * newlines + quoted(masked[where])[1:] + '""'
+        else:
+            replacement = quoted(masked[where])
+        parts += [text[position:start], replacement]
+        position = end
+    return "".join([*parts, text[position:]])
+
+
+def find_secrets(document: Table, kits: Kits) -> tuple[str, ...]:
+    """Return the strings that `redact` must replace so that text reveals no masked value of `document`."""
+    public, parts = set[str](), set[str]()
+    for where, value, shown in _classify(document, kits):
+        public.update(map(str, where))
+        if shown is value:
+            public.add(str(value))
+        else:
+            parts.update(_parts(str(value).removeprefix(shown.removesuffix(HIDDEN))))
+    return encodings(part for part in parts - public if not _ORDINARY.fullmatch(part))
+
+
+def encodings(secrets: Iterable[str]) -> tuple[str, ...]:
+    """Return each secret verbatim, URL-quoted, JSON-escaped once and twice, and truncated; longest first."""
+    forms = set[str]()
+    for secret in secrets:
+        if len(secret) >= MIN_SECRET_LENGTH:
+            forms |= {secret, *(quote(secret, safe, errors="replace") for safe in ("/", ""))}
+            for once in _json_escaped(secret):
+                forms |= {once, once[:_QUOTED_LENGTH], *_json_escaped(once)}
+    return tuple(sorted(forms, key=lambda form: (-len(form), form)))
+
+
+def redact(text: str, secrets: Iterable[str]) -> str:
+    """Replace each of `secrets`, such as `Config.secrets`, in a message or in the output of a program."""
+    for secret in secrets:
+        if secret not in text:
+            continue
+        if len(secret) >= MIN_SUBSTRING_LENGTH:
+            text = text.replace(secret, HIDDEN)
+        else:
+            text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", HIDDEN, text)
+    return text
+
+
+def leaves(value: Any, where: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
+    """Yield the key path and the value of every scalar in a TOML value."""
+    if isinstance(value, dict | list):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from leaves(inner, (*where, key))
+    else:
+        yield where, value
+
+
+def _json_escaped(text: str) -> set[str]:
+    return {json.dumps(text, ensure_ascii=ascii_only)[1:-1] for ascii_only in (False, True)}
+
+
+def _parts(value: str) -> Iterator[str]:
+    """Yield a masked value and the parts of it that a program may print alone, such as B of `--env=A=B`."""
+    yield value
+    for separator in "=:":
+        pieces = value.split(separator, _MAX_SUFFIXES)
+        yield from (separator.join(pieces[start:]) for start in range(1, len(pieces)))
+    for token, is_name in _TOKEN.findall(value):
+        if not is_name and not _WORD.fullmatch(token):
+            yield token
+    if url := re.fullmatch(r"\w+://[^/]*(/[^?]{8,}).*", value):  # The path of a webhook authorizes a sender.
+        yield url[1]
+
+
+def _classify(document: Table, kits: Kits) -> Iterator[tuple[KeyPath, Any, Any]]:
+    """Yield the key path and value of every scalar in a configuration, and what may be shown in its place."""
+    for where, value in leaves(document):
+        if where[0] == "comm_path" and len(where) == 3:  # The keys are the names of the nodes.
+            yield where, value, value
+        else:
+            yield where, value, _shown(value, *_locate(document, where, kits))
+
+
+def _locate(document: Table, where: KeyPath, kits: Kits) -> tuple[tuple[type[Any], ...], KeyPath]:
+    """Return the classes that declare the table around `where`, and the key path within that table."""
+    match where:
+        case ("hierarchy" | "pool" as section, str(name), "resource", str(tag), str(), *_):
+            rest = where[6:] if where[4] == "node" else where[4:]
+            if rest[:1] == (health_check.KEY,):
+                return (health_check.HealthCheckTable,), rest[1:]
+            kit = kits.get(str(document[section][name]["resource"][tag].get("kit")))
+            return (ResourceTable, *([kit.Parameters] if kit else [])), rest
+    for pattern, classes in _TABLES:
+        if len(where) > len(pattern) and all(
+            part in ("*", key) for part, key in zip(pattern, where, strict=False)
+        ):
+            return classes, where[len(pattern) :]
+    return (), where
+
+
+def _shown(value: Any, classes: tuple[type[Any], ...], where: KeyPath) -> Any:
+    """Return a scalar unchanged if it is safe, and otherwise the text that replaces it."""
+    if isinstance(value, bool) or value == "":
+        return value
+    keys = tuple(key for key in where if isinstance(key, str))
+    safety = _safety(classes, keys)
+    if safety == "safe":
+        # The query of a request path may contain a token.
+        path, separator, query = value.partition("?") if isinstance(value, str) else ("", "", "")
+        return f"{path}{separator}{HIDDEN}" if query else value
+    # A path that is not absolute may be a secret that was written in place of the name of its file.
+    if (safety == "path" or where == ("command", 0)) and re.fullmatch(r"/[^=?]*", str(value)):
+        return value if safety == "path" or " " not in value else HIDDEN
+    return HIDDEN
+
+
+@functools.lru_cache(maxsize=1_024)
+def _safety(classes: tuple[Any, ...], keys: tuple[str, ...]) -> Literal["safe", "path", "masked"]:
+    """Look up how a key is declared, following `keys` through nested tables."""
+    for cls in classes if keys else ():
+        if (parameter := _parameter(cls, keys[0])) is None:
+            continue
+        inner = inner_table(parameter.hint)
+        if inner is Pool and len(keys) == 1:
+            return "safe"
+        if inner is not None and inner is not HostPort:
+            return _safety((inner,), keys[1:])
+        built_in = [base.__name__ for base in cls.__mro__ if _is_built_in(base)]
+        if any(meta.extra and meta.extra.get("safe") is True for meta in unwrap(parameter.hint)[1]):
+            return "safe"
+        if len(keys) > 1:
+            return "masked"
+        if any(parameter.key in _SAFE_TEXT.get(name, "").split() for name in built_in):
+            return "safe"
+        types = set(_scalar_types(parameter.hint))
+        if types == {Path}:
+            return "path"
+        # A number in a third-party kit may be a PIN.
+        closed = all(_is_closed(hint) or (hint in (int, float) and _is_built_in(cls)) for hint in types)
+        return "safe" if closed else "masked"
+    return "masked"
+
+
+def _parameter(cls: type[Any], key: str) -> Parameter | None:
+    originals = (name for aliases in ALIASES.values() for name, alias in aliases.items() if alias == key)
+    parameters = parameters_of(cls)
+    if key in parameters or not _is_built_in(cls):
+        return parameters.get(key)
+    return next((parameters[name] for name in originals if name in parameters), None)
+
+
+def _is_built_in(cls: type[Any]) -> bool:
+    return cls.__module__.startswith(("agent.", "recovery_kits."))
+
+
+def _scalar_types(hint: Any) -> Iterator[Any]:
+    for alternative in unwrap(hint)[0]:
+        if get_origin(alternative) is tuple:
+            yield from _scalar_types(get_args(alternative)[0])
+        else:
+            yield alternative
+
+
+def _is_closed(hint: Any) -> bool:
+    """Return whether a type accepts no free-form text: it is a choice, a duration or a network address."""
+    return (
+        hint in (bool, Duration, HostPort)
+        or get_origin(hint) is Literal
+        or isinstance(hint, EnumMeta)
+        or getattr(hint, "__module__", "") == "ipaddress"
+    )
+
+
+def _format(value: Any, classes: tuple[type[Any], ...], where: KeyPath, *, reveal: bool) -> str:
+    """Format the parsed value of a parameter in TOML syntax, with unsafe scalars masked unless `reveal`."""
+    if isinstance(value, tuple) and not isinstance(value, HostPort):
+        items = (_format(item, classes, (*where, index), reveal=reveal) for index, item in enumerate(value))
+        return f"[{', '.join(items)}]"
+    if hasattr(value, "__dataclass_fields__") and not isinstance(value, HostPort):
+        value = {key: getattr(value, field.name) for key, field in parameters_of(type(value)).items()}
+    if isinstance(value, Mapping):
+        pairs = (
+            f"{show_key((key,))} = {_format(item, classes, (*where, key), reveal=reveal)}"
+            for key, item in value.items()
+            if item is not None
+        )
+        return f"{{ {', '.join(pairs)} }}"
+    value = value.value if isinstance(value, Enum) else value
+    value = value if isinstance(value, int | float) else str(value)
+    return json.dumps(value if reveal else _shown(value, classes, where), ensure_ascii=False)

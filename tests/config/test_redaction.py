@@ -1,0 +1,105 @@
+"""Tests that a configuration value is shown only if its key is declared safe."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+from urllib.parse import quote
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec import Meta
+
+from agent.config.load import parse
+from agent.config.model import ResourceSetup
+from agent.config.redaction import find_secrets, redact, redact_toml, resource_parameters
+from agent.core.ids import NodeId, Tag
+from recovery_kits.registry import kits
+
+A = NodeId("a")
+CONFIG = """
+[cluster]
+name = "shop"
+quorum = "none"
+key_file = "/etc/kagemusha/cluster.key"
+[comm_path.one]
+priority = 1
+a = "10.0.0.1"
+b = "10.0.0.2"
+[hierarchy.web]
+nodes = ["a", "b"]
+[hierarchy.web.resource.db]
+kit = "container"
+name = "db"
+image = "localhost/db:1"
+stop_timeout = "5s"
+options = ["--network=host", "--env=PW=a&Tail2xyz"] # It was Earlier3xyz.
+health-check = { check = "http", port = 80, path = "/health?key=Query4xyz" }
+"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ThirdPartyParameters:
+    name: str = "Name5xyz"
+    pin: int = 123456
+    sid: Annotated[str, Meta(extra={"safe": True})] = "ORCL"
+    home: Path = Path("/opt/oracle")
+    wait_ms: int = 2_000
+
+
+@pytest.mark.parametrize("role", ["guest", "operator", "administrator"])
+def test_only_administrator_sees_free_form_parameters(role: str) -> None:
+    shown = resource_parameters(parse(CONFIG, Path("c.toml"), kits()).resources[Tag("db")], A, role)
+    assert (shown["image"], shown["stop_timeout"]) == ('"localhost/db:1"', '"5s"')
+    revealed = '["--network=host", "--env=PW=a&Tail2xyz"]'
+    assert shown["options"] == (revealed if role == "administrator" else '["(hidden)", "(hidden)"]')
+
+
+def test_third_party_parameter_is_masked_unless_declared_safe() -> None:
+    setup = ResourceSetup(tag=Tag("db"), kit="oracle", parameters={A: ThirdPartyParameters()})
+    assert resource_parameters(setup, A, "guest") == {
+        "name": '"(hidden)"',
+        "pin": '"(hidden)"',
+        "sid": '"ORCL"',
+        "home": '"/opt/oracle"',
+        "wait": '"2s"',
+    }
+
+
+def test_redacted_toml_keeps_safe_values_and_drops_comments() -> None:
+    assert redact_toml(CONFIG, kits()) == (
+        CONFIG.replace('"--network=host", "--env=PW=a&Tail2xyz"', '"(hidden)", "(hidden)"')
+        .replace("# It was Earlier3xyz.", "")
+        .replace("key=Query4xyz", "(hidden)")
+    )
+
+
+def test_message_keeps_ordinary_words_of_masked_values() -> None:
+    secrets = parse(CONFIG, Path("c.toml"), kits()).secrets
+    message = "host db rejected a&Tail2xyz at /health?key=Query4xyz"
+    assert redact(message, secrets) == "host db rejected (hidden) at /health?(hidden)"
+
+
+@given(
+    table=st.sampled_from(["cluster", "hierarchy.web.resource.db", "notify.x", "new", "pool.p.resource.r"]),
+    text=st.text(st.characters(codec="utf-8", exclude_categories=("Cc", "Cs")), max_size=80),
+    shape=st.sampled_from(["{}", "[{}]", "{{ name = {} }}", "[[{{ kit = {} }}]]", "[ # x\n{},\n]"]),
+    multi_line=st.booleans(),
+)
+def test_value_of_unknown_key_is_masked_in_toml_and_in_messages(
+    table: str, text: str, shape: str, multi_line: bool
+) -> None:
+    secret = f"Mark7{text}"
+    literal = json.dumps(secret, ensure_ascii=False)
+    source = f"[{table}]\nnew_key = " + shape.format(f'"""\n{literal[1:]}""' if multi_line else literal)
+    redacted = redact_toml(source, kits())
+    assert "Mark7" not in redacted
+    assert redacted.count("\n") == source.count("\n")
+    assert "(hidden)" in str(tomllib.loads(redacted))
+    secrets = find_secrets(tomllib.loads(source), kits())
+    for form in (secret, json.dumps(secret), json.dumps(literal), quote(secret, safe="")):
+        assert "Mark7" not in redact(f"got {form} here", secrets)
