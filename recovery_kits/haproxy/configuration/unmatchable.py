@@ -39,6 +39,6 @@ def _path_notes(where: str, paths: Sequence[str]) -> Iterator[str]:
     for path in paths:
         if separator := re.search(r"[?#]", path):
             yield (
-                f"{where}.paths: {show(path)} can never match, because a request's path ends before \""
+                f'{where}.paths: "{path}" can never match, because the path of a request ends before '
                 f'"{separator[0]}". Use "{path[: separator.start()]}".'
             )
