@@ -10,7 +10,6 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 
 from agent.config.errors import BadParameter
-from agent.config.toml.values import show
 
 _ENTRY = re.compile(r"(global|frontend|backend(?: ([^\s:]+))?): *(\S.*)")
 _KEYWORD = re.compile(r"(?:(?:no|default) +)?([a-z0-9][\w.-]*)(?: |\Z)")
@@ -47,7 +46,7 @@ def check_raw_lines(entries: Sequence[str], pools: Collection[str]) -> None:
             problem = f"sets `{first[1]}`, which Kagemusha controls. {remedy}"
         else:
             continue
-        raise BadParameter("raw", f"{show(entry)} {problem}", index=index)
+        raise BadParameter("raw", f"`{entry}` {problem}", index=index)
 
 
 def raw_directives(entries: Sequence[str], *sections: str) -> Iterator[str]:

@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterator
 
 from agent.config.schema.balancer_pools import Pool, PoolTable
-from agent.config.toml.values import show
 from recovery_kits.contract import Finding
 from recovery_kits.haproxy.quoting import quoted
 
@@ -52,7 +51,7 @@ def check_findings(pool: Pool) -> Iterator[Finding]:
     if not _REQUEST_TARGET.fullmatch(settings.check_path):
         yield Finding(
             f"the health checks of {pool.name} are invalid HTTP requests, "
-            f"because {show(settings.check_path)} "
+            f"because `{settings.check_path}` "
             "is not a request path",
             "start the path with /, and write a space as %20 and # as %23",
             key=("pool", pool.name, "check_path"),
