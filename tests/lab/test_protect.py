@@ -17,9 +17,10 @@ from tests.machines.reference import VIRTUAL_ADDRESS, environment
 from tests.packaging import build_cache
 from tests.support.logs import LOGS
 
-pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(2_400)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_600)]
 
 DISK_MB = 400  # xfs needs at least 300 MB.
+RESULT = f"postgresql is healthy on db-01 at {VIRTUAL_ADDRESS}; db-02 is ready."
 ORIGINAL = "/var/lib/postgresql/15/main"
 INSTALL = "apt-get install --yes /root/kagemusha_*.deb; systemctl enable --now kagemusha-softdog"
 CONFIGURE = f"""
@@ -65,9 +66,16 @@ def shop(request: pytest.FixtureRequest) -> Iterator[PostgresqlExample]:
 def run(shop: PostgresqlExample, step: Step, code: int = 0) -> str:
     """Run a step with the lab's disks, answer its question with yes, and return its output."""
     command = step.text.strip().replace("/dev/disk/by-id/DISK1", DISK).replace("/dev/disk/by-id/DISK2", DISK)
-    (output,) = shop.run_steps(Step(step.nodes, f"echo y | {command} 2>&1 && echo 0 || echo $?"))
-    text, _, actual = output.strip().rpartition("\n")
-    print(f"$ {command}\n{text}", flush=True)
+    (node,) = step.nodes
+    script = f"echo y | {command} 2>&1 && echo 0 || echo $?"
+    for _attempt in range(
+        3
+    ):  # On a busy host, the readiness check times out, and the command advises a repetition.
+        output = shop.lab.guests[node].shell(script, 3 * WAIT_TIMEOUT_S)
+        text, _, actual = output.strip().rpartition("\n")
+        print(f"$ {command}\n{text}", flush=True)
+        if "is not known to be ready" not in text:
+            break
     assert actual == str(code), output
     return text
 
@@ -78,6 +86,19 @@ def run_and_kill(shop: PostgresqlExample, step: Step, condition: str) -> None:
     guest.write("/usr/local/bin/sync", KILLING_SYNC.replace("CONDITION", condition), 0o755)
     run(shop, step, 128 + 9)
     guest.shell("rm /usr/local/bin/sync; /bin/sync")
+
+
+def test_readme_moves_database_to_a_mirror_that_switches_over(shop: PostgresqlExample) -> None:
+    _, prepare, protect, switch_over = steps((EXAMPLE / "README.md").read_text())
+    shop.query("db-01", f"{SETUP}; INSERT INTO kept VALUES (-1)")
+    run(shop, prepare)
+    assert RESULT in run(shop, protect)
+    rows = shop.start_rows()
+    run(shop, switch_over)
+    rows.wait_more(20, WAIT_TIMEOUT_S)
+    rows.stop()
+    assert shop.missing(rows, "db-02") == []
+    assert shop.query("db-02", "SELECT number FROM kept WHERE number < 0").split() == ["-1"]
 
 
 def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: PostgresqlExample) -> None:
@@ -111,13 +132,8 @@ def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: 
     shop.wait_in_sync("db-02")
     assert "was started on db-01" in run(shop, Step(("db-02",), protect.text), 1)
 
-    result = f"postgresql is healthy on db-01 at {VIRTUAL_ADDRESS}; db-02 is ready."
-    assert result in run(shop, protect)
+    assert RESULT in run(shop, protect)
     assert "Nothing needs to be changed." in run(shop, protect)
     active.run("test", "-s", f"{ORIGINAL}/global/pg_control.moved")
-    rows = shop.start_rows()
     run(shop, switch_over)
-    rows.wait_more(20, WAIT_TIMEOUT_S)
-    rows.stop()
-    assert shop.missing(rows, "db-02") == []
     assert shop.query("db-02", "SELECT number FROM kept WHERE number < 0 ORDER BY 1").split() == ["-2", "-1"]

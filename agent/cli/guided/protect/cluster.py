@@ -31,6 +31,7 @@ from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
 Table = dict[str, Any]
+PAUSE_FACTOR, MAX_PAUSE_S = 5, 5.0  # The pause after a poll, relative to its duration and at most.
 _SOURCE = "the new configuration"
 _TRIAL = "protect-trial"
 
@@ -150,9 +151,17 @@ class Cluster:
 
     def await_goal(self, name: str, goal: Goal) -> None:
         """Wait until a hierarchy reaches a goal. Raise StepError if it cannot."""
-        hint = "run the same command again to continue"
+        hint, polled_at_s = "run the same command again to continue", time.monotonic()
+
+        def pause(text: str) -> None:
+            """Poll less often on a busy host, where the agent has priority over the starting service."""
+            nonlocal polled_at_s
+            progress.update(text)
+            time.sleep(min(PAUSE_FACTOR * (time.monotonic() - polled_at_s), MAX_PAUSE_S))
+            polled_at_s = time.monotonic()
+
         with ProgressLine(enabled=not self.options.json, interrupt_hint=hint) as progress:
-            result = wait(self.client, name, goal, timeout_s=None, on_progress=progress.update)
+            result = wait(self.client, name, goal, timeout_s=None, on_progress=pause)
         if not result.reached:
             hint = "`kage events` shows what happened; fix the cause, and run the same command again"
             raise StepError(result.text, hint, exits.TIMED_OUT if result.timed_out else exits.REFUSED)

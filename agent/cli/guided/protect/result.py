@@ -23,6 +23,7 @@ POLL_INTERVAL_S = 2.0
 CONNECT_TIMEOUT_S = 5.0
 # A standby may need this long for its next probe, or for an extended lease to end.
 SETTLE_S = 60.0
+_READINESS = {True: "ready", False: "not ready", None: "not known to be ready"}
 _STRAY = "the service also runs on this standby"
 
 
@@ -46,7 +47,7 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     problems = [*faults, *([resync] if resync else _describe_standbys(unready))]
     problems += [] if standbys else [f"{name} has no standby; add one with `kage extend {name} NODE`"]
     place = f"runs on {owner}" if faults else f"is healthy on {owner}" + (f" at {address}" if address else "")
-    states = [f"{standby.node} is {'ready' if standby.ready else 'not ready'}" for standby in standbys]
+    states = [f"{standby.node} is {_READINESS[standby.ready]}" for standby in standbys]
     text = "; ".join([f"{name} {place}", *states]) + "."
     text += "" if problems else f" Test it: kage switchover {name}"
     if options.json:
