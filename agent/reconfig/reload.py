@@ -513,9 +513,13 @@ class Reloader:
             target.feed(Retiring(boottime_ms(), ()))
             await self._save(before)
             raise ConfigRejectedError(join_lines(*reasons))
-        target.activate_config(
-            config, kits, changed=plan.replaced, grown=plan.grown, altered=altered_resources(before, config)
+        # A node that is new to a hierarchy has no earlier check to compare with. If the check counted as
+        # altered, an instance that already runs here would be taken for a check that always passes.
+        me = self._context.me
+        altered = tuple(
+            tag for tag in altered_resources(before, config) if me in before.resources[tag].parameters
         )
+        target.activate_config(config, kits, changed=plan.replaced, grown=plan.grown, altered=altered)
 
     async def _save(self, config: Config) -> None:
         """Save `config` for the next start. Raise ConfigRejectedError if the write fails or times out."""

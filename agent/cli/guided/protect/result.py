@@ -18,9 +18,12 @@ from agent.config.model import Address
 from agent.core.phrases import message
 from agent.i18n import in_english
 from agent.runtime.readiness import DELAY
+from recovery_kits.systemd.kit import SystemdKit
 
 POLL_INTERVAL_S = 2.0
 CONNECT_TIMEOUT_S = 5.0
+# A new standby looks for a running instance of a unit after half of the check interval, and then reports it.
+FIRST_PROBE_S = SystemdKit.default_check_interval_ms / 2_000 + 3.0
 # A standby may need this long for its next probe, or for an extended lease to end.
 SETTLE_S = 60.0
 _READINESS = {True: "ready", False: "not ready", None: "not known to be ready"}
@@ -31,6 +34,8 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     """Print where the service runs and whether its standbys are ready, and return the exit code."""
     name, options = plan.hierarchy, cluster.options
     cluster.await_in_service(name)
+    if any(not step.done for step in plan.steps) and cluster.resources("systemd", of=name):
+        time.sleep(FIRST_PROBE_S)
     standbys, resync = _await_standbys(cluster, name, is_repeated=all(step.done for step in plan.steps))
     view = cluster.view(name)
     if view is None or view.owner is None:
