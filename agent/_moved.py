@@ -741,12 +741,7 @@ NAMES = {
     "agent.cli.setup.notify": {"WITHIN_S": "SEND_TIMEOUT_S"},
     "agent.cli.show.events": {"Ask": "FetchHistory", "POLL_S": "POLL_INTERVAL_S"},
     "agent.cli.show.is_active": {"ANSWER_WITHIN_S": "AGENT_TIMEOUT_S"},
-    "agent.cli.show.redaction": {
-        "LONGEST_LINE": "MAX_LINE_BYTES",
-        "SHORT": "MIN_SUBSTRING_LENGTH",
-        "SHORTEST": "MIN_SECRET_LENGTH",
-        "hider": "make_redactor",
-    },
+    "agent.cli.show.redaction": {"hider": "make_redactor"},
     "agent.cli.show.report": {"duration": "format_length"},
     "agent.cli.show.status": {
         "LAST_EVENTS": "RECENT_EVENT_COUNT",

@@ -23,6 +23,7 @@ from agent.comm import keys
 from agent.config.errors import ConfigError
 from agent.config.local_node import local_node, named_node
 from agent.config.model import Config
+from agent.config.redaction import redact
 from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId
 from agent.executor.factory import KitCreationError
@@ -90,8 +91,10 @@ def run(
         with lock_directories((state_dir, runtime_dir)):
             open_agent, startup = prepare(config_path, node, state_dir, runtime_dir, platform=platform)
             return _run_event_loop(open_agent, startup, runtime_dir / "agent.sock")
+    except ConfigError as error:
+        return _fail_startup(redact(str(error), error.secrets))
     except (
-        *(ConfigError, MissingHierarchyError, StartupError, keys.KeyFileError),
+        *(MissingHierarchyError, StartupError, keys.KeyFileError),
         *(DirectoryInUseError, KitCreationError, StoreError),
     ) as error:
         return _fail_startup(str(error))
@@ -166,6 +169,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.services.pools.cpu_usage import CpuSampler
     from agent.services.pools.worker import PoolWorker
     from agent.services.scheduled_events import ScheduledEventMonitor
+    from agent.services.sign_outs import SignOuts
     from agent.services.what_if import IncidentSimulator
 
     context, external = agent.context, agent.external
@@ -202,6 +206,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         health=health,
         tasks=Approvals(context, announcements.pending_tasks, pools.pending_tasks, health.pending_tasks),
         explainer=Explainer(context),
+        sign_outs=SignOuts(context),
         planner=IncidentSimulator(context, agent.history.notices_by_node, agent.comm.incarnation),
         drills=Drills(context, DrillRunner(context, faults), DrillStore(context), agent.notices.add),
     )
@@ -256,6 +261,7 @@ def _run_event_loop(
         with asyncio.Runner() as runner:
             signals = _Signals(runner.get_loop())
             agent = runner.run(_open(open_agent))
+            log.set_redactor(agent.redact)
             reloader = build_reloader(agent, startup)
             try:
                 runner.run(_run(agent, reloader, signals, socket_path))

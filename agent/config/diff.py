@@ -20,6 +20,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from agent.config.model import Config, ResourceSetup
+from agent.config.redaction import redact
 from agent.config.resolve.membership import implied_region
 from agent.config.tables import PRESETS
 from agent.core.enums import Quorum
@@ -331,8 +332,8 @@ class _Comparison:
                 if other.name != self._spec.name and (not managed.local or self._running.node in other.nodes):
                     self._reject(
                         before.tag,
-                        f"the new configuration moves {managed.name} from hierarchy {self._spec.name} to "
-                        f"{other.name}",
+                        f"the new configuration moves {redact(managed.name, self._old.secrets)} from "
+                        f"hierarchy {self._spec.name} to {other.name}",
                     )
                     return True
         return False

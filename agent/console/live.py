@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 
 from agent.console.upstream import ServerSentEvent, Upstream
@@ -73,16 +73,20 @@ class EventBroadcaster:
         updated, self._updated = self._updated, asyncio.Event()
         updated.set()
 
-    async def subscribe(self, until: float) -> AsyncIterator[bytes]:
+    async def subscribe(
+        self, until: float, is_allowed: Callable[[], bool] = lambda: True
+    ) -> AsyncIterator[bytes]:
         """Yield the server-sent events for one browser: the latest status, followed by all updates.
 
-        The stream ends when the console stops, or when the browser's session expires at the Unix time
-        `until`.
+        The stream ends when the console stops, when the browser's session expires at the Unix time `until`,
+        or when `is_allowed`, which is called before each event, returns False.
         """
         self._browsers += 1
         self._has_browsers.set()
         try:
             async for text in self._stream(until):
+                if not is_allowed():
+                    return
                 yield text
         finally:
             self._browsers -= 1

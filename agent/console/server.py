@@ -2,6 +2,8 @@
 
 Invariants:
 - Without a valid token, no cluster data is returned and no request is proxied to the agent.
+- A session, including its open stream, ends when its user signs out, is removed, or gets a different role or
+  password, and when its signing key is removed.
 - A user with the guest role cannot change anything.
 - Tokens are accepted only in the Authorization header, never in a cookie, which prevents cross-site request
   forgery.
@@ -16,6 +18,7 @@ import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -49,12 +52,13 @@ from agent.console.drills import DrillRunner
 from agent.console.live import EventBroadcaster
 from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, console_port
-from agent.console.upstream import Upstream
+from agent.console.upstream import SETTINGS, Upstream
 from agent.decoding import decode_json
 
-SETTINGS_REFRESH_INTERVAL_S = (
-    30.0  # The settings are refreshed periodically to pick up rotated keys and changed users.
-)
+# The settings list the keys, users and sign-outs, so their age bounds how long revoked access lasts.
+SETTINGS_REFRESH_INTERVAL_S = 30.0
+MAX_SETTINGS_AGE_S = 2.0  # A request or an open stream triggers an earlier refresh of older settings.
+SETTINGS_WAIT_S = 1.0  # If the agent is slower than this, a request is authorized with the previous settings.
 STATIC = Path(__file__).with_name("static")
 _NEW_LINK_HINT = "run `kage console` to get a new sign-in link"
 
@@ -99,7 +103,8 @@ class Console:
     def __init__(self, agent: Upstream, settings: ConsoleReport) -> None:
         self._agent, self._settings, self._broadcaster = agent, settings, EventBroadcaster(agent)
         self._login_limiter, self._drill_runner = LoginLimiter(), DrillRunner(agent.path)
-        self._started_at = process_start_time()
+        self._started_at, self._refreshed_at = process_start_time(), time.monotonic()
+        self._refresh_wanted, self._refreshed = asyncio.Event(), asyncio.Event()
         self._used_links: dict[str, float] = {}  # Maps the IDs of used sign-in links to their expiry times.
 
     async def run(self) -> None:
@@ -114,8 +119,26 @@ class Console:
 
     async def _refresh_settings(self) -> None:
         while True:
-            await asyncio.sleep(SETTINGS_REFRESH_INTERVAL_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SETTINGS_REFRESH_INTERVAL_S):
+                    await self._refresh_wanted.wait()
             self._settings = await fetch_settings(self._agent) or self._settings
+            self._refreshed_at = time.monotonic()
+            self._refresh_wanted.clear()
+            refreshed, self._refreshed = self._refreshed, asyncio.Event()
+            refreshed.set()
+
+    def _request_refresh(self) -> bool:
+        """Trigger a refresh of the settings if they are too old, and return whether they are."""
+        if is_old := time.monotonic() - self._refreshed_at > MAX_SETTINGS_AGE_S:
+            self._refresh_wanted.set()
+        return is_old
+
+    async def _await_recent_settings(self) -> None:
+        if self._request_refresh():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SETTINGS_WAIT_S):
+                    await self._refreshed.wait()
 
     def application(self) -> Starlette:
         """Build the Starlette application, with each API route restricted to the role that it requires."""
@@ -127,6 +150,7 @@ class Console:
         return Starlette(
             routes=[
                 Route("/v1/session", self.sign_in, methods=["POST"]),
+                Route("/v1/session/end", self.sign_out, methods=["POST"]),
                 Route("/v1/stream", self.stream),
                 Route("/v1/history/events", as_guest),
                 Route("/v1/history/timelines", as_guest),
@@ -171,15 +195,14 @@ class Console:
 
     async def sign_in(self, request: Request) -> Response:
         """Exchange a one-time sign-in link token, or a user name and password, for a session token."""
+        await self._await_recent_settings()
         if self._users() and "authorization" not in request.headers:
             credentials = decode(await read_body(request), Credentials, 'send {"user": "…", "password": "…"}')
             address = request.client.host if request.client is not None else ""
             user = await self._login_limiter.authenticate(credentials, self._users(), address)
             admin_token = await self._fetch_admin_token(credentials) if user.role == "administrator" else ""
-            return self._session_response(
-                tokens.issue_token("session", user.name, user.role, by_password=True, right=admin_token)
-            )
-        link = self._authorize(request, "link")
+            return self._session_response(tokens.issue_for_user("session", user, right=admin_token))
+        link = self._verify(request, "link")
         if link.node != self._settings.node:
             raise HttpError(
                 401, f"this sign-in link is valid only for the console of {link.node}", _NEW_LINK_HINT
@@ -196,6 +219,17 @@ class Console:
             link.id: link.until
         }
         return self._session_response(tokens.issue_token("session", link.user, link.role, right=link.right))
+
+    async def sign_out(self, request: Request) -> Response:
+        """End the caller's session on all nodes."""
+        token = await self._authorize(request, "session")
+        text = request.headers["authorization"].partition(" ")[2]
+        response = await self._forward("POST", "/v1/console/sign-out", b"", user=token.user, bearer=text)
+        if response.status_code == 200:
+            _log.info("%s signed out", token.user)
+            signed_out = [*self._settings.signed_out, token.id]
+            self._settings = msgspec.structs.replace(self._settings, signed_out=signed_out)
+        return response
 
     async def _fetch_admin_token(self, credentials: Credentials) -> str:
         """Request an admin token from the agent with an administrator's credentials. Return "" on failure.
@@ -214,7 +248,7 @@ class Console:
         _log.info("%s signed in as %s", session.user, session.role)
         return to_json(
             SignedIn(
-                token=tokens.encode_token(session, self._secrets()[0]),
+                token=tokens.encode_token(session, bytes.fromhex(self._settings.secrets[0])),
                 user=session.user,
                 role=session.role,
                 until=session.until,
@@ -225,14 +259,24 @@ class Console:
 
     async def stream(self, request: Request) -> Response:
         """Stream the agent's status and events to a signed-in browser as server-sent events."""
-        events = self._broadcaster.subscribe(self._authorize(request, "session").until)
+        token = await self._authorize(request, "session")
+
+        def is_allowed() -> bool:
+            self._request_refresh()
+            try:
+                self._verify(request, "session")
+            except HttpError:
+                return False
+            return True
+
+        events = self._broadcaster.subscribe(token.until, is_allowed)
         return StreamingResponse(
             events, media_type="text/event-stream", headers={"Cache-Control": "no-store"}
         )
 
     async def drill(self, request: Request) -> Response:
         """Run a `node-lost` drill (reset a node) for an administrator, and respond when it has finished."""
-        token = self._authorize(request, "session", "administrator")
+        token = await self._authorize(request, "session", "administrator")
         drill_request = decode(
             await read_body(request), PlanWanted, 'send {"event": "node-lost", "name": "NODE"}'
         )
@@ -253,7 +297,7 @@ class Console:
         """
 
         async def passed(request: Request) -> Response:
-            token = self._authorize(request, "session", role)
+            token = await self._authorize(request, "session", role)
             body = await read_body(request, MAX_CONFIG_BODY_BYTES if with_admin_token else MAX_BODY_BYTES)
             return await self._proxy(request, body, token, token.right if with_admin_token else "")
 
@@ -264,46 +308,33 @@ class Console:
 
         Stopping all instances of a pool requires the administrator role, as stopping a hierarchy does.
         """
-        token = self._authorize(request, "session", "operator")
+        token = await self._authorize(request, "session", "operator")
         body = await read_body(request)
         command = decode(body, _PoolCommand, 'send {"do": "start"}')
         if command.do == "stop" and command.node is None:
-            token = self._authorize(request, "session", "administrator")
+            token = await self._authorize(request, "session", "administrator")
         return await self._proxy(request, body, token)
 
     async def _proxy(self, request: Request, body: bytes, token: Token, admin_token: str = "") -> Response:
         target = request.scope["raw_path"].decode("ascii")
         if request.method == "POST":
-            _log.info("%s: %s %s", token.user, target, body[:MAX_BODY_BYTES].decode(errors="replace"))
+            _log.info("%s: POST %s", token.user, target)  # The body may be a configuration, with its secrets.
         if query := request.scope["query_string"].decode("ascii"):
             target = f"{target}?{query}"
+        return await self._forward(request.method, target, body, user=token.user, bearer=admin_token)
+
+    async def _forward(self, method: str, target: str, body: bytes, *, user: str, bearer: str) -> Response:
         try:
-            response = await self._agent.request(
-                request.method, target, body, admin_token=admin_token, user=token.user
-            )
+            response = await self._agent.request(method, target, body, admin_token=bearer, user=user)
         except (OSError, TimeoutError) as error:
             raise HttpError(
                 502, "the agent on this console's node is not responding", "use the console of another node"
             ) from error
         return Response(response.body, response.status, media_type="application/json")
 
-    def _authorize(self, request: Request, kind: tokens.Kind, role: tokens.Role = "guest") -> Token:
-        scheme, _, text = request.headers.get("authorization", "").partition(" ")
-        token = tokens.verify_token(text, self._secrets()) if scheme == "Bearer" else None
-        if token is None or token.kind != kind:
-            raise HttpError(
-                401,
-                "not signed in, or the sign-in has expired",
-                "run `kage console` on a node to get a sign-in link",
-            )
-        if token.by_password and not any(
-            (user.name, user.role) == (token.user, token.role) for user in self._users()
-        ):
-            raise HttpError(
-                401,
-                "this user was removed from the configuration, or now has a different role",
-                "sign in again",
-            )
+    async def _authorize(self, request: Request, kind: tokens.Kind, role: tokens.Role = "guest") -> Token:
+        await self._await_recent_settings()
+        token = self._verify(request, kind)
         if tokens.ROLES.index(token.role) < tokens.ROLES.index(role):
             raise HttpError(
                 403,
@@ -312,11 +343,22 @@ class Console:
             )
         return token
 
+    def _verify(self, request: Request, kind: tokens.Kind) -> Token:
+        """Return the token of a request. Raise HttpError if it is missing, invalid or revoked."""
+        settings = self._settings
+        token = tokens.bearer_token(request.headers.get("authorization", ""), kind, settings.secrets)
+        if token is None:
+            raise HttpError(
+                401,
+                "not signed in, or the sign-in has expired",
+                "run `kage console` on a node to get a sign-in link",
+            )
+        if reason := tokens.revocation_reason(token, self._users(), settings.signed_out):
+            raise HttpError(401, reason, "sign in again")
+        return token
+
     def _users(self) -> Sequence[ConsoleUser]:
         return self._settings.web.users if self._settings.web is not None else ()
-
-    def _secrets(self) -> Sequence[bytes]:
-        return [bytes.fromhex(secret) for secret in self._settings.secrets]
 
     def _console_urls(self) -> dict[str, str]:
         return {node: console_url(self._settings, node) for node in self._settings.nodes}
@@ -370,7 +412,7 @@ async def _serve_translations(request: Request) -> Response:
 async def fetch_settings(agent: Upstream) -> ConsoleReport | None:
     """Fetch the console's settings from the agent. Return None if the agent gives no valid response."""
     try:
-        response = await agent.request("GET", "/v1/console")
+        response = await agent.request("GET", SETTINGS)
         return decode_json(response.body, type=ConsoleReport) if response.status == 200 else None
     except (OSError, TimeoutError, msgspec.DecodeError):
         return None

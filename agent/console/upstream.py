@@ -5,7 +5,8 @@ The client uses HTTP/1.0 over a Unix socket, so a response ends when the connect
 Invariants:
 - The number of concurrent requests to the agent is bounded however many browsers are connected, so that the
   console cannot delay the agent's heartbeats.
-- Reads and commands have separate limits, so that reads never make a command wait.
+- Reads and commands have separate limits, so that reads never make a command wait. Neither delays the
+  settings, which revoke access.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
+SETTINGS = "/v1/console"
 MAX_CONCURRENT_REQUESTS = 3  # Applies separately to reads and to commands (POST).
 REQUEST_TIMEOUT_S = 15.0  # Longer than the agent's own timeout, so that its error message arrives first.
 ADMIN_REQUEST_TIMEOUT_S = (
@@ -48,7 +50,7 @@ class Upstream:
     """An asynchronous HTTP client for the console socket of the local agent."""
 
     def __init__(self, socket_path: Path) -> None:
-        self.path = socket_path
+        self.path, self._settings_slot = socket_path, asyncio.Semaphore()
         self._read_slots, self._command_slots = (
             asyncio.Semaphore(MAX_CONCURRENT_REQUESTS),
             asyncio.Semaphore(MAX_CONCURRENT_REQUESTS),
@@ -66,9 +68,10 @@ class Upstream:
         headers += f"Authorization: Bearer {admin_token}\r\n" if admin_token else ""
         # These requests check a node's access to AWS.
         is_long = admin_token or target.endswith(("/in-service", "/v1/plan", "/v1/ready"))
+        slots = self._command_slots if method == "POST" else self._read_slots
         async with (
             asyncio.timeout(ADMIN_REQUEST_TIMEOUT_S if is_long else REQUEST_TIMEOUT_S),
-            self._command_slots if method == "POST" else self._read_slots,
+            self._settings_slot if target == SETTINGS else slots,
             self._send_request(method, target, body, headers) as reader,
         ):
             status = await _read_status(reader)

@@ -100,7 +100,9 @@ class ActionRunner:
         on_executed: Callable[[Tag], None] = _ignore_action_end,
         fault_injector: FaultInjector | None = None,
         monitor_of: Callable[[Tag], HealthMonitor | None] = lambda _tag: None,
+        redact: Callable[[str], str] = str,
     ) -> None:
+        self._redact = redact  # Removes secrets from the detail of a result.
         self._group, self._clock_ms, self._on_finished = group, clock_ms, on_finished
         self._wait_for_background_task = (
             wait_for_background_task  # Waits until a resource's cancelled background task has exited.
@@ -218,9 +220,8 @@ class ActionRunner:
         if self._in_progress.pop(request.id) is self._latest.get(request.tag):
             del self._latest[request.tag]
         more = self._queued_results >= BATCH_THRESHOLD
-        self._on_finished(
-            ActionFinished(self._clock_ms(), request.id, outcome, _truncate(detail), fault, more)
-        )
+        detail = _truncate(self._redact(detail))
+        self._on_finished(ActionFinished(self._clock_ms(), request.id, outcome, detail, fault, more))
 
 
 async def _wait_until_deadline(running: _RunningAction, *futures: asyncio.Future[Any]) -> None:

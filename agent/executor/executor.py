@@ -37,11 +37,12 @@ class KitExecutor:
         standbys: StandbyRecords,
         *,
         fault_injector: FaultInjector | None = None,
+        redact: Callable[[str], str] = str,
     ) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
         self.background_tasks = BackgroundTasks(group, on_task_failure, standbys)
-        self._health_checks = HealthChecks(group, feed)
+        self._health_checks = HealthChecks(group, feed, redact)
         self.actions = ActionRunner(
             group,
             boottime_ms,
@@ -50,6 +51,7 @@ class KitExecutor:
             on_executed=self._exit_monitor.refresh_pids,
             fault_injector=fault_injector,
             monitor_of=self._health_checks.monitor_of,
+            redact=redact,
         )
         self.controls = KitControls(group, boottime_ms, feed)
         self._reachability = ReachabilityMonitor(group, feed)

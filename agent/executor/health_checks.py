@@ -111,8 +111,10 @@ class HealthMonitor:
 class HealthChecks:
     """Runs one task for each resource whose health check is due to run on this node."""
 
-    def __init__(self, group: asyncio.TaskGroup, feed: Callable[[Event], None]) -> None:
-        self._group, self._feed = group, feed
+    def __init__(
+        self, group: asyncio.TaskGroup, feed: Callable[[Event], None], redact: Callable[[str], str] = str
+    ) -> None:
+        self._group, self._feed, self._redact = group, feed, redact
         self._monitors: dict[Tag, HealthMonitor] = {}
         self._records: dict[Tag, ResourceRecord] = {}  # The core's state of each monitored resource.
         self._start_lock = asyncio.Lock()
@@ -172,7 +174,7 @@ class HealthChecks:
         """Give the core a tracked result that it lacks, and request a check if the health has changed."""
         check = monitor.verdict.check
         if monitor.probe.tracked:
-            result = TrackResult(check.health, shorten_reason(check.why))
+            result = TrackResult(check.health, shorten_reason(self._redact(check.why)))
             if self._records[tag].track != result:
                 self._feed(Tracked(boottime_ms(), tag, result))
         if monitor.in_service and check.health is not (Health.OK if before is _NO_RESULT else before.health):

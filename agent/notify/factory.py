@@ -52,7 +52,7 @@ class RegionalSessions:
 
 
 def open_destination(
-    setup: NotifySetup, cluster: str, node: str, sessions: RegionalSessions
+    setup: NotifySetup, cluster: str, node: str, sessions: RegionalSessions, *, secrets: tuple[str, ...] = ()
 ) -> Destination | CloudWatch:
     """Create the notification destination, or the CloudWatch writer, that `setup` configures."""
     match setup.parameters:
@@ -65,6 +65,6 @@ def open_destination(
         case WebhookParameters() as webhook:
             return WebhookDestination(webhook)
         case ScriptParameters() as script:
-            return ScriptDestination(script)
+            return ScriptDestination(script, secrets)
         case CloudWatchParameters() as cloudwatch:
             return CloudWatch(cloudwatch, cluster, node, sessions.for_region(cloudwatch.region))

@@ -103,7 +103,7 @@ class Notifier:
             self._config.cluster,
             NoticeFilter(setup.table, hierarchies_by_tag(self._config)),
         )
-        destination = open_destination(setup, cluster.name, self._me, sessions)
+        destination = open_destination(setup, cluster.name, self._me, sessions, secrets=self._config.secrets)
         if isinstance(destination, CloudWatch):
             assert isinstance(setup.parameters, CloudWatchParameters), setup
             names, interval_ms = (

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from agent.config.redaction import redact
 from agent.config.schema.notify import ScriptParameters
 from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage, one_line
@@ -13,7 +16,8 @@ MAX_OUTPUT_LENGTH = 200  # the number of trailing output characters that are inc
 class ScriptDestination:
     """A notification destination that runs a program once per message, with the message as JSON on stdin."""
 
-    def __init__(self, parameters: ScriptParameters) -> None:
+    def __init__(self, parameters: ScriptParameters, secrets: Sequence[str] = ()) -> None:
+        self._secrets = secrets
         self._command, self._timeout_s = parameters.command, parameters.limit_ms / 1_000
 
     async def warm_up(self) -> None:
@@ -38,5 +42,7 @@ class ScriptDestination:
                 "increase the destination's `timeout`, or make the program finish sooner",
             )
         if result.code != 0:
-            output = one_line(result.output.strip()[-MAX_OUTPUT_LENGTH:]) or "(no output)"
+            output = (
+                one_line(redact(result.output, self._secrets).strip()[-MAX_OUTPUT_LENGTH:]) or "(no output)"
+            )
             raise NotSentError(f"{name} exited with code {result.code}: {output}")

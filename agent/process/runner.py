@@ -139,7 +139,7 @@ class Runner:
             child.reap()
             return
         stuck = ", ".join(f"{process.pid}" for process in processes if _is_alive(process))
-        _log.warning("%s: cannot kill process %s; abandoning it", " ".join(argv), stuck)
+        _log.warning("%s: cannot kill process %s; abandoning it", argv[0], stuck)
         child.abandon()
         if not child.exited.done():
             self._abandoned[argv] = child

@@ -26,6 +26,7 @@ from agent.config.diff import InService, plan
 from agent.config.errors import ConfigError, Problem
 from agent.config.load import load, parse
 from agent.config.model import Config
+from agent.config.redaction import redact
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Register
@@ -84,7 +85,7 @@ def select_startup_config(
     try:
         new = localize(load(path, kits(), before.borne))
     except ConfigError as error:
-        return StartupConfig(before, str(error))
+        return StartupConfig(before, redact(str(error), error.secrets))
     if new.digest == before.digest:
         return StartupConfig(new)
     idle_plan = plan(before, new, {})

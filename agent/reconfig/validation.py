@@ -13,6 +13,7 @@ from agent.config.diff import InService, Plan, plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse, read_text
 from agent.config.model import Config
+from agent.config.redaction import redact
 from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId, Tag
 from agent.core.locations import in_service
@@ -111,7 +112,7 @@ class ChangeValidator:
         try:
             config = await self._disk.run(load)
         except ConfigError as error:
-            raise ConfigRejectedError(str(error)) from error
+            raise ConfigRejectedError(redact(str(error), error.secrets)) from error
         except OSError as error:
             raise ConfigRejectedError(message("about", what=str(source), why=str(error.strerror))) from error
         # This error is reported on its own, because any other difference would follow from it.
@@ -186,7 +187,7 @@ class ChangeValidator:
         try:
             new_kits = self._build_kits(config)
         except KitCreationError as error:
-            raise ConfigRejectedError(str(error)) from error
+            raise ConfigRejectedError(redact(str(error), config.secrets)) from error
         active = self.active_resources()
         changed_tags = [tag for tag in new_kits if before.resources.get(tag) != config.resources[tag]]
         probes = build_probes(config, new_kits)
@@ -194,9 +195,8 @@ class ChangeValidator:
         if reasons := await preflight_errors(
             config.cluster, new_kits, changed_tags, active, probes=probes, locate=locate
         ):
-            raise ConfigRejectedError(
-                "\n".join(reasons)
-            )  # Omit the advice below, which cannot resolve these errors.
+            # Omit the advice below, which cannot resolve these errors.
+            raise ConfigRejectedError(redact("\n".join(reasons), config.secrets))
         if reasons := [*change_plan.refusals, *await self._find_disruptions(config, change_plan, new_kits)]:
             raise ConfigRejectedError("\n".join(reasons))
         return change_plan, new_kits

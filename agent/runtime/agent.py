@@ -22,6 +22,7 @@ from agent.comm.comm import Comm
 from agent.comm.keys import Keyring
 from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
+from agent.config.redaction import redact
 from agent.core.context import NodeContext
 from agent.core.effects import (
     Answer,
@@ -162,7 +163,7 @@ class Agent:
             path=state_dir / "events-of-others.jsonl",
         )
         self._notifier: Notifier | None = None  # set while the notifier task runs
-        self.notices.on_add = self._on_notice
+        self.notices.on_add, self.notices.redact = self._on_notice, self.redact
         self.fault_injector = FaultInjector()
         self._agreements = InSyncSets(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
@@ -265,6 +266,7 @@ class Agent:
             rpc=self.rpc,
             state_dir=self.state_dir,
             emit=self.notices.add,
+            redact=self.redact,
             unverified_paths=lambda name: self.config.unverified_paths.get(name, ()),
             probes=lambda: build_probes(self.config, self._kits.kits),
             check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),
@@ -283,7 +285,12 @@ class Agent:
                 self._tasks = group
                 warn = partial(self._emit_kit_warning, Kind.DUTY_BROKE)
                 self._executor = executor = KitExecutor(
-                    group, self.feed, warn, self._standbys, fault_injector=self.fault_injector
+                    group,
+                    self.feed,
+                    warn,
+                    self._standbys,
+                    fault_injector=self.fault_injector,
+                    redact=self.redact,
                 )
                 executor.use(self._kits.kits, build_probes(self.config, self._kits.kits))
                 executor.background_tasks.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
@@ -457,6 +464,10 @@ class Agent:
             self._notifier.wake()
         self.history.on_local_notice()
 
+    def redact(self, text: str) -> str:
+        """Replace the secrets of the active configuration in text that a kit or a program has produced."""
+        return redact(text, self.config.secrets)
+
     def log_line(self, tag: str, line: str) -> None:
         """Log a line of output from the kit or script of the resource `tag`."""
         _log.info("%s: %s", tag, line)
@@ -485,7 +496,7 @@ class Agent:
 
     def _record_progress(self, tag: Tag, text: str) -> None:
         if self._executor is not None:
-            self._executor.actions.record_progress(tag, text)
+            self._executor.actions.record_progress(tag, self.redact(text))
 
     def progress_of(self, tag: Tag) -> str:
         """Return the progress that a resource's kit last reported for its current action, or "" if none."""

@@ -136,10 +136,11 @@ class Readiness:
         check_addresses: Callable[[list[Tag], NodeId], list[tuple[Tag, Finding]]] = lambda _tags, _owner: [],
         fence_checks: Callable[[], Sequence[Awaitable[list[Finding]]]] = tuple,  # one per EC2 fencing level
         aws: Callable[[], AwsSetup] = AwsSetup,
+        redact: Callable[[str], str] = str,  # removes secrets from the findings of a kit
     ) -> None:
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
         self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
-        self._fence_checks, self._aws = fence_checks, aws
+        self._fence_checks, self._aws, self._redact = fence_checks, aws, redact
         self._facts, self._lock = HostFacts(run), asyncio.Lock()
         self._results, self._checked_at = dict[HierarchyId, StandbyCheck](), float("-inf")
         self._reported = dict[HierarchyId, frozenset[str]]()
@@ -244,7 +245,7 @@ class Readiness:
         if owner is not None:
             found += self._check_addresses(tags, owner)
         shortfalls = [
-            Shortfall(about, finding.problem, finding.remedy)
+            Shortfall(about, self._redact(finding.problem), self._redact(finding.remedy))
             for about, finding in found
             if finding.certain or finding.access
         ]
@@ -264,7 +265,7 @@ class Readiness:
             time.time(),
             shortfalls,
             compared_with="" if doubts else owner or "",
-            why_not="; ".join(doubts),
+            why_not=self._redact("; ".join(doubts)),
             unproved=list(starmap(_describe_doubt, unproved)),
         )
 

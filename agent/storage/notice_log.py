@@ -83,6 +83,15 @@ class _FileContents(NamedTuple):
     truncated: bool  # Whether the last line is incomplete.
 
 
+def _map_facts(value: Any, convert: Callable[[str], str]) -> Any:
+    """Apply `convert` to every string among the placeholder values of a phrase, at any depth."""
+    if isinstance(value, dict):
+        return {key: fact if key == "id" else _map_facts(fact, convert) for key, fact in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(_map_facts(item, convert) for item in value)
+    return convert(value) if isinstance(value, str) else value
+
+
 class NoticeLog:
     """A bounded, persistent log of this node's notices, or of the notices replicated from another node."""
 
@@ -99,6 +108,7 @@ class NoticeLog:
         self._disk = DiskRunner(DISK_TIMEOUT_S)
         self._flush_lock = asyncio.Lock()
         self.on_add: Callable[[], None] = lambda: None
+        self.redact: Callable[[str], str] = str  # Removes secrets from the text of a new notice.
 
     @property
     def last_id(self) -> int:
@@ -111,7 +121,8 @@ class NoticeLog:
         The notice is stored with its English text, so that agent versions that lack its message ID can show
         it.
         """
-        notice = replace(notice, text=texts().render_event(notice.phrase, notice.text))
+        phrase = _map_facts(notice.phrase, self.redact)
+        notice = replace(notice, phrase=phrase, text=texts().render_event(phrase, self.redact(notice.text)))
         logged = LoggedNotice(self._next_id, time.time(), self._node, notice)
         self._next_id += 1
         self._notices.append(logged)

@@ -13,6 +13,7 @@ import logging.handlers
 import os
 import queue
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 
 from agent.system import sd_notify
@@ -33,6 +34,13 @@ def configure() -> None:
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
 
 
+def set_redactor(redact: Callable[[str], str]) -> None:
+    """Pass every later log message, including its traceback, through `redact`."""
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler, BackgroundHandler):
+            handler.redact = redact
+
+
 class BackgroundHandler(logging.handlers.QueueHandler):
     """A logging handler that queues records and passes them to another handler in a background thread."""
 
@@ -41,7 +49,12 @@ class BackgroundHandler(logging.handlers.QueueHandler):
     def __init__(self, handler: logging.Handler, max_queued: int = MAX_QUEUED_RECORDS) -> None:
         super().__init__(queue.Queue(max_queued))
         self._handler, self._dropped = handler, 0
+        self.redact: Callable[[str], str] = str
         threading.Thread(target=self._write, name="log", daemon=True).start()
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the message and traceback of a record, without secrets."""
+        return self.redact(super().format(record))
 
     def enqueue(self, record: logging.LogRecord) -> None:
         """Queue a record without blocking. If the queue is full, drop the record and count it."""

@@ -98,6 +98,7 @@ class FakeAgent:
             tasks=_Tasks(self),
             explainer=_Explainer(self),
             drills=_Drills(self),
+            sign_outs=_SignOuts(),
             **dict.fromkeys(
                 ("announcements", "collision_detector", "health", "planner")
             ),  # No route uses these.
@@ -266,6 +267,18 @@ class _ConfigCoordinator(_Service):
 
     async def fetch_text(self, node: str) -> str | Rejection:
         return TEXT.replace("a", "b") if node == "db-02" else Rejection(f"no node is named {node}")
+
+
+class _SignOuts:
+    def __init__(self) -> None:
+        self._revoked = dict[str, float]()
+
+    async def revoked(self) -> list[str]:
+        return list(self._revoked)
+
+    async def revoke(self, tokens: dict[str, float]) -> list[str]:
+        self._revoked |= tokens
+        return []
 
 
 class _ForcedQuorum(_Service):

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Meta
 
+from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import ResourceSetup
 from agent.config.redaction import find_secrets, redact, redact_toml, resource_parameters
@@ -103,3 +104,15 @@ def test_value_of_unknown_key_is_masked_in_toml_and_in_messages(
     secrets = find_secrets(tomllib.loads(source), kits())
     for form in (secret, json.dumps(secret), json.dumps(literal), quote(secret, safe="")):
         assert "Mark7" not in redact(f"got {form} here", secrets)
+
+
+def test_error_quotes_no_secret_after_redaction_and_reports_missing_pool() -> None:
+    with pytest.raises(ConfigError) as raised:
+        parse(
+            f'{CONFIG}[hierarchy.web.resource.lb]\nkit = "haproxy"\nlisten = []\nraw = 4711007',
+            Path("c"),
+            kits(),
+        )
+    message = redact(str(raised.value), raised.value.secrets)
+    assert "lb.pool: required key is missing" in message
+    assert "but got (hidden)" in message

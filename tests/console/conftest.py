@@ -45,7 +45,7 @@ class Node:
         self._agent.enter_context(
             server_thread(serve_console(self.agent, self.directory), wait_until_listening(path))
         )
-        self._console.enter_context(server_thread(server.serve(path), _wait_until_listening(self.port)))
+        self._console.enter_context(server_thread(server.serve(path), wait_until_port_listens(self.port)))
 
     def stop_agent(self) -> None:
         """Stop only the agent, as if it had crashed. The console keeps running."""
@@ -65,7 +65,7 @@ class Node:
         )
 
 
-async def _wait_until_listening(port: int) -> None:
+async def wait_until_port_listens(port: int) -> None:
     async with asyncio.timeout(20):
         while True:
             with socket.socket() as probe:
@@ -130,12 +130,16 @@ class TlsNode(Node):
         monkeypatch.setattr(
             server, "_create_listener", lambda _: socket.create_server((places.HOST, self.port))
         )
-        monkeypatch.setattr(server, "SETTINGS_REFRESH_INTERVAL_S", 0.05)
+        monkeypatch.setattr(server, "MAX_SETTINGS_AGE_S", 0.0)
+
+    def connect(self) -> http.client.HTTPSConnection:
+        """Return a new TLS connection to the console."""
+        trusted = ssl.create_default_context(cafile=self.certificate)
+        return http.client.HTTPSConnection(places.HOST, self.port, timeout=20, context=trusted)
 
     def post(self, target: str, body: object, token: str = "") -> tuple[int, Any]:
         """POST `body` as JSON over TLS, and return the status code and the decoded response."""
-        trusted = ssl.create_default_context(cafile=self.certificate)
-        connection = http.client.HTTPSConnection(places.HOST, self.port, timeout=20, context=trusted)
+        connection = self.connect()
         try:
             headers = {"Authorization": f"Bearer {token}"} if token else {}
             connection.request("POST", target, json.dumps(body), headers)

@@ -142,7 +142,7 @@ def test_unkillable_command_is_abandoned_and_not_started_again(
             with pytest.raises(asyncio.CancelledError):
                 await task
         (stuck,) = (child for child in psutil.Process().children() if child.name() == "sleep")
-        assert f"sleep 600: cannot kill process {stuck.pid}; abandoning it" in caplog.text
+        assert f"sleep: cannot kill process {stuck.pid}; abandoning it" in caplog.text
         with pytest.raises(CommandFailed, match=rf"an earlier run .*\(pid {stuck.pid}\) is still hung"):
             await run("sleep", "600")
         stuck.send_signal(signal.SIGKILL)

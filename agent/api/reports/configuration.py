@@ -84,6 +84,7 @@ class ConsoleReport(msgspec.Struct, frozen=True, kw_only=True):
     secrets: list[str]  # Hex-encoded and identical on all nodes. The first signs tokens; all are accepted.
     web: ConsoleWeb | None = None  # None if the console listens only on 127.0.0.1.
     rights: list[str] = []  # Hex-encoded secrets that sign admin tokens. They are sent only to root.
+    signed_out: list[str] = []  # The IDs of the unexpired tokens that were revoked by signing out.
 
 
 class ProblemView(msgspec.Struct, frozen=True, kw_only=True):

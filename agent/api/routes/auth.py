@@ -1,4 +1,4 @@
-"""Authorization of administrator requests from the web console, by tokens that the console cannot sign.
+"""Sign-out from the web console, and authorization of its administrators by tokens that it cannot sign.
 
 Invariants:
 - A compromised console cannot destroy data or change the configuration, unless an administrator is signed in
@@ -16,11 +16,12 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from agent.api.reports import ConsoleUser
+from agent.api.reports import AnswerReport, ConsoleUser
 from agent.api.routes.openapi import Endpoint, Operation, TimeoutWrapper, console_post
 from agent.api.transport import passwords, tokens
 from agent.api.transport.responses import HttpError, decode, read_body, to_json
 from agent.api.views.facade import Facade
+from agent.services.sign_outs import MAX_REVOKED, SignOuts, TooManySignOutsError
 
 # Delay after a wrong password. It rarely affects users, because the console checks the password first.
 FAILURE_DELAY_S = 1.0
@@ -42,11 +43,11 @@ class RightGiven(msgspec.Struct):
 class AdminAuth:
     """Issues admin tokens to web console administrators, and verifies them on restricted endpoints."""
 
-    def __init__(self, reports: Facade) -> None:
-        self._reports, self._password_lock = reports, asyncio.Lock()
+    def __init__(self, reports: Facade, sign_outs: SignOuts) -> None:
+        self._reports, self._sign_outs, self._password_lock = reports, sign_outs, asyncio.Lock()
 
     def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
-        """Return the API operation that issues admin tokens."""
+        """Return the API operations that issue and revoke tokens."""
         return (
             console_post(
                 "/v1/console/right",
@@ -54,6 +55,11 @@ class AdminAuth:
                 "Exchange an administrator's credentials for an admin token",
                 answer=RightGiven,
                 body=RightWanted,
+            ),
+            console_post(
+                "/v1/console/sign-out",
+                with_timeout(self.sign_out),
+                "Revoke the console session in the Authorization header on all nodes",
             ),
         )
 
@@ -71,8 +77,29 @@ class AdminAuth:
                 raise HttpError(
                     403, "the user name or password is wrong, or the user is not an administrator"
                 )
-        token = tokens.issue_token("right", credentials.user, "administrator", by_password=True)
-        return to_json(RightGiven(right=tokens.encode_token(token, self._secrets()[0])))
+        token = tokens.issue_for_user("right", admin)
+        key = bytes.fromhex(self._reports.console().rights[0])
+        return to_json(RightGiven(right=tokens.encode_token(token, key)))
+
+    async def sign_out(self, request: Request) -> Response:
+        """Revoke the session whose token the request carries, together with its admin token."""
+        settings = self._reports.console()
+        session = tokens.bearer_token(request.headers.get("authorization", ""), "session", settings.secrets)
+        if session is None:
+            raise HttpError(403, "this operation requires a valid session token", "sign out in the console")
+        admin_token = tokens.bearer_token(f"Bearer {session.right}", "right", settings.rights)
+        try:
+            missed = await self._sign_outs.revoke(
+                {token.id: token.until for token in (session, admin_token) if token is not None}
+            )
+        except TooManySignOutsError:
+            raise HttpError(
+                409,
+                f"cannot revoke the session: {MAX_REVOKED:,} unexpired tokens have already been revoked",
+                "to end all sessions, rotate the cluster key",
+            ) from None
+        pending = f"; not yet confirmed by {', '.join(missed)}" if missed else ""
+        return to_json(AnswerReport(accepted=True, text=f"signed out{pending}"))
 
     def guard(self, endpoint: Endpoint, subcommands: Collection[str] | None = None) -> Endpoint:
         """Wrap an endpoint so that it requires a valid admin token.
@@ -82,22 +109,19 @@ class AdminAuth:
 
         async def guarded(request: Request) -> Response:
             if subcommands is None or request.path_params["verb"] in subcommands:
-                self._require_admin_token(request)
+                await self._require_admin_token(request)
             return await endpoint(request)
 
         return guarded
 
-    def _require_admin_token(self, request: Request) -> None:
-        scheme, _, text = request.headers.get("authorization", "").partition(" ")
-        token = tokens.verify_token(text, self._secrets()) if scheme == "Bearer" else None
-        if token is None or token.kind != "right":
+    async def _require_admin_token(self, request: Request) -> None:
+        signed_out, keys = await self._sign_outs.revoked(), self._reports.console().rights
+        token = tokens.bearer_token(request.headers.get("authorization", ""), "right", keys)
+        if token is None:
             raise HttpError(403, "this operation requires a valid admin token", "sign in as an administrator")
-        if token.by_password and all(admin.name != token.user for admin in self._administrators()):
-            raise HttpError(403, f"{token.user} is no longer an administrator", "sign in again")
+        if reason := tokens.revocation_reason(token, self._administrators(), signed_out):
+            raise HttpError(403, reason, "sign in again")
 
     def _administrators(self) -> list[ConsoleUser]:
         web = self._reports.console().web
         return [user for user in web.users if user.role == "administrator"] if web is not None else []
-
-    def _secrets(self) -> list[bytes]:
-        return [bytes.fromhex(secret) for secret in self._reports.console().rights]

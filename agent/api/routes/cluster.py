@@ -224,7 +224,8 @@ class ClusterEndpoints:
         return to_json(await self._reports.ready())
 
     async def console(self, _request: Request) -> Response:
-        report = self._reports.console()
+        signed_out = list(await self._backend.services.sign_outs.revoked())
+        report = replace(self._reports.console(), signed_out=signed_out)
         return to_json(report if self.privileged else replace(report, rights=[]))
 
     async def depart(self, request: Request) -> Response:

@@ -23,7 +23,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
     If `api.privileged` is set, the socket's callers are root on this node and need no admin token.
     """
     reports, core, services = backend.reports, backend.core, backend.services
-    with_timeout, admin_auth = api.with_timeout, AdminAuth(reports)
+    with_timeout, admin_auth = api.with_timeout, AdminAuth(reports, services.sign_outs)
     guard: Guard = (lambda endpoint, _verbs=None: endpoint) if api.privileged else admin_auth.guard
     return (
         *api.operations(),

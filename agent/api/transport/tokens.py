@@ -6,20 +6,23 @@ verify them.
 Invariants:
 - A token cannot be created or modified without the signing key.
 - An expired token is never accepted.
+- A token that was obtained with a password is bound to that password and to the role of its user.
 """
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import secrets
 import time
 from base64 import b64decode, urlsafe_b64encode
 from binascii import Error as NotBase64
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal, get_args
 
 import msgspec
 
+from agent.api.reports import ConsoleUser
 from agent.decoding import decode_json
 
 # Lifetime of a sign-in link from `kage console`. A link works once, and only on the node that printed it.
@@ -45,8 +48,9 @@ class Token(msgspec.Struct, frozen=True, kw_only=True):
     user: str
     role: Role
     until: float  # Expiry time, in seconds since the epoch.
-    # If set, the token is valid only while the configuration lists this user with this role.
+    # If set, the token is valid only while the configuration lists this user with this role and password.
     by_password: bool = False
+    credential: str = ""  # The fingerprint of that password's salted hash.
     node: str = ""  # The node whose console accepts a sign-in link. Sessions are valid on all nodes.
     right: str = ""  # An administrator's admin token for the agents, signed with a key that no console has.
 
@@ -71,6 +75,36 @@ def issue_token(
         node=node,
         right=right,
     )
+
+
+def issue_for_user(kind: Kind, user: ConsoleUser, *, right: str = "") -> Token:
+    """Create a token for a user who has signed in with a password, bound to that password and role."""
+    token = issue_token(kind, user.name, user.role, by_password=True, right=right)
+    return msgspec.structs.replace(token, credential=_fingerprint(user))
+
+
+def revocation_reason(token: Token, users: Iterable[ConsoleUser], signed_out: Collection[str]) -> str:
+    """Return why a correctly signed token is no longer valid, or "" if it is still valid."""
+    if token.id in signed_out:
+        return "this session was signed out"
+    if token.by_password and not any(
+        (user.name, user.role) == (token.user, token.role) and _fingerprint(user) == token.credential
+        for user in users
+    ):
+        return f"the user {token.user} was removed, or now has a different role or password"
+    return ""
+
+
+def _fingerprint(user: ConsoleUser) -> str:
+    """Identify a password hash. Without the random salt, the result does not help to guess passwords."""
+    return hashlib.sha256(user.password.encode()).hexdigest()[:16]
+
+
+def bearer_token(authorization: str, kind: Kind, hex_secrets: Iterable[str]) -> Token | None:
+    """Return the token in an Authorization header, or None unless it is signed, unexpired and of `kind`."""
+    scheme, _, text = authorization.partition(" ")
+    token = verify_token(text, [bytes.fromhex(secret) for secret in hex_secrets])
+    return token if scheme == "Bearer" and token is not None and token.kind == kind else None
 
 
 def encode_token(token: Token, secret: bytes) -> str:

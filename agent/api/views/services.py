@@ -15,6 +15,7 @@ from agent.services.name_collision import NameCollisionDetector
 from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.worker import PoolWorker
 from agent.services.scheduled_events import ScheduledEventMonitor
+from agent.services.sign_outs import SignOuts
 from agent.services.what_if import IncidentSimulator
 
 
@@ -33,3 +34,4 @@ class Services:
     explainer: Explainer
     planner: IncidentSimulator
     drills: Drills
+    sign_outs: SignOuts

@@ -36,6 +36,7 @@ CONNECT_TIMEOUT_S, RETRY_INTERVAL_S = 3.0, 1.0
 CONFIRM_TIMEOUT_S = (
     300.0  # Long enough for an operator on the new host to confirm that files may be replaced.
 )
+MAX_LIFETIME_MIN = 30
 MAX_RESPONSE_BYTES = 1 << 16
 
 
@@ -71,9 +72,19 @@ def invite(options: Namespace) -> int:
         return exits.REFUSED
 
 
+def _lifetime_s(timeout_ms: int) -> float:
+    """Return how long an invitation is valid, and warn if that is shorter than the requested timeout."""
+    if timeout_ms > MAX_LIFETIME_MIN * 60_000:
+        print_error(
+            f"the invitation expires after {MAX_LIFETIME_MIN} minutes, although --timeout is longer",
+            "if the new host is not ready by then, run this command again",
+        )
+    return min(timeout_ms / 1_000, MAX_LIFETIME_MIN * 60)
+
+
 def _wait_for_join(options: Namespace, config: Config) -> int:
     """Print a new invitation, and retry the invited node's addresses until it responds or time runs out."""
-    node, deadline = options.node, time.monotonic() + options.timeout / 1_000
+    node, deadline = options.node, time.monotonic() + _lifetime_s(options.timeout)
     addresses = {
         str(path.addresses[node]): ""
         for path in config_for_node(node, config).paths

@@ -1,159 +1,82 @@
-"""Replaces secrets with `(hidden)` in text that leaves the host, such as a support bundle.
+"""Removes secrets from the files of a support bundle.
 
-A secret is not detected if neither its name nor its value matches a known pattern.
+Configurations are masked by their structure (see `agent.config.redaction`). All other text is searched for
+the masked values, and for the contents of the secret files that the configurations name.
 
 Invariants:
-- A secret that the configuration contains, or reads from a file, does not appear in redacted text, whether
-  verbatim, URL-quoted or JSON-escaped.
-- Text that only looks like a secret (a key, a token, a password in a URL) is redacted too.
+- The secrets of earlier configurations are removed too, because logs outlive a configuration.
 - Valid JSON stays valid JSON, and valid TOML stays valid TOML.
 """
 
 from __future__ import annotations
 
-import json
+import os
 import re
 import tomllib
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
-from urllib.parse import quote, urlsplit
 
-from agent.system.text import first_line
+import msgspec
 
-HIDDEN = "(hidden)"
-# A shorter secret is redacted only next to its name, because it would match inside ordinary words.
-MIN_SECRET_LENGTH = 4
-MIN_SUBSTRING_LENGTH = 8  # A secret shorter than this is redacted only where it is a whole word.
-MAX_LINE_BYTES = 4_096  # Bytes read from a secret file, whose first line is the secret.
+from agent.config.redaction import encodings, find_secrets, leaves, redact, redact_toml
+from agent.config.toml.reader import Table
+from agent.decoding import decode_json
+from agent.reconfig.history import HISTORY_FILE, Version
+from agent.system.text import decode_text
+from recovery_kits.registry import kits
 
-_SENSITIVE_NAME = r"(?:passw(?:or)?d|passphrase|secret|token|(?:api|access|private)[_-]?key|credential)"
-_SECRET_KEY = re.compile(rf"{_SENSITIVE_NAME}s?\Z", re.IGNORECASE)
-# Configuration keys that name secret files.
-_SECRET_FILE_KEY = re.compile(r"(?:(?:password|secret)_file|secrets)\Z")
-# Pairs of a pattern that matches a secret and the part of the match to keep. The repetitions are bounded so
-# that matching time stays linear in the length of the text.
-_SECRET_PATTERN_SOURCES = (
-    (r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)", ""),
-    (r"(://)[^\s\"'<>/]{1,2000}@", r"\1"),  # https://user:password@host
-    (r"(://[^\s\"'<>?]{1,2000}\?)[^\s\"'<>\\]+", r"\1"),  # https://host/path?token=…
-    (r"(B(?:earer|asic) +)[\w.~+/=-]{8,}", r"\1"),
-    (r"A[KS]IA[A-Z0-9]{16}", ""),  # An AWS access key id.
-    (r"eyJ[\w-]{8,2000}\.[\w-]+\.[\w-]+", ""),  # A JSON web token.
-    (r"(?<![0-9A-Fa-f])[0-9A-Fa-f]{64}(?![0-9A-Fa-f])", ""),  # A cluster key.
-)
-_SECRET_PATTERNS = tuple(
-    (re.compile(pattern, re.DOTALL), prefix) for pattern, prefix in _SECRET_PATTERN_SOURCES
-)
-_VALUE = "|".join(
-    (
-        r'""".*?"""',
-        r"'''.*?'''",
-        r"\[[^\]]{0,4000}\]",
-        r'(?P<escape>\\+)".*?(?<!\\)(?P=escape)"',  # A quoted string in JSON that is nested in a JSON string.
-        r'"(?:\\.|[^"\\\n])*"',
-        r"'[^'\n]*'",
-        r"[^\s,;&\"'\[\]{}()\\]+",
-    )
-)
-_NAME_VALUE_PATTERNS = tuple(
-    re.compile(
-        rf"(?P<name>{name})(?P<between>\\*[\"']?{between})(?P<value>{_VALUE})", re.IGNORECASE | re.DOTALL
-    )
-    for name, between in (
-        (rf"{_SENSITIVE_NAME}[\w-]*", r"\s*[=:]\s*"),  # password = "…", "token": "…", SECRET=…
-        (rf"(?<![\w-])--?[\w-]{{0,40}}{_SENSITIVE_NAME}[\w-]*", r"[\s,]+"),  # --password …, also in a list
-    )
-)
-_NON_SECRET_VALUES = {"true", "false", "null", "none", '""', "''", "[]"}
+MAX_SECRET_FILE_BYTES = 4_096
+_SECRET_FILE_KEYS = {"key_file", "password_file", "secret_file", "secrets"}
+_SECRET_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+_JSON_STRING = re.compile(r'"((?:[^"\\\n]++|\\.)*+)("\s*:|"|$)', re.MULTILINE)  # It may be cut off.
 
 
-def make_redactor(configurations: Iterable[str]) -> Callable[[str], str]:
-    """Return a function that redacts secrets from a text, including those of the given TOML configurations.
+def make_redactor(configurations: Iterable[str], state_dir: Path | None = None) -> Callable[[str], str]:
+    """Return a function that removes the secrets of TOML configurations from a text.
 
-    Performs blocking disk I/O to read the secret files that the configurations name.
+    The configuration history in `state_dir` is included. Performs blocking disk I/O.
     """
-    secrets = {
-        form for text in configurations for secret in _config_secrets(text) for form in _encodings(secret)
-    }
-    patterns = [
-        rf"(?<!\w){re.escape(secret_form)}(?!\w)"
-        if len(secret_form) < MIN_SUBSTRING_LENGTH
-        else re.escape(secret_form)
-        # Longest first, because one secret may contain another.
-        for secret_form in sorted(secrets, key=len, reverse=True)
-    ]
-    literal = re.compile("|".join(patterns)) if patterns else None
-
-    def redact(text: str) -> str:
-        if literal is not None:
-            text = literal.sub(HIDDEN, text)
-        for pattern, prefix in _SECRET_PATTERNS:
-            text = pattern.sub(prefix + HIDDEN, text)
-        for pattern in _NAME_VALUE_PATTERNS:
-            text = pattern.sub(_redact_value, text)
-        return text
-
-    return redact
+    secrets = set(encodings(os.environ.get(name, "") for name in _SECRET_VARIABLES))
+    for text in {*configurations, *(_earlier_configurations(state_dir) if state_dir else ())}:
+        with suppress(ValueError, RecursionError):  # An agent cannot have used a file that is not TOML.
+            document = tomllib.loads(text.removeprefix("\ufeff"))
+            secrets.update(find_secrets(document, kits()), encodings(_file_secrets(document)))
+    return partial(redact, secrets=sorted(secrets, key=len, reverse=True))
 
 
-def _redact_value(match: re.Match[str]) -> str:
-    name, between, value = match["name"], match["between"], match["value"]
-    if name.lower().endswith("_file") or value.lower() in _NON_SECRET_VALUES:
-        return match[0]
-    quoted = re.search(r"\\*[\"']", value)
-    # Quote the replacement for a number, so that JSON stays valid.
-    delimiter = quoted[0] if quoted else '"' if value[0].isdigit() else ""
-    hidden = f"{delimiter}{HIDDEN}{delimiter}"
-    return f"{name}{between}[{hidden}]" if value[0] == "[" else f"{name}{between}{hidden}"
+def redact_file(name: str, text: str, redact_text: Callable[[str], str]) -> str:
+    """Redact one file of the bundle according to its format. Raise ValueError if a TOML file is invalid."""
+    if name.endswith(".toml"):
+        return redact_toml(text.removeprefix("\ufeff"), kits())
+    if not name.endswith((".json", ".jsonl")):
+        return redact_text(text)
+
+    def redact_value(string: re.Match[str]) -> str:
+        return string[0] if string[2].endswith(":") else f'"{redact_text(string[1])}{string[2]}'
+
+    return "\n".join(
+        line if redact_text(line) == line else _JSON_STRING.sub(redact_value, line)
+        for line in text.split("\n")
+    )
 
 
-def _config_secrets(text: str) -> Iterator[str]:
-    """Yield the secrets that a configuration contains or reads from files.
-
-    If the text is not valid TOML, nothing is yielded, and only redaction by name and by pattern applies.
-    """
+def _earlier_configurations(state_dir: Path) -> list[str]:
     try:
-        document = tomllib.loads(text)
-    except (ValueError, RecursionError):
-        return
-    for key, value in _leaves("", document):
-        if _SECRET_FILE_KEY.match(key):
-            yield from _read_secret_file(Path(value.partition("=")[2] or value))
-        elif _SECRET_KEY.search(key):
-            yield value
-        elif key == "url":  # A webhook's URL path is a secret, because anyone who knows it can post.
-            yield urlsplit(value).path
+        versions = decode_json((state_dir / HISTORY_FILE).read_bytes(), type=list[Version])
+    except (OSError, ValueError, msgspec.MsgspecError):
+        return []
+    return [version.text for version in versions]
 
 
-def _leaves(key: str, value: Any) -> Iterator[tuple[str, str]]:
-    """Yield (key, value as text) for each non-boolean scalar in a TOML value.
-
-    The items of a list are yielded with the key of the list.
-    """
-    if isinstance(value, dict):
-        for name, inner in value.items():
-            yield from _leaves(name, inner)
-    elif isinstance(value, list):
-        for inner in value:
-            yield from _leaves(key, inner)
-    elif not isinstance(value, bool):
-        yield key, str(value)
-
-
-def _read_secret_file(path: Path) -> Iterator[str]:
-    try:
-        if path.is_file():
-            with path.open("rb") as file:
-                yield first_line(file.read(MAX_LINE_BYTES)).strip()
-    except OSError:  # If the file is unreadable, the collected output cannot contain its secret either.
-        return
-
-
-def _encodings(secret: str) -> Iterator[str]:
-    """Yield each form in which a secret may appear: verbatim, URL-quoted, JSON-escaped once or twice."""
-    if len(secret) >= MIN_SECRET_LENGTH:
-        yield from (secret, quote(secret), quote(secret, safe=""))
-        for ascii_only in (False, True):
-            once = json.dumps(secret, ensure_ascii=ascii_only)[1:-1]
-            yield from (once, json.dumps(once, ensure_ascii=ascii_only)[1:-1])
+def _file_secrets(document: Table) -> Iterator[str]:
+    """Yield each line of the secret files that a configuration names, as `PATH` or as `OPTION=PATH`."""
+    for where, value in leaves(document):
+        if _SECRET_FILE_KEYS.intersection(where[-2:]) and isinstance(value, str):
+            path = Path(value if value.startswith("/") else value.partition("=")[2])
+            with suppress(OSError, ValueError):  # The collected output cannot quote an unreadable file.
+                if path.is_file():
+                    with path.open("rb") as file:
+                        content = decode_text(file.read(MAX_SECRET_FILE_BYTES), "replace")
+                    yield from (line.strip() for line in content.splitlines())

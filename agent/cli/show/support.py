@@ -4,6 +4,7 @@ Invariants:
 - The command finishes shortly after `COLLECT_TIMEOUT_S`, even if a source of data hangs.
 - Every file that could not be collected is listed with the reason.
 - All collected text passes through `agent.cli.show.redaction` before it enters the bundle.
+- No program is run that lists the command lines of processes or the options of mounts.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from agent import version
 from agent.api.reports import SupportReport
 from agent.cli import exits
 from agent.cli.common.archive import pack
-from agent.cli.show.redaction import make_redactor
+from agent.cli.show.redaction import make_redactor, redact_file
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
 from agent.cli.ui.units import format_bytes
 from agent.config.load import MAX_BYTES
@@ -65,10 +66,14 @@ PROGRAMS: Mapping[str, tuple[str, ...]] = {  # System commands, by file name in 
     "log-kernel.txt": (
         *("journalctl", "--no-pager", "--quiet", "--output=short-iso-precise", "--lines=5000", "--dmesg"),
     ),
-    "services.txt": ("systemctl", "--no-pager", "--full", "--lines=0", "status", "kagemusha*"),
+    "services.txt": (
+        *("systemctl", "--no-pager", "show", "kagemusha*"),
+        "--property=Id,UnitFileState,ActiveState,SubState,Result,StatusText,StateChangeTimestamp",
+        "--property=MainPID,NRestarts,MemoryCurrent,TasksCurrent",
+    ),
     "addresses.txt": ("ip", "address"),
     "routes.txt": ("ip", "route", "show", "table", "all"),
-    "mounts.txt": ("findmnt",),
+    "mounts.txt": ("findmnt", "--output=TARGET,SOURCE,FSTYPE,VFS-OPTIONS"),
     "disks.txt": ("lsblk", "--output=NAME,SIZE,TYPE,FSTYPE,MOUNTPOINTS"),
     "space.txt": ("df", "--human-readable", "--local"),
 }
@@ -97,7 +102,12 @@ def make_bundle(options: Namespace) -> int:
     with ProgressLine(enabled=not options.json) as progress:
         progress.update("collecting agent, host and AWS data; this may take a minute")
         parts, missing, redact = asyncio.run(_collect_all(options))
-    texts = {file_name: redact(text) for file_name, text in parts.items()}
+    texts = {}
+    for file_name, text in parts.items():
+        try:
+            texts[file_name] = redact_file(file_name, text, redact)
+        except (ValueError, RecursionError):
+            missing[file_name] = "it is not valid TOML, so its secrets cannot be masked; see check.txt"
     missing = {file_name: redact(reason) for file_name, reason in missing.items()}
     texts["README.txt"] = _readme(texts, missing)
     bundle = pack({f"{name}/{part}": text.encode() for part, text in texts.items()})
@@ -113,8 +123,7 @@ def make_bundle(options: Namespace) -> int:
 async def _collect_all(options: Namespace) -> tuple[dict[str, str], dict[str, str], Callable[[str], str]]:
     """Collect all files of the support bundle concurrently.
 
-    Return the collected texts by file name, the reasons for the missing files, and a function that redacts
-    secrets from either.
+    Return the collected texts by file name, the reasons for the missing files, and the redactor for both.
     """
     disk = BlockingRunner("the disk", timeout_s=COLLECT_TIMEOUT_S, max_pending=2 * MAX_FILES)
     collectors = dict(_collectors(options, disk))
@@ -122,7 +131,7 @@ async def _collect_all(options: Namespace) -> tuple[dict[str, str], dict[str, st
     parts = {name: text for name, (text, error) in zip(collectors, results, strict=True) if not error}
     missing = {name: error for name, (_, error) in zip(collectors, results, strict=True) if error}
     configurations = [text for name, text in parts.items() if name.endswith(".toml")]
-    return parts, missing, await disk.run(partial(make_redactor, configurations))
+    return parts, missing, await disk.run(partial(make_redactor, configurations, options.state_dir))
 
 
 async def _collect(collector: Collector) -> tuple[str, str]:
@@ -222,6 +231,6 @@ def _summary(report: SupportReport) -> str:
     reasons: dict[str, list[str]] = {}
     for name, reason in report.lacks.items():
         reasons.setdefault(reason, []).append(name)
-    lines = [f"Wrote {report.file} ({format_bytes(report.bytes)}). Recognised secrets were redacted."]
+    lines = [f"Wrote {report.file} ({format_bytes(report.bytes)}). Secrets and free-form values were masked."]
     lines += [f"Could not collect {', '.join(names)}: {reason}" for reason, names in reasons.items()]
     return "\n".join(lines)

@@ -17,7 +17,7 @@ import difflib
 import json
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, is_dataclass
 from enum import Enum, EnumMeta
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from pathlib import Path
@@ -145,6 +145,8 @@ def expected(hint: Any) -> str:
         return f"a list{_describe_size(metas, 'item')}, where each item is {expected(get_args(first)[0])}"
     if get_origin(first) is Mapping:
         return f"a table of the form {{ KEY = value, … }}, where each value is {expected(get_args(first)[1])}"
+    if first not in _TYPE_NAMES and is_dataclass(first):
+        return "a table, or for a pool the NAME of a [pool.NAME]"
     if get_origin(first) is Literal:
         return join_or(show(choice) for choice in get_args(first))
     if isinstance(first, EnumMeta):

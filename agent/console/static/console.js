@@ -7,7 +7,7 @@ import { Overview } from "./overview.js";
 import { Pools, hasPools } from "./pools.js";
 import { Data, History, Nodes } from "./screens.js";
 import { updateTab, shape } from "./shapes.js";
-import { SignIn, loadSession } from "./sign-in.js";
+import { SignIn, SignOut, loadSession } from "./sign-in.js";
 import { LANGUAGES, initialLanguage, duration, loadLanguage, t, catalogue } from "./words.js";
 
 const SCREENS = { overview: Overview, history: History, data: Data, pools: Pools, nodes: Nodes };
@@ -56,7 +56,8 @@ function Header() {
     ${status && html`<nav aria-label=${t("screens")}><ul>${Object.keys(SCREENS).filter((screen) => screen !== "pools" || hasPools(model)).map((screen) => html`<li key=${screen}><a href="#/${screen}" aria-current=${screen === model.screen ? "page" : undefined}>${t(screen)}</a></li>`)}</ul></nav>
     <p class="connection">${stale ? html`<span class="osf">${shape("osf")}${t("silent-for", { length: duration(live.silentMs()) })}</span>` : html`${shape("isp")}${t("live", { node: status.node })}`}</p>`}
     <button type="button" class="plain" lang=${other} onClick=${switchLanguage}>${LANGUAGES[other]}</button>
-    ${live && html`<p class="user">${live.session.user}${t("comma")}${t(live.session.role)}</p>`}</div></header>`;
+    ${live && html`<p class="user">${live.session.user}${t("comma")}${t(live.session.role)}</p>`}
+    ${live && !model.signedOut && html`<${SignOut} live=${live} />`}</div></header>`;
 }
 
 function Page() {

@@ -8,6 +8,7 @@ async function createSession(headers, body) {
   const text = await response.text();
   if (!response.ok) return JSON.parse(text);
   sessionStorage.setItem("session", text);
+  sessionStorage.removeItem("sign-out-unconfirmed");
   return null;
 }
 
@@ -20,6 +21,16 @@ export async function loadSession() {
   return JSON.parse(sessionStorage.getItem("session"));
 }
 
+/** Revoke the session on all nodes, and forget it in this tab even if the cluster does not confirm that. */
+async function signOut(live) {
+  const confirmed = await live.request("/v1/session/end", {}, 5000).then((response) => response.ok || response.status === 401, () => false);
+  sessionStorage.removeItem("session");
+  if (!confirmed) sessionStorage.setItem("sign-out-unconfirmed", "yes");
+  location.reload();
+}
+
+export const SignOut = ({ live }) => html`<button type="button" class="plain" onClick=${() => signOut(live)}>${t("sign-out")}</button>`;
+
 export function SignIn() {
   const [loginError, setLoginError] = useState(null);
   const submit = async (event) => {
@@ -30,6 +41,7 @@ export function SignIn() {
     else location.reload();
   };
   return html`<h1 class="screen">${t("sign-in")}</h1>
+    ${sessionStorage.getItem("sign-out-unconfirmed") && html`<p class="said" role="alert">${t("sign-out-unconfirmed")}</p>`}
     ${location.protocol === "https:" && html`<form class="sign-in" onSubmit=${submit}>
       <label>${t("user")}<input name="user" autocomplete="username" autocapitalize="none" required /></label>
       <label>${t("password")}<input name="password" type="password" autocomplete="current-password" required /></label>

@@ -220,6 +220,17 @@ def test_invite_exits_4_after_timeout(cluster: Loopback) -> None:
     assert code == 4
 
 
+def test_invitation_expires_at_maximum_lifetime_despite_longer_timeout(
+    cluster: Loopback, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = cluster.home
+    places = ("--config", f"{home}/cluster.toml", "--socket", f"{home}/a/run/agent.sock")
+    monkeypatch.setattr("agent.cli.setup.invite.MAX_LIFETIME_MIN", 0.01)
+    monkeypatch.setattr(socket, "gethostname", lambda: "a")
+    assert main(["node", "invite", "b", *places, "--state-dir", f"{home}/a/state", "--timeout", "24h"]) == 4
+    assert "although --timeout is longer" in capsys.readouterr().err
+
+
 def test_invite_names_expected_host_and_rejects_local_host(
     cluster: Loopback, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

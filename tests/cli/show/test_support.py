@@ -10,11 +10,13 @@ import tarfile
 import time
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from agent.cli.main import main
 from agent.cli.show import support
 from agent.comm import keys
+from agent.reconfig.history import HISTORY_FILE, Version
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
@@ -53,10 +55,13 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         url = "https://hooks.example.com/T0001/B0002/XYZ"
         [hierarchy.app.resource.db]
         admin_password = "a-typed-password"
+        pin = 54321
         """
     )
+    earlier = Version(number=1, digest="", text=f'retired = "{SECRETS[0]}"', time=0, node="db-01")
+    (state / HISTORY_FILE).write_bytes(msgspec.json.encode([earlier]))
     (state / "journal/journal-0.jsonl").write_text(
-        '{"event": {"why": "a-typed-password was refused"}, "decided": 5}\n'
+        '{"event": {"why": "a-typed-password was refused"}, "decided": 54321}\n'
     )
     return tmp_path
 
@@ -84,7 +89,7 @@ def test_bundle_contains_diagnostics_and_no_secrets(
     assert "groupware" in parts["status.txt"]
     assert json.loads(parts["status.json"])["node"] == "db-01"
     assert "the script said (hidden)" in parts["events.txt"]
-    assert parts["journal-0.jsonl"] == '{"event": {"why": "(hidden) was refused"}, "decided": 5}\n'
+    assert parts["journal-0.jsonl"] == '{"event": {"why": "(hidden) was refused"}, "decided": 54321}\n'
     assert parts["log.txt"] == "journalctl says (hidden), and --password (hidden)\n"
     assert "cluster.toml: invalid" in parts["check.txt"]
     assert 'name = "garoon"' in parts["cluster.toml"]
@@ -105,6 +110,16 @@ def test_bundle_without_agent_lists_missing_parts(
         assert "status.txt" in told
         assert f"no agent is listening on {socket_path}" in told
         assert "lsblk is not installed" in told
+
+
+def test_bundle_omits_configuration_that_is_not_toml(
+    kage: Kage, node: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(support, "REPORTS", {})
+    (node / "cluster.toml").write_text('options = ["an-unclosed-secret\n')
+    parts = create_and_read_bundle(kage, node)
+    assert "cluster.toml: it is not valid TOML" in parts["README.txt"]
+    assert "an-unclosed-secret" not in "".join(parts.values())
 
 
 def test_journal_from_bundle_replays_identically(

@@ -1,0 +1,113 @@
+"""The cluster-wide list of console tokens that were revoked by signing out.
+
+Tokens are signed and not stored, so ending a session early requires a revocation list. The nodes merge their
+lists by RPC, and each stores its own copy.
+
+Invariants:
+- An entry is removed only when its token has expired.
+- Nothing is sent or written while the list is empty.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Collection, Mapping
+
+import msgspec
+
+from agent.comm.rpc import Method, json_of
+from agent.core.ids import NodeId
+from agent.decoding import decode_json
+from agent.runtime.context import ServiceContext
+from agent.system.atomic_file import replace_file
+from agent.system.blocking import DiskRunner
+
+FILE = "sign-outs.json"  # Relative to the state directory.
+MAX_REVOKED = 1_000  # Beyond this, the node accepts no further sign-out from its own console.
+DISK_TIMEOUT_S = 1.0
+
+_Entries = dict[str, float]  # The expiry time of each revoked token, by token ID.
+EXCHANGE = Method("sign-outs", json_of(_Entries), json_of(_Entries), 2.0)
+
+_log = logging.getLogger(__name__)
+
+
+class TooManySignOutsError(Exception):
+    """The revocation list is full."""
+
+
+class SignOuts:
+    """Records revoked tokens on this node, and replicates them to the other voters."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._context, self._path = context, context.state_dir / FILE
+        self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._entries, self._is_loaded = _Entries(), False
+        self._informed = set[NodeId]()  # The peers that are known to have all entries.
+        self._retry: asyncio.Task[list[NodeId]] | None = None
+        context.rpc.register(EXCHANGE, self._handle_exchange)
+
+    async def revoked(self) -> Collection[str]:
+        """Return the IDs of the revoked tokens, and resend them in the background to peers that lack them.
+
+        The console calls this periodically, so a peer that missed a sign-out receives it when it returns.
+        """
+        await self._merge({})
+        if self._entries and self._uninformed() and (self._retry is None or self._retry.done()):
+            self._retry = asyncio.create_task(self._exchange(), name="sign-outs")
+        return self._entries.keys()
+
+    async def revoke(self, tokens: Mapping[str, float]) -> list[NodeId]:
+        """Revoke tokens, given their expiry times by ID, and return the peers that have not confirmed it.
+
+        Raise TooManySignOutsError if the list is full.
+        """
+        await self._merge({})
+        if len(self._entries) >= MAX_REVOKED:
+            raise TooManySignOutsError
+        await self._merge(tokens)
+        return await self._exchange()
+
+    def _uninformed(self) -> list[NodeId]:
+        return [peer for peer in self._context.peers if peer not in self._informed]
+
+    async def _exchange(self) -> list[NodeId]:
+        replies, failures = await self._context.rpc.call_all(self._uninformed(), EXCHANGE, self._entries)
+        for peer, entries in replies.items():
+            await self._merge(entries)
+            if entries.keys() >= self._entries.keys():
+                self._informed.add(peer)
+        return sorted(failures)
+
+    async def _handle_exchange(self, entries: _Entries) -> _Entries:
+        await self._merge(entries)
+        return self._entries
+
+    async def _merge(self, entries: Mapping[str, float]) -> None:
+        """Add entries, drop the expired ones, and store the list if it has grown."""
+        stored = _Entries() if self._is_loaded else await self._load()
+        now, known = time.time(), stored | self._entries
+        self._entries = {id_: until for id_, until in {**known, **entries}.items() if until > now}
+        if self._entries.keys() <= known.keys():
+            return
+        self._informed.clear()
+        content = msgspec.json.encode(self._entries)
+        try:
+            await self._disk.run(lambda: replace_file(self._path, content))
+        except OSError as error:
+            _log.warning("Cannot store a console sign-out in %s: %s", self._path, error)
+
+    async def _load(self) -> _Entries:
+        stored = _Entries()
+        try:
+            stored = decode_json(await self._disk.run(self._path.read_bytes), type=_Entries)
+        except FileNotFoundError:
+            pass
+        except TimeoutError:
+            return stored  # The next call tries again.
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            _log.warning("Cannot read the console sign-outs in %s: %s", self._path, error)
+        self._is_loaded = True
+        return stored

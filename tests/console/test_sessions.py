@@ -1,0 +1,79 @@
+"""Tests that a console session, its admin token and its stream end when access is revoked."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import pytest
+from msgspec import structs
+
+from agent.api.transport import passwords, tokens
+from agent.console.upstream import Upstream
+from tests.console.browser_pages import open_page
+from tests.console.conftest import ADMINISTRATOR, OPERATOR, PASSWORD, SECRET, Node, TlsNode
+from tests.console.http_requests import console_request
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+APPLY, MOVE = "/v1/config/apply", "/v1/hierarchies/groupware/in-service"
+
+
+def replace_user(**changes: str) -> Callable[[TlsNode, str], object]:
+    return lambda node, _token: setattr(node, "users", [OPERATOR, structs.replace(ADMINISTRATOR, **changes)])
+
+
+REVOCATIONS: dict[str, Callable[[TlsNode, str], object]] = {
+    "removed": replace_user(name="successor"),
+    "role": replace_user(role="operator"),
+    "password": replace_user(password=passwords.hash_password("another password")),
+    "sign-out": lambda node, token: node.post("/v1/session/end", {}, token),
+}
+
+
+@pytest.mark.parametrize("revocation", REVOCATIONS)
+def test_revocation_ends_requests_stream_and_admin_token(secured: TlsNode, revocation: str) -> None:
+    token, bystander = (
+        secured.post("/v1/session", {"user": user.name, "password": PASSWORD})[1]["token"]
+        for user in (ADMINISTRATOR, OPERATOR)
+    )
+    session, agent = tokens.verify_token(token, [SECRET]), secured.directory / "agent.sock"
+    assert session is not None
+
+    def read_config() -> int:
+        return asyncio.run(Upstream(agent).request("GET", "/v1/config", admin_token=session.right)).status
+
+    assert read_config() == 200
+    with closing(secured.connect()) as connection:
+        connection.request("GET", "/v1/stream", headers={"Authorization": f"Bearer {token}"})
+        stream = connection.getresponse()
+        assert stream.readline() == b"event: status\n"
+        REVOCATIONS[revocation](secured, token)
+        wait_until(lambda: not stream.read1())
+    assert secured.post(APPLY, {"text": "x"}, token)[0] == 401
+    assert read_config() == 403
+    assert not secured.agent.applied
+    assert secured.post(MOVE, {"node": "db-02"}, bystander)[0] == 200
+
+
+def test_sign_out_button_revokes_session(node: Node, browser: Any) -> None:
+    page = open_page(browser, f"{node.url}/#token={node.link('guest')}")
+    page.get_by_text("Live from db-01").wait_for()
+    token = page.evaluate("JSON.parse(sessionStorage.session).token")
+    page.get_by_role("button", name="Sign out").click()
+    page.get_by_role("heading", name="Sign in").wait_for()
+    assert page.get_by_role("alert").count() == 0
+    assert console_request(node, "GET", "/v1/tasks", token).status == 401
+    page.close()
+
+
+def test_sign_out_without_agent_is_reported_as_unconfirmed(node: Node, browser: Any) -> None:
+    page = open_page(browser, f"{node.url}/#token={node.link('guest')}")
+    page.get_by_text("Live from db-01").wait_for()
+    node.stop_agent()
+    page.get_by_role("button", name="Sign out").click()
+    page.get_by_text("did not confirm the sign-out").wait_for()
+    page.close()

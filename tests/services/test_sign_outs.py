@@ -1,0 +1,47 @@
+"""Tests for the replication and storage of console sign-outs."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from agent.services import sign_outs
+from tests.support.virtual_cluster.cluster import VirtualCluster, cluster_toml, simulate
+
+
+async def revoked(cluster: VirtualCluster, node: str) -> set[str]:
+    return set(await cluster[node].call(cluster[node].services.sign_outs.revoked()))
+
+
+def test_sign_out_reaches_all_nodes_survives_restart_and_expires() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("abc"))
+        a = cluster["a"]
+        await cluster["c"].stop_agent()
+        assert await a.call(a.services.sign_outs.revoke({"token": time.time() + 200})) == ["c"]
+        await cluster["b"].restart_agent()
+        cluster["c"].start_agent()
+        await cluster.settle()
+        assert await revoked(cluster, "b") == {"token"}
+        await asyncio.sleep(5)
+        assert await revoked(cluster, "c") == {"token"}
+        await asyncio.sleep(200)
+        assert await revoked(cluster, "a") == set()
+
+    simulate(scenario)
+
+
+def test_full_list_rejects_sign_out_and_keeps_earlier_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sign_outs, "MAX_REVOKED", 1)
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        a, until = cluster["a"], time.time() + 200
+        assert await a.call(a.services.sign_outs.revoke({"first": until})) == []
+        with pytest.raises(sign_outs.TooManySignOutsError):
+            await a.call(a.services.sign_outs.revoke({"second": until}))
+        assert await revoked(cluster, "b") == {"first"}
+
+    simulate(scenario)
