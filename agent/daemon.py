@@ -164,6 +164,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.services.drills import DrillRunner, Faults
     from agent.services.explain import Explainer
     from agent.services.health_policies import HierarchyHealth
+    from agent.services.inspection import Inspector
     from agent.services.name_collision import NameCollisionDetector
     from agent.services.pools.coordinator import Coordinator
     from agent.services.pools.cpu_usage import CpuSampler
@@ -206,6 +207,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         health=health,
         tasks=Approvals(context, announcements.pending_tasks, pools.pending_tasks, health.pending_tasks),
         explainer=Explainer(context),
+        inspector=Inspector(context, agent.activity, lambda: agent.kits),
         sign_outs=SignOuts(context),
         planner=IncidentSimulator(context, agent.history.notices_by_node, agent.comm.incarnation),
         drills=Drills(context, DrillRunner(context, faults), DrillStore(context), agent.notices.add),

@@ -48,6 +48,7 @@ from agent.api.transport.responses import (
     to_json,
 )
 from agent.api.transport.tokens import Token
+from agent.console.charts import Sampler
 from agent.console.drills import DrillRunner
 from agent.console.live import EventBroadcaster
 from agent.console.login import Credentials, LoginLimiter
@@ -105,13 +106,15 @@ class Console:
         self._login_limiter, self._drill_runner = LoginLimiter(), DrillRunner(agent.path)
         self._started_at, self._refreshed_at = process_start_time(), time.monotonic()
         self._refresh_wanted, self._refreshed = asyncio.Event(), asyncio.Event()
+        self._sampler = Sampler(agent)
         self._used_links: dict[str, float] = {}  # Maps the IDs of used sign-in links to their expiry times.
 
     async def run(self) -> None:
-        """Relay the agent's event stream and refresh the console's settings periodically, until cancelled."""
+        """Relay the agent's event stream, refresh the settings and sample the charts, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._broadcaster.run(), name="live")
             group.create_task(self._refresh_settings(), name="settings")
+            group.create_task(self._sampler.run(), name="charts")
 
     def close(self) -> None:
         """Close the event streams of all browsers, so that the server can shut down."""
@@ -178,6 +181,11 @@ class Console:
                 Route("/v1/hierarchies/{name:path}/out-of-service", as_admin, methods=["POST"]),
                 Route("/v1/hierarchies/{name:path}/confirm", as_operator, methods=["POST"]),
                 Route("/v1/resources/{tag:path}/recover", as_operator, methods=["POST"]),
+                Route("/v1/resources/{tag:path}/details", as_guest),
+                Route("/v1/resources/{tag:path}/output", as_operator),
+                Route("/v1/resources/{tag:path}/parameters", with_admin_token),
+                Route("/v1/maintenance", as_operator, methods=["POST"]),
+                Route("/v1/charts", self.charts),
                 Route("/words/{language}.json", _serve_translations),
                 Mount("/", StaticFiles(directory=STATIC, html=True)),
             ],
@@ -273,6 +281,11 @@ class Console:
         return StreamingResponse(
             events, media_type="text/event-stream", headers={"Cache-Control": "no-store"}
         )
+
+    async def charts(self, request: Request) -> Response:
+        """Respond with the last hour of the charted metrics, which needs no request to the agent."""
+        await self._authorize(request, "session")
+        return to_json(self._sampler.report())
 
     async def drill(self, request: Request) -> Response:
         """Run a `node-lost` drill (reset a node) for an administrator, and respond when it has finished."""

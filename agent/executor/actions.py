@@ -22,6 +22,7 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Fault, Health, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, Instant, Tag
+from agent.executor.activity import ActivityLog
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthMonitor
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
@@ -61,6 +62,7 @@ class _RunningAction:
     cancelled: asyncio.Future[None] = field(default_factory=_future)  # Resolved to request cancellation.
     started_s: float = 0.0
     deadline_s: float = math.inf  # The time at which the action times out.
+    took_ms: int = 0  # Set when the action finishes or times out.
     progress: str = ""  # The kit's most recent progress message.
 
     def start_timer(self, now_s: float) -> None:
@@ -101,8 +103,10 @@ class ActionRunner:
         fault_injector: FaultInjector | None = None,
         monitor_of: Callable[[Tag], HealthMonitor | None] = lambda _tag: None,
         redact: Callable[[str], str] = str,
+        activity: ActivityLog | None = None,
     ) -> None:
         self._redact = redact  # Removes secrets from the detail of a result.
+        self._activity = activity or ActivityLog()
         self._group, self._clock_ms, self._on_finished = group, clock_ms, on_finished
         self._wait_for_background_task = (
             wait_for_background_task  # Waits until a resource's cancelled background task has exited.
@@ -125,6 +129,7 @@ class ActionRunner:
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
         """Use `kits` for new actions. Actions in progress continue with their old kits."""
         self._kits = kits
+        self._activity.retain(kits)
 
     def start(self, request: StartAction) -> None:
         """Start an action in a new task. Its result is passed to the `on_finished` callback."""
@@ -189,7 +194,7 @@ class ActionRunner:
         try:
             await _wait_until_deadline(running, task, cancelled)
             in_time = task.done() or cancelled.done()
-            took_ms = round((asyncio.get_running_loop().time() - running.started_s) * 1_000)
+            running.took_ms = round((asyncio.get_running_loop().time() - running.started_s) * 1_000)
             if not task.done():
                 task.cancel()
                 await asyncio.wait([task], timeout=CANCEL_TIMEOUT_S)
@@ -211,16 +216,18 @@ class ActionRunner:
             )
         else:
             if request.action is Action.CHECK:
-                self.check_durations_ms[request.tag] = took_ms
+                self.check_durations_ms[request.tag] = running.took_ms
             self._report_result(request, *_classify_result(task, request, cancelled=cancelled.done()))
 
     def _report_result(
         self, request: StartAction, outcome: Outcome, detail: str, fault: Fault = Fault.HERE
     ) -> None:
-        if self._in_progress.pop(request.id) is self._latest.get(request.tag):
+        running = self._in_progress.pop(request.id)
+        if running is self._latest.get(request.tag):
             del self._latest[request.tag]
         more = self._queued_results >= BATCH_THRESHOLD
         detail = _truncate(self._redact(detail))
+        self._activity.add_result(request.tag, request.action, outcome, why=detail, took_ms=running.took_ms)
         self._on_finished(ActionFinished(self._clock_ms(), request.id, outcome, detail, fault, more))
 
 

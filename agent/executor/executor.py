@@ -10,6 +10,7 @@ from agent.core.context import NodeContext
 from agent.core.events import Event, Suspected
 from agent.core.ids import Tag
 from agent.executor.actions import ActionRunner
+from agent.executor.activity import ActivityLog
 from agent.executor.background import BackgroundTasks
 from agent.executor.controls import KitControls
 from agent.executor.exit_monitor import ExitMonitor
@@ -38,6 +39,7 @@ class KitExecutor:
         *,
         fault_injector: FaultInjector | None = None,
         redact: Callable[[str], str] = str,
+        activity: ActivityLog | None = None,
     ) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
@@ -51,6 +53,7 @@ class KitExecutor:
             on_executed=self._exit_monitor.refresh_pids,
             fault_injector=fault_injector,
             monitor_of=self._health_checks.monitor_of,
+            activity=activity,
             redact=redact,
         )
         self.controls = KitControls(group, boottime_ms, feed)

@@ -48,6 +48,7 @@ from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Command
 from agent.core.node import Node
 from agent.core.phrases import Text, message
+from agent.executor.activity import ActivityLog
 from agent.executor.executor import KitExecutor
 from agent.executor.factory import KitFactory
 from agent.executor.fault_injection import FaultInjector
@@ -164,7 +165,7 @@ class Agent:
         )
         self._notifier: Notifier | None = None  # set while the notifier task runs
         self.notices.on_add, self.notices.redact = self._on_notice, self.redact
-        self.fault_injector = FaultInjector()
+        self.fault_injector, self.activity = FaultInjector(), ActivityLog(self.redact)
         self._agreements = InSyncSets(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
         self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
@@ -290,6 +291,7 @@ class Agent:
                     warn,
                     self._standbys,
                     fault_injector=self.fault_injector,
+                    activity=self.activity,
                     redact=self.redact,
                 )
                 executor.use(self._kits.kits, build_probes(self.config, self._kits.kits))
@@ -471,6 +473,7 @@ class Agent:
     def log_line(self, tag: str, line: str) -> None:
         """Log a line of output from the kit or script of the resource `tag`."""
         _log.info("%s: %s", tag, line)
+        self.activity.add_line(Tag(tag), line)
 
     def _after_step(self, node_context: NodeContext, effects: list[Effect]) -> None:
         """Pass the core's new state and deadlines to the components, then execute the step's effects."""

@@ -46,6 +46,8 @@ _COLUMNS = {
     "ttime",
     "rtime",
     "hrsp_5xx",
+    "econ",
+    "eresp",
 }
 MAX_BACKEND_EVENTS = 20  # If more backends fail or recover in one poll, one event counts the rest.
 AWAITING_CHECK = "waiting for its health check"  # The reason of a backend that is down but has not failed.
@@ -77,10 +79,14 @@ class BackendStats:
 
 @dataclass(frozen=True)
 class PoolStats:
-    """The backends and the queue length of one pool in HAProxy. The defaults apply before the first poll."""
+    """The backends and the totals of one pool in HAProxy. The defaults apply before the first poll."""
 
     members: tuple[BackendStats, ...] = ()
     waiting: int = 0  # The number of requests in the pool's queue.
+    # The totals since HAProxy was last started or reloaded include the requests that reached no backend.
+    requests: int = 0
+    errors: int = 0  # Responses with a 5xx status, or failed connections if the pool is not HTTP.
+    answer_ms: int = 0  # The mean total time of the last 1,024 requests.
 
 
 def parse_stats(pool: str, output: str, drains: Mapping[str, BackendState]) -> PoolStats:
@@ -90,7 +96,16 @@ def parse_stats(pool: str, output: str, drains: Mapping[str, BackendState]) -> P
     """
     rows = _rows(pool, output)
     members = tuple(_parse_backend(row, drains) for row in rows if row["svname"] not in _SUMMARY_ROWS)
-    return PoolStats(members, next((_number(row["qcur"]) for row in rows if row["svname"] == "BACKEND"), 0))
+    if (total := next((row for row in rows if row["svname"] == "BACKEND"), None)) is None:
+        return PoolStats(members)
+    error_columns = ("hrsp_5xx",) if total["hrsp_5xx"] else ("econ", "eresp")
+    return PoolStats(
+        members,
+        waiting=_number(total["qcur"]),
+        requests=_number(total["stot"]),
+        errors=sum(_number(total.get(column, "")) for column in error_columns),
+        answer_ms=_number(total["ttime"]),
+    )
 
 
 def _rows(pool: str, output: str) -> list[dict[str, str]]:

@@ -71,6 +71,7 @@ class PoolMonitor:
         self.discovery = BackendDiscovery(pool, tools)
         self._emitted_warning: Finding | None = None  # The last warning of `discovery` that was emitted.
         self._stats = PoolStats()
+        self._polled_ms = 0  # The monotonic time at which `_stats` was read.
         self._combined = PoolStats()  # `_stats` with the requests of HAProxy's old worker processes.
         self._reported = PoolStats()  # The pool's state as of the last computed events.
         self._ever_healthy = set[str]()  # The backends that have passed a health check at least once.
@@ -127,7 +128,7 @@ class PoolMonitor:
         if stats.members:
             old = await self._proxy.execute_on_old_workers("show stat")
             combined = await asyncio.to_thread(with_old_workers, name, stats, old) if old else stats
-            self._stats, self._combined = stats, combined
+            self._stats, self._combined, self._polled_ms = stats, combined, round(read_at_s * 1_000)
             self._advance_drains(read_at_s)
         return bool(stats.members)
 
@@ -169,7 +170,8 @@ class PoolMonitor:
         classes = [asdict(class_stats) for class_stats in self._classes]
         backends = self.backends if self._weights is None else map(self._weights.for_display, self.backends)
         members = tuple(dict(vars(backend)) for backend in backends)  # `asdict` is ten times slower.
-        return {"pool": self._pool.name, "classes": classes, **vars(self._stats), "members": members}
+        stats = {**vars(self._stats), "members": members, "polled_ms": self._polled_ms}
+        return {"pool": self._pool.name, "classes": classes, **stats}
 
     async def apply_placement(self, placement: Placement) -> None:
         """Store a managed pool's placement, and drain the backends that have no instance."""

@@ -45,6 +45,7 @@ from agent.reconfig.progress import ChangeResult
 from agent.runtime.result import Rejection, Result, Status
 from agent.services.approvals import Task
 from agent.services.explain import Explanation
+from agent.services.inspection import Activity, KitSample
 from tests.api.example_reports import move_plan, status
 
 TEXT = '[cluster]\nname = "garoon"\n'
@@ -83,6 +84,8 @@ class FakeAgent:
         self.calls: list[tuple[str, int, int]] = []
         self.response = AnswerReport(accepted=True, text="begun")
         self.details: dict[str, AnswerReport | None] = {}  # The kit's response by node; None hangs.
+        self.activities = dict[str, Activity]()  # The activity of any resource, by node.
+        self.kit_samples = dict[str, KitSample]()  # By tag.
         self.plan_error = ""  # If set, `plan` raises LookupError with this text.
         self.status_error: Exception | None = None
         self.hangs = False  # If true, asynchronous calls never return.
@@ -97,6 +100,7 @@ class FakeAgent:
             pools=_Pools(self),
             tasks=_Tasks(self),
             explainer=_Explainer(self),
+            inspector=_Inspector(self),
             drills=_Drills(self),
             sign_outs=_SignOuts(),
             **dict.fromkeys(
@@ -152,6 +156,10 @@ class FakeAgent:
             text=TEXT,
             notes=['quorum is "none"'],
         )
+
+    def parameters(self, tag: str, role: str) -> dict[str, dict[str, str]]:
+        token = '"s3cret-token"' if role == "administrator" else '"(hidden)"'
+        return {node: {"id": f'"{node}"', "port": "80", "token": token} for node in ("db-01", "db-02")}
 
     def console(self) -> ConsoleReport:
         nodes = ["db-01", "db-02"]
@@ -296,6 +304,15 @@ class _Explainer(_Service):
             Explanation(node="db-02", reason="not-first", why="another node comes first", left_ms=1_500),
             Explanation(node="db-03", reason="promised", why="its vote is promised", left_ms=900),
         ]
+
+
+class _Inspector(_Service):
+    async def activity(self, tag: str, nodes: list[str], *, with_output: bool) -> dict[str, Activity]:
+        found = {node: self._agent.activities.get(node, Activity()) for node in nodes}
+        return found if with_output else {node: replace(found[node], output=[]) for node in nodes}
+
+    async def samples(self, node: str, tags: list[str]) -> dict[str, KitSample]:
+        return {tag: sample for tag, sample in self._agent.kit_samples.items() if tag in tags}
 
 
 class _Tasks(_Service):

@@ -89,7 +89,7 @@ def plant(template: str, random: Random, home: Path) -> str:
 
 
 def console_outputs(agent: AgentProcess, home: Path, text: str) -> Iterator[tuple[str, str]]:
-    """Yield everything that a guest can fetch, after an administrator has tried to apply `text`."""
+    """Yield a guest's reports and the scripts' output, after an administrator has tried to apply `text`."""
     settings, console = agent.api.console(), Node(home, "db-01")  # The first node's port.
     key = bytes.fromhex(settings.secrets[0])
     right = tokens.issue_token("right", "boss", "administrator")
@@ -106,6 +106,10 @@ def console_outputs(agent: AgentProcess, home: Path, text: str) -> Iterator[tupl
         for report in GUEST_REPORTS:
             response = console_request(console, "GET", f"/v1/{report}", guest)
             assert response.status == 200, response.body
+            yield report, response.body.decode()
+        for report in ("script/details", "script/output", "tracked/output"):
+            response = console_request(console, "GET", f"/v1/resources/{report}", admin)
+            assert b"leaked" in response.body, response.body
             yield report, response.body.decode()
 
 

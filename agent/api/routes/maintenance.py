@@ -13,7 +13,7 @@ from starlette.responses import Response
 from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.reports import AnswerReport, StatusReport
 from agent.api.routes.core_commands import CoreCommands, answer_report
-from agent.api.routes.openapi import Operation, TimeoutWrapper, post
+from agent.api.routes.openapi import Operation, TimeoutWrapper, console_post
 from agent.api.transport.caller import current_caller
 from agent.api.transport.responses import HttpError, command_response, decode, read_body
 from agent.api.views.facade import Facade
@@ -43,13 +43,16 @@ class MaintenanceBody(msgspec.Struct, forbid_unknown_fields=True):
 class MaintenanceEndpoints:
     """Request handler for maintenance mode (`/v1/maintenance`)."""
 
-    def __init__(self, reports: Facade, core: CoreCommands, pools: Coordinator | PoolWorker) -> None:
+    def __init__(
+        self, reports: Facade, core: CoreCommands, pools: Coordinator | PoolWorker, *, privileged: bool
+    ) -> None:
         self._reports, self._core, self._pools = reports, core, pools
+        self._privileged = privileged  # The callers are root, so they may also stop and move services.
 
     def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operation for maintenance mode."""
         return (
-            post(
+            console_post(
                 "/v1/maintenance",
                 with_timeout(self.change),
                 "Start, change or end maintenance mode",
@@ -65,6 +68,12 @@ class MaintenanceEndpoints:
                 400,
                 "the maintenance duration must be between 0 and one year",
                 "choose a duration of at most one year; you can extend the maintenance later",
+            )
+        if (body.stop or body.move) and not self._privileged:
+            raise HttpError(
+                403,
+                "the web console is not allowed to stop or move services for maintenance",
+                "use `kage maintenance on` with --stop or --move on a node",
             )
         status = self._reports.status()
         _check_options(status, body)

@@ -8,6 +8,7 @@ from agent.api.routes.balancers import BalancerEndpoints
 from agent.api.routes.cluster import ClusterEndpoints
 from agent.api.routes.config import ConfigEndpoints
 from agent.api.routes.history import HistoryEndpoints
+from agent.api.routes.inspection import InspectionEndpoints
 from agent.api.routes.instances import InstanceEndpoints
 from agent.api.routes.maintenance import MaintenanceEndpoints
 from agent.api.routes.mirrors import MirrorEndpoints
@@ -30,7 +31,10 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *admin_auth.operations(with_timeout),
         *TaskEndpoints(services.tasks).operations(with_timeout),
         *HistoryEndpoints(backend).operations(with_timeout),
-        *MaintenanceEndpoints(reports, core, services.pools).operations(with_timeout),
+        *InspectionEndpoints(reports, services.inspector).operations(with_timeout, guard),
+        *MaintenanceEndpoints(reports, core, services.pools, privileged=api.privileged).operations(
+            with_timeout
+        ),
         *PlanEndpoints(reports, services.drills).operations(with_timeout, guard, api.with_check_timeout),
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
         *BalancerEndpoints(reports, core).operations(with_timeout),

@@ -36,9 +36,10 @@ from agent.api.views.upgrade_plan import plan_upgrade
 from agent.api.views.warnings import status_warnings
 from agent.comm.rpc import PeerUnavailableError
 from agent.config.model import Config
+from agent.config.redaction import resource_parameters
 from agent.config.resolve.workers import is_worker
 from agent.config.schema.rules import RuleTable
-from agent.core.ids import NodeId
+from agent.core.ids import NodeId, Tag
 from agent.i18n import in_english
 from agent.pools.reports import MonitoringStatus
 from agent.reconfig.rejected_file import FileRejection
@@ -173,6 +174,11 @@ class Facade:
             notes=list(config.notes),
             text_digest=config.text_digest,
         )
+
+    def parameters(self, tag: str, role: str) -> dict[str, dict[str, str]]:
+        """Return the kit parameters of a configured resource on each node, as `role` may see them."""
+        setup = self._agent.config.resources[Tag(tag)]
+        return {node: resource_parameters(setup, node, role) for node in setup.parameters}
 
     def console(self) -> ConsoleReport:
         """Return the settings and signing secrets that the web console needs to authenticate users."""

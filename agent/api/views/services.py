@@ -11,6 +11,7 @@ from agent.reconfig.reload import Reloader
 from agent.services.approvals import Approvals
 from agent.services.explain import Explainer
 from agent.services.health_policies import HierarchyHealth
+from agent.services.inspection import Inspector
 from agent.services.name_collision import NameCollisionDetector
 from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.worker import PoolWorker
@@ -32,6 +33,7 @@ class Services:
     health: HierarchyHealth
     tasks: Approvals
     explainer: Explainer
+    inspector: Inspector
     planner: IncidentSimulator
     drills: Drills
     sign_outs: SignOuts

@@ -1,5 +1,6 @@
 // The Backends screen: managed pools, and each load balancer's backends, rules and request classes.
 import { html } from "./vendor/htm-preact-3.1.1.js";
+import { Charts } from "./charts.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
 import { ManagedPool } from "./instances.js";
 import { Events, CommandResult } from "./overview.js";
@@ -61,5 +62,6 @@ export function Pools({ model }) {
   return html`<h1 class="screen">${t("pools")}</h1><div class="body"><${CommandResult} model=${model} />
     ${managed.map((pool) => html`<${ManagedPool} key=${pool.name} model=${model} pool=${pool} />`)}
     ${model.pools === null ? html`<p class="soft">${t("asking")}</p>` : model.pools.map((pool, index) => html`<${Pool} key=${`${pool.tag} ${index}`} model=${model} pool=${pool} />`)}
+    <${Charts} model=${model} metrics=${["requests", "errors", "latency"]} />
     ${none ? html`<p>${t("no-pools")}</p>` : html`<${Events} model=${model} events=${model.events.filter(({ kind }) => POOL_EVENT_KINDS.has(kind))} limit=${20} />`}</div>`;
 }

@@ -130,3 +130,13 @@ def test_mass_failure_emits_a_bounded_number_of_notices() -> None:
         "member-down",
         "Further backends of shop are down (2980 more); 0 of 3000 backends are healthy.",
     )
+
+
+def test_pool_totals_include_requests_that_reached_no_backend() -> None:
+    def totals(responses_5xx: str) -> tuple[int, int, int]:
+        row = f"shop,BACKEND,0,0,90,DOWN,0,,,7,6,,{responses_5xx},0,,2,3"
+        stats = parse_stats("shop", f"# {COLUMNS},econ,eresp\n{row}\n", {})
+        return stats.requests, stats.errors, stats.answer_ms
+
+    assert totals("80") == (90, 80, 7)
+    assert totals("") == (90, 5, 7)  # A TCP pool has no status codes.
