@@ -167,4 +167,4 @@ def test_guest_sees_no_command_buttons(node: Node, browser: Any) -> None:
     page.get_by_text("Live from db-01").wait_for()
     names = page.eval_on_selector_all("button", "buttons => buttons.map(each => each.innerText)")
     page.close()
-    assert names == ["日本語", english("page.summary"), english("page.trouble")]
+    assert names == ["日本語", english("page.sign-out"), english("page.summary"), english("page.trouble")]
