@@ -171,6 +171,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.services.pools.worker import PoolWorker
     from agent.services.scheduled_events import ScheduledEventMonitor
     from agent.services.sign_outs import SignOuts
+    from agent.services.topology import TopologyCollector
     from agent.services.what_if import IncidentSimulator
 
     context, external = agent.context, agent.external
@@ -209,6 +210,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         explainer=Explainer(context),
         inspector=Inspector(context, agent.activity, lambda: agent.kits),
         sign_outs=SignOuts(context),
+        topology=TopologyCollector(context, lambda: agent.node.state, agent.machine, lambda: agent.kits),
         planner=IncidentSimulator(context, agent.history.notices_by_node, agent.comm.incarnation),
         drills=Drills(context, DrillRunner(context, faults), DrillStore(context), agent.notices.add),
     )
@@ -376,6 +378,7 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
         restartable("configurations", services.config_coordinator.run),
         restartable("announcements", services.announcements.run),
         restartable("cluster name check", services.collision_detector.run),
+        restartable("topology", services.topology.run),
         restartable("pools", services.pools.run),
         restartable("drills", services.drills.run),
     ]

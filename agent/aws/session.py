@@ -150,6 +150,11 @@ class AwsSession:
         return len(self._in_flight)
 
     @property
+    def cached_identity(self) -> Machine | None:
+        """Return the instance identity if it has been read, without contacting IMDS."""
+        return self._machine
+
+    @property
     def endpoint(self) -> str | None:
         """Return the EC2 endpoint URL, or None if the EC2 client has not been created yet."""
         client = self._clients.get(("ec2", None))

@@ -159,6 +159,7 @@ class Console:
                 Route("/v1/history/timelines", as_guest),
                 Route("/v1/mirrors", as_guest),
                 Route("/v1/ready", as_guest),
+                Route("/v1/topology", as_guest),
                 Route("/v1/pools", as_guest),
                 Route("/v1/pools/drain", as_operator, methods=["POST"]),
                 Route("/v1/instances", as_guest),

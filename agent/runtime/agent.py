@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from agent.aws.metadata import Machine
 from agent.comm.comm import Comm
 from agent.comm.keys import Keyring
 from agent.comm.rpc import PeerRpc
@@ -402,6 +403,10 @@ class Agent:
     def kits(self) -> Mapping[Tag, Kit[Any]]:
         """Return the recovery kits of the active configuration."""
         return self._kits.kits
+
+    def machine(self) -> Machine | None:
+        """Return the identity of this EC2 instance, or None if the kits have not read it."""
+        return self._kits.aws.cached_identity
 
     def build_kits(self, config: Config) -> Mapping[Tag, Kit[Any]]:
         """Instantiate the recovery kits of `config` without activating them. Raise KitCreationError

@@ -144,6 +144,10 @@ class RouteKit(Kit[RouteParameters]):
             reasons, everywhere=all(reason == TABLE_MISSING for reason in mismatches.values())
         )
 
+    def details(self) -> Mapping[str, Any]:
+        """Report the target of the route in each table, as this node last read it from EC2."""
+        return self._tables.details()
+
     async def validate(self) -> list[Finding]:
         """Check that the tables and the ENI exist in one VPC, and that the ENI accepts routed packets.
 

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -32,6 +33,7 @@ class Tables:
         # Maps the ENI to its VPC until the search cache has that information.
         self._vpcs: dict[str, str] = {}
         self._cache = SearchCache(tools.site.state_dir / "route" / f"{tools.tag}.json", query, tools.log)
+        self._last_read: tuple[float, tuple[RouteTable, ...]] | None = None  # With its monotonic time.
 
     @property
     def is_explicit(self) -> bool:
@@ -48,6 +50,22 @@ class Tables:
         A configured table that does not exist is included with `exists=False`. A search returns only existing
         tables.
         """
+        tables = await self._read(interface)
+        self._last_read = time.monotonic(), tuple(tables.values())
+        return tables
+
+    def details(self) -> dict[str, Any]:
+        """Return the routes that `fetch` last read and their age, or nothing if it has read none."""
+        if self._last_read is None:
+            return {}
+        read_at, tables = self._last_read
+        routes = [
+            {"table": table.id, "target": table.target, "blackhole": table.blackhole, "exists": table.exists}
+            for table in tables
+        ]
+        return {"routes": routes, "age_s": time.monotonic() - read_at}
+
+    async def _read(self, interface: str) -> dict[str, RouteTable]:
         if self.is_explicit:
             ids = self._parameters.route_tables
             # With a filter, EC2 omits missing tables. With RouteTableIds, the entire call would fail.

@@ -30,6 +30,7 @@ from agent.api.reports import (
     TimelineReport,
     TimelinesReport,
 )
+from agent.api.reports.topology import TopologyReport
 from agent.api.server import serve
 from agent.api.transport.caller import current_caller
 from agent.api.views.facade import ClusterHistory
@@ -63,6 +64,7 @@ class FakeAgent:
         self.watched_state = MonitoringStatus()
         self.stored_timelines: list[TimelineReport] = []
         self.ready_views: list[ReadyView] = []
+        self.topology_report = TopologyReport(nodes=[], addresses=[])
         self.pending_tasks: list[TaskView] = []
         self.peer_sources: list[SourceView] = []  # The coverage of the event history of each peer.
         self.commands: list[Command] = []
@@ -104,7 +106,7 @@ class FakeAgent:
             drills=_Drills(self),
             sign_outs=_SignOuts(),
             **dict.fromkeys(
-                ("announcements", "collision_detector", "health", "planner")
+                ("announcements", "collision_detector", "health", "planner", "topology")
             ),  # No route uses these.
         )
 
@@ -124,6 +126,10 @@ class FakeAgent:
         self.calls.append(("events", limit, after))
         later = [event for event in self.stored_events if event.id > after]
         return later[:limit] if after else later[-limit:]
+
+    async def topology(self) -> TopologyReport:
+        await self._start_call()
+        return self.topology_report
 
     async def timelines(self, limit: int) -> list[TimelineReport]:
         await self._start_call()

@@ -35,6 +35,7 @@ MOVE = "/v1/hierarchies/groupware/in-service"
         ("GET", "/v1/history/events"),
         ("GET", "/v1/history/timelines"),
         ("GET", "/v1/mirrors"),
+        ("GET", "/v1/topology"),
         ("GET", "/v1/pools"),
         ("POST", "/v1/pools/drain"),
         ("GET", "/v1/instances"),

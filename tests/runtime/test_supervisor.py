@@ -39,6 +39,7 @@ from agent.services.name_collision import NameCollisionDetector
 from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.override_sync import OverrideSync
 from agent.services.scheduled_events import ScheduledEventMonitor
+from agent.services.topology import TopologyCollector
 from agent.storage.notice_log import NoticeLog
 from agent.storage.state import StateWriter
 from tests.api.fake_agent import wait_until_listening
@@ -74,6 +75,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "configurations": (ConfigCoordinator, "run"),
     "announcements": (ScheduledEventMonitor, "run"),
     "cluster name check": (NameCollisionDetector, "run"),
+    "topology": (TopologyCollector, "run"),
     "pools": (Coordinator, "run"),
     "drills": (DrillCleanup, "run"),
     "health": (HierarchyHealth, "run"),

@@ -24,6 +24,7 @@ from agent.api.reports import (
     TimelinesReport,
 )
 from agent.api.reports.balancers import BALANCERS
+from agent.api.reports.topology import TopologyReport
 from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
@@ -32,6 +33,7 @@ from agent.api.views.quorum import VoteForecast, arbiter_view, forecast_change, 
 from agent.api.views.readiness import ready_view
 from agent.api.views.services import Services
 from agent.api.views.source import ReportSource
+from agent.api.views.topology import topology_report
 from agent.api.views.upgrade_plan import plan_upgrade
 from agent.api.views.warnings import status_warnings
 from agent.comm.rpc import PeerUnavailableError
@@ -145,6 +147,11 @@ class Facade:
     def _releases(self) -> Releases:
         logs = self._agent.history.notices_by_node().values()
         return Releases(event_view(notice) for log in logs for notice in log if notice.kind in RELEASE_KINDS)
+
+    async def topology(self) -> TopologyReport:
+        """Return the zones, comm paths and routes that the nodes know of, without calling AWS."""
+        facts = await self._services.topology.collect()
+        return topology_report(self._agent.config, facts, self._services.topology.locations)
 
     async def ready(self) -> list[ReadyView]:
         """Run the standby readiness check on all nodes concurrently, and return the results by hierarchy."""

@@ -17,6 +17,7 @@ from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.worker import PoolWorker
 from agent.services.scheduled_events import ScheduledEventMonitor
 from agent.services.sign_outs import SignOuts
+from agent.services.topology import TopologyCollector
 from agent.services.what_if import IncidentSimulator
 
 
@@ -34,6 +35,7 @@ class Services:
     tasks: Approvals
     explainer: Explainer
     inspector: Inspector
+    topology: TopologyCollector
     planner: IncidentSimulator
     drills: Drills
     sign_outs: SignOuts

@@ -8,9 +8,10 @@ import { Pools, hasPools } from "./pools.js";
 import { Data, History, Nodes } from "./screens.js";
 import { updateTab, shape } from "./shapes.js";
 import { SignIn, SignOut, loadSession } from "./sign-in.js";
+import { Topology } from "./topology.js";
 import { LANGUAGES, initialLanguage, duration, loadLanguage, t, catalogue } from "./words.js";
 
-const SCREENS = { overview: Overview, history: History, data: Data, pools: Pools, nodes: Nodes };
+const SCREENS = { overview: Overview, topology: Topology, history: History, data: Data, pools: Pools, nodes: Nodes };
 // The reports that each screen polls in addition to the streamed status.
 const SCREEN_REPORTS = { overview: ["instances", "tasks"], data: ["mirrors"], pools: ["instances", "pools"], nodes: ["instances"] };
 const DEBOUNCE_MS = 300; // Events arrive in bursts.

@@ -14,7 +14,7 @@ const DRAINED = new Set(["draining", "drained"]);
 
 export const hasPools = ({ status, instances }) => instances?.length > 0 || status.hierarchies.some((hierarchy) => hierarchy.resources.some(({ kit }) => BALANCERS.has(kit)));
 
-function Drain({ model, member }) {
+export function Drain({ model, member }) {
   const submit = () => model.sendCommand("/v1/pools/drain", { member });
   return html`<${Dialog} model=${model} heading=${t("drain-it", { member })} confirm=${{ text: t("drain"), submit }} cancelLabel=${t("go-on")}>
     <p class="lead">${t("drain-means")}</p><h3>${t("as-command")}</h3><${Command} text=${`kage drain ${member}`} /><//>`;

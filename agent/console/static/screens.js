@@ -23,7 +23,7 @@ export const History = ({ model }) => html`<h1 class="screen">${t("history")}</h
 
 const LEGS = { "in-sync": ["sync", "isp"], copying: ["fill", "busy"], queued: ["fill", "busy"], waiting: ["fill", "busy"] };
 
-function Pause({ model, tag, node }) {
+export function Pause({ model, tag, node }) {
   const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(tag)}/pause`, { node });
   return html`<${Dialog} model=${model} heading=${t("pause-it", { tag, node })} confirm=${{ text: t("pause"), submit }} cancelLabel=${t("go-on")}>
     <p class="lead">${t("pause-means", { node })}</p><h3>${t("as-command")}</h3><${Command} text=${`kage mirror pause ${tag} ${node}`} /><//>`;

@@ -42,6 +42,19 @@ def test_restore_updates_every_table_and_is_idempotent(
         assert db_02.check().health is Health.OK
 
 
+def test_details_report_routes_as_last_read(db_02: Node, aws_server: AwsServer, world: World) -> None:
+    def reported() -> dict[str, str | None]:
+        return {route["table"]: route["target"] for route in kit.details()["routes"]}
+
+    kit, (first, second) = db_02.kit(), world.route_tables
+    assert kit.details() == {}
+    db_02.run_action(kit.restore())
+    delete_route(aws_server, world, second)
+    assert reported() == {first: db_02.interface, second: db_02.interface}
+    db_02.run_action(kit.quick_check())
+    assert reported() == {first: db_02.interface, second: None}
+
+
 def test_restore_creates_missing_route(db_02: Node, aws_server: AwsServer, world: World) -> None:
     delete_route(aws_server, world, world.route_tables[1])
     for _ in range(2):

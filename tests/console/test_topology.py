@@ -1,0 +1,143 @@
+"""Browser tests of the topology view: the states that its model derives, and the page that draws them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.api.analysis.verdict import with_verdicts
+from agent.api.reports import AnswerReport, StatusReport
+from agent.api.reports.topology import TopologyReport
+from agent.api.transport.tokens import Role
+from agent.decoding import convert
+from tests.api.verdict_cases import CASES
+from tests.console import topology_scenes as scenes
+from tests.console.browser_pages import THEMES_AND_LANGUAGES, ConsolePage, open_page, page_problems
+from tests.console.conftest import Node
+from tests.console.topology_scenes import TABLES, Scene, build_scene
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.slow]
+
+Model = Callable[[Scene], dict[str, Any]]
+BUILD = (
+    "async (json) => JSON.stringify((await import('./topology-model.js')).buildTopology(JSON.parse(json)))"
+)
+FAULTS = [  # Each fault, the size of its cluster, and the element that must be named first, with its text.
+    (scenes.node_lost, 2, "node:db-02", "lost"),
+    (scenes.node_lost, 16, "node:db-02", "lost"),
+    (scenes.path_down, 2, "path:eni-1", "down"),
+    (scenes.path_down, 5, "path:eni-1", "down at db-02"),
+    (scenes.path_down_between_peers, 5, "path:eni-1", "down for db-02 ↔ db-03"),
+    (scenes.arbiter_unreachable, 2, "arbiter:", "unreachable from db-01"),
+    (scenes.backends_down, 2, "balancer:lb", "0 of 3 backends healthy"),
+    (scenes.last_backend_down, 2, "backend:lb:10.0.3.23:8080", "down"),
+    (scenes.resyncing, 2, "mirror:data:db-02", "43 % resynced, 8 min 38 s remaining"),
+    (scenes.route_astray, 2, f"route:route-vip:{TABLES[1]}", "points at db-02, not at db-01"),
+]
+
+
+@pytest.fixture
+def model(node: Node, browser: Any) -> Iterator[Model]:
+    """Return a function that runs the model on a scene, without rendering it."""
+    page = open_page(browser, node.url, locale="en-GB")
+    page.wait_for_selector("h1")
+    yield lambda scene: json.loads(page.evaluate(BUILD, json.dumps(scene)))
+    page.close()
+
+
+def states(topology: dict[str, Any]) -> dict[str, str]:
+    return {element["id"]: element["state"] for element in topology["elements"]}
+
+
+def show(node: Node, scene: Scene) -> None:
+    """Make the fake agent report `scene`."""
+    node.agent.topology_report = convert(scene["topology"], TopologyReport)
+    details = scene["mirrors"][0]["nodes"]["db-01"]["details"] | scene["pools"][0]["nodes"]["db-01"]
+    response = AnswerReport(accepted=True, text=json.dumps(details))
+    node.agent.details = dict.fromkeys(scene["status"]["hierarchies"][0]["nodes"], response)
+    node.agent.statuses = [convert(scene["status"], StatusReport)]
+
+
+def test_model_names_cause_first(model: Model) -> None:
+    for count in (2, 5, 16):
+        assert set(states(model(build_scene(count))).values()) == {"ok", "idle"}
+    for fault, count, element, text in FAULTS:
+        first = model(build_scene(count, fault))["faults"][0]
+        assert (first["id"], first["text"]) == (element, text)
+    lost = model(build_scene(5, scenes.node_lost))
+    assert [(path["state"], path["taps"]["db-02"]) for path in lost["paths"]] == [("ok", "unknown")] * 2
+    taps = model(build_scene(5, scenes.path_down))["paths"][1]["taps"]
+    assert {node: state for node, state in taps.items() if state != "ok"} == {"db-02": "failed"}
+
+
+def test_model_shows_unknown_without_evidence(model: Model) -> None:
+    scene = build_scene(2)
+    assert set(states(model(scene | {"stale": True})).values()) == {"unknown"}
+    bare = model({"status": scene["status"]})
+    assert [zone["name"] for zone in bare["zones"]] == [""]
+    assert states(bare)["mirror:data:db-02"] == states(bare)["balancer:lb"] == "unknown"
+
+    outdated = states(model(scene | {"status": build_scene(2, scenes.node_lost)["status"]}))
+    assert outdated["mirror:data:db-02"] == outdated["path:eni-0"] == "unknown"
+
+    hierarchy = scene["status"]["hierarchies"][0]
+    hierarchy["resources"][1]["nodes"]["db-01"]["state"] = "ISU"  # The check of the routes got no response.
+    del hierarchy["authority"]["votes"]["(arbiter)"]
+    unchecked = states(model(scene))
+    assert unchecked[f"route:route-vip:{TABLES[0]}"] == unchecked["arbiter:"] == "unknown"
+
+
+def test_model_reports_no_fault_from_reports_that_predate_status(model: Model) -> None:
+    returned = build_scene(5) | {"topology": build_scene(5, scenes.node_lost)["topology"]}
+    assert model(returned)["faults"] == []
+    moved = build_scene(2, scenes.route_astray)
+    moved["topology"]["addresses"][1]["read_by"] = "db-02"
+    assert states(model(moved))[f"route:route-vip:{TABLES[1]}"] == "unknown"
+
+
+def test_model_accepts_every_verdict(model: Model) -> None:
+    for name, case in CASES.items():
+        topology = model({"status": msgspec.to_builtins(with_verdicts(case.report))})
+        assert all(element["text"] and element["state"] for element in topology["elements"]), name
+
+
+@pytest.mark.parametrize(("theme", "language"), THEMES_AND_LANGUAGES)
+def test_large_broken_cluster_fits_and_is_accessible(
+    node: Node, browser: Any, theme: str, language: str
+) -> None:
+    show(node, build_scene(16, scenes.node_lost, scenes.last_backend_down, scenes.route_astray))
+    window = ConsolePage(browser, node, color_scheme=theme, locale=language)
+    window.go_to("topology")
+    for kind in ("backend", "route", "mirror"):
+        window.page.wait_for_selector(f".is-failed[data-id^='{kind}:']")
+    problems = list(page_problems(window, "topology", check_accessibility=True))
+    window.page.wait_for_selector(".topo-wires .is-failed", state="attached")
+    window.page.click("[data-id='node:db-03']")
+    problems += page_problems(window, "details", check_accessibility=True)
+    window.page.close()
+    assert problems + window.errors == []
+
+
+@pytest.mark.parametrize("role", ["guest", "operator"])
+def test_key_press_opens_live_details_with_actions_of_role(node: Node, browser: Any, role: Role) -> None:
+    show(node, build_scene(2))
+    window = ConsolePage(browser, node, role, locale="en-GB")
+    window.go_to("topology")
+    page, backend = window.page, "[data-id='backend:lb:10.0.3.23:8080']"
+    page.press(backend, "Enter")
+    show(node, build_scene(2, scenes.last_backend_down))
+    page.locator("dialog").get_by_text("Connection refused").wait_for()
+    assert page.locator(".topo-buttons button").all_inner_texts() == (
+        ["Drain…"] if role == "operator" else []
+    )
+    if role == "operator":
+        page.click(".topo-buttons button")
+        window.wait_for("kage drain 10.0.3.23:8080")
+    page.keyboard.press("Escape")
+    page.wait_for_selector(f"{backend}:focus")
+    page.close()
+    assert window.errors == []
