@@ -5,6 +5,7 @@ import { bytes, clock, duration, t } from "./words.js";
 
 const POLL_INTERVAL_MS = 5000;
 const HEIGHT = 100;
+const HEADROOM = 12; // Keeps a constant line from looking like the upper border.
 const DASHES = ["", "6 3", "1.5 3", "8 3 1.5 3"]; // Colour is reserved for states, so lines differ in their dashes.
 
 const round = (value) => String(value >= 100 ? Math.round(value) : Number(value.toPrecision(2)));
@@ -49,12 +50,13 @@ function Chart({ chart, report, stale }) {
   const peak = Math.max(...lines.map(([, values]) => Math.max(...values)));
   const gaps = runs(slots, (index) => lines.every(([, values]) => values[index] === null)).filter(([first]) => first > 0);
   const dash = (index) => DASHES[index % DASHES.length] || undefined;
-  return html`<figure class="chart"><figcaption><b>${t(`chart-${chart.metric}`, { name: chart.subject })}</b><span class="soft">${t("chart-peak", { peak: format(peak) })}</span></figcaption>
-    <svg viewBox="0 0 ${slots - 1} ${HEIGHT}" preserveAspectRatio="none" role="img" aria-label=${lines.map(([name, values]) => describe(name, values, format, report)).join(" ")}>
+  return html`<figure class="chart"><figcaption><b>${t(`chart-${chart.metric}`, { name: chart.subject })}</b></figcaption>
+    <svg viewBox="0 ${-HEADROOM} ${slots - 1} ${HEIGHT + HEADROOM}" preserveAspectRatio="none" role="img" aria-label=${lines.map(([name, values]) => describe(name, values, format, report)).join(" ")}>
       ${gaps.map(([first, last]) => html`<rect class="gap" x=${first - 1} width=${Math.min(last + 1, slots - 1) - first + 1} height=${HEIGHT} />`)}
       ${lines.map(([name, values], index) => html`<path key=${name} d=${linePath(values, peak || 1)} stroke-dasharray=${dash(index)} />`)}</svg>
     <p class="ticks soft" aria-hidden="true">${[slots - 1, (slots - 1) / 2, 0].map((back) => html`<span>${clock(report.end_time - back * report.interval_s, false)}</span>`)}</p>
-    <ul>${lines.map(([name, values], index) => html`<li key=${name}>${name && html`<svg viewBox="0 0 22 6" aria-hidden="true"><path d="M1 3h20" stroke-dasharray=${dash(index)} /></svg>`}${name || t("now")}${t("colon")}<b>${stale || values.at(-1) === null ? t("no-data") : format(values.at(-1))}</b></li>`)}</ul></figure>`;
+    <ul>${lines.map(([name, values], index) => html`<li key=${name}>${name && html`<svg viewBox="0 0 22 6" aria-hidden="true"><path d="M1 3h20" stroke-dasharray=${dash(index)} /></svg>`}${name || t("now")}${t("colon")}<b>${stale || values.at(-1) === null ? t("no-data") : format(values.at(-1))}</b></li>`)}
+      <li class="peak soft">${t("chart-peak", { peak: format(peak) })}</li></ul></figure>`;
 }
 
 /** Render the charts of the given `metrics`, or those of the resource `tag`. `level` is that of the heading. */

@@ -35,7 +35,7 @@ function EndMaintenance({ model, name, isNode, stops }) {
 export function Maintenance({ model, of: { name, maintenance, standing } }) {
   const dialog = { Box: maintenance ? EndMaintenance : StartMaintenance, name, isNode: standing !== undefined, stops: maintenance?.stops };
   return html`<p class="row maintenance"><span>${maintenance ? t("in-maintenance", { name, until: maintenance.until_time }) : t("not-in-maintenance", { name })} ${maintenance?.why && html`<q>${maintenance.why}</q>`}</span>
-    ${model.canOperate && html`<button type="button" class="btn" disabled=${model.stale} onClick=${() => model.set({ dialog })}>${t(maintenance ? "end-maintenance" : "maintain")}…<span class="vh"> ${name}</span></button>`}</p>`;
+    ${model.canOperate && html`<button type="button" class="btn" disabled=${model.stale} onClick=${() => model.set({ dialog })}>${t(maintenance ? "end-maintenance-of" : "maintain-of", { name })}…</button>`}</p>`;
 }
 
 export const NodeMaintenance = ({ model }) => html`<h2>${t("maintenance")}</h2>

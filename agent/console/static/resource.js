@@ -33,10 +33,10 @@ function Output({ model, node, lines }) {
 function OnNode({ model, resource, node, activity }) {
   const { state = "unknown", why } = resource.nodes[node] ?? {};
   const { last_check: check, last_action: action, output, trouble } = activity;
-  return html`<h3>${noBreak(node)} <span class="state">${shape(model.stale ? "unknown" : STATE_SHAPES[state])} ${state === "unknown" || model.stale ? t("unknown") : state}</span></h3>
+  return html`<h3>${noBreak(node)} <span class="state">${shape(model.stale ? "unknown" : STATE_SHAPES[state])} ${t(model.stale ? "unknown" : state)}</span></h3>
     ${why && why !== check?.why && why !== action?.why && html`<p lang="en">${why}</p>`}
     ${trouble ? html`<p class="soft">${t("no-details")} <span lang="en">${trouble}</span></p>` : html`<dl>
-      <dt>${t("last-check")}</dt><dd>${check ? html`<${Result} model=${model} result=${check} />` : t(resource.checked ? "none-yet" : "not-checked")}</dd>
+      <dt>${t("last-check")}</dt><dd class=${check?.time < action?.time ? "superseded" : ""}>${check ? html`<${Result} model=${model} result=${check} />` : t(resource.checked ? "none-yet" : "not-checked")}</dd>
       <dt>${t("last-action")}</dt><dd>${action ? html`<${Result} model=${model} result=${action} named />` : t("none-yet")}</dd>
       <dt>${t("output")}</dt><dd class=${output.length ? "full" : ""}>${!model.canOperate ? t("output-needs-role") : output.length ? html`<${Output} model=${model} node=${node} lines=${output} />` : t("none-yet")}</dd></dl>`}`;
 }
