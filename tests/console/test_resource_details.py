@@ -147,7 +147,7 @@ def test_chart_breaks_line_at_gap_and_describes_it(node: Node, browser: Any) -> 
     description = picture.get_attribute("aria-label")
     assert "the minimum is 1 ms, and the peak is 4 ms" in description
     assert "no data for 45 s" in description
-    assert window.page.locator(".chart li").inner_text() == "net: no data"
+    assert window.page.locator(".chart li").first.inner_text() == "net: no data"
     assert list(page_problems(window, "charts", check_accessibility=True)) == []
     window.page.close()
     assert window.errors == []

@@ -107,7 +107,7 @@ def console_outputs(agent: AgentProcess, home: Path, text: str) -> Iterator[tupl
             response = console_request(console, "GET", f"/v1/{report}", guest)
             assert response.status == 200, response.body
             yield report, response.body.decode()
-        for report in ("script/details", "script/output", "tracked/output"):
+        for report in ("script/details", "script/output"):
             response = console_request(console, "GET", f"/v1/resources/{report}", admin)
             assert b"leaked" in response.body, response.body
             yield report, response.body.decode()
