@@ -69,7 +69,8 @@ def normalization_directives(pool: Pool) -> Iterator[str]:
         expression = quoted(",".join(("path", *_INTERPRETATIONS[variable])))
         yield f"http-request set-var({variable}) {expression} if {_IS_UNUSUAL}"
     if has_path_rules:
-        yield f"{_BAD_REQUEST} unless {{ url -m reg -i '^(/|[*]$|https?://[^/?]+(/|$|[?][^/]*$))' }}"
+        other_forms = "{ url -m reg -i '^([*]$|https?://[^/?]+(/|$|[?][^/]*$))' }"
+        yield f"{_BAD_REQUEST} unless {{ url -m beg / }} || {other_forms}"
         # A remaining `..` was nested too deeply. Decoding may add a harmless one to the WHATWG variable.
         whatwg = quoted(",".join(("path", *_RESOLVE_WHATWG)))
         for resolved in (f"var({_NORMALIZED})", "var(txn.path_servlet)", whatwg):

@@ -13,8 +13,12 @@ from recovery_kits.haproxy.parameters import HaproxyParameters
 
 MAX_PROXY_HOPS = 5  # The number of X-Forwarded-For entries that are examined, from the right.
 _NETWORKS_PER_LINE = 50  # HAProxy accepts 64 words in a line.
-# CGI and WSGI do not distinguish `_` from `-` in a header name.
-_FORWARDING_HEADERS = "'^(x[-_]forwarded[-_]|x[-_]real[-_]ip$|forwarded$)'"
+# CGI and WSGI do not distinguish `_` from `-` in a header name. X-Real-IP itself is always overwritten.
+# One regular expression would be shorter, but HAProxy would run it on each header of each request.
+_FORWARDING_HEADERS = (
+    *("x-forwarded -m beg", "x_forwarded -m beg", "forwarded"),
+    *("x_real_ip", "x_real-ip", "x-real_ip"),
+)
 
 
 def source_conditions(networks: Sequence[object]) -> Iterator[str]:
@@ -32,10 +36,10 @@ def proxy_protocol_directives(parameters: HaproxyParameters) -> Iterator[str]:
 
 def forwarding_directives(parameters: HaproxyParameters) -> Iterator[str]:
     """Yield the directives that drop untrusted forwarding headers, find the client and set the headers."""
-    delete = f"http-request del-header {_FORWARDING_HEADERS} -m reg"
+    deletions = [f"http-request del-header {header}" for header in _FORWARDING_HEADERS]
     if parameters.trusted_proxies:
         yield from (f"acl trusted_proxy {test}" for test in source_conditions(parameters.trusted_proxies))
-        yield f"{delete} unless trusted_proxy"
+        yield from (f"{deletion} unless trusted_proxy" for deletion in deletions)
         yield "http-request set-var(txn.peer) src"
         # Each step moves one entry to the left, as long as the current address is a trusted proxy.
         conditions = "trusted_proxy"
@@ -45,10 +49,9 @@ def forwarding_directives(parameters: HaproxyParameters) -> Iterator[str]:
             yield f"http-request set-src {entry} if {conditions}"
         yield "http-request add-header X-Forwarded-For %[var(txn.peer)]"
     else:
-        yield delete
+        yield from deletions
         yield "http-request add-header X-Forwarded-For %[src]"
     yield "http-request set-header X-Real-IP %[src]"
-    yield (
-        "http-request add-header X-Forwarded-Proto %[ssl_fc,iif(https,http)] "
-        "unless { req.hdr(x-forwarded-proto) -m found }"
-    )
+    condition = " unless { req.hdr(x-forwarded-proto) -m found }" if parameters.trusted_proxies else ""
+    scheme = "%[ssl_fc,iif(https,http)]" if parameters.certificates else "http"
+    yield f"http-request add-header X-Forwarded-Proto {scheme}{condition}"

@@ -182,6 +182,7 @@ def test_forwarding_headers_of_untrusted_client_are_replaced(
         "Forwarded",
         "X-Real-IP",
         "X_Forwarded_For",
+        *("X-Forwarded_Port", "X_Real_IP", "X_Real-IP", "X-Real_IP"),
     ]
     with serving(tools, Pool("shop", echo, (OFFICE,)), trusted_proxies=trusted) as at:
         received = json.loads(http_request(at, headers=dict.fromkeys(names, "192.0.2.1"))[1])
