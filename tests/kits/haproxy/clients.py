@@ -35,8 +35,8 @@ class BackgroundClient:
     errors.
     """
 
-    def __init__(self, visit: Callable[[], str]) -> None:
-        self._request, self._stop = visit, threading.Event()
+    def __init__(self, visit: Callable[[], str], pause_s: float = 0.002) -> None:
+        self._request, self._pause_s, self._stop = visit, pause_s, threading.Event()
         self.answers, self.errors = list[str](), list[str]()
         self._thread = threading.Thread(target=self._run)
 
@@ -46,10 +46,10 @@ class BackgroundClient:
 
     def __exit__(self, *_raised: object) -> None:
         self._stop.set()
-        self._thread.join(10)
+        self._thread.join(60)
 
     def _run(self) -> None:
-        while not self._stop.wait(0.002):
+        while not self._stop.wait(self._pause_s):
             try:
                 self.answers.append(self._request())
             except (OSError, http.client.HTTPException) as error:
