@@ -28,6 +28,7 @@ from tests.bench import (
     scaling,
     stranded_clients,
     stress,
+    throughput,
     web,
     zones,
 )
@@ -95,6 +96,7 @@ def _benchmarks(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Ca
         "mirror": lambda: mirror.figures(mirror_rows, 3 if quick else 8),
         "peers": lambda: manager_comparison.figures(times, 15 if quick else 60),
         "web": lambda: web.figures(3 if quick else 7, 20 if quick else 60),
+        "throughput": lambda: throughput.figures(8 if quick else 20),
         "members": lambda: backend_faults.figures(times),
         "stress-balanced": lambda: stress.false_failovers("balanced", 60 if quick else 600),
         "stress-fast": lambda: stress.false_failovers("fast", 60 if quick else 600),

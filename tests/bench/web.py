@@ -1,9 +1,8 @@
-"""Load balancer benchmarks: request prioritization under overload, throughput, and takeover time."""
+"""Load balancer benchmarks: request prioritization under overload, and takeover time."""
 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import time
 from collections.abc import Iterator, Mapping
@@ -16,19 +15,18 @@ from tests.bench.pairs import APPLICATION_PORT
 from tests.docs import overload
 from tests.machines.client import now_s
 from tests.machines.lab import CLIENTS, VIRTUAL_ADDRESS, ClusterLab
-from tests.machines.load_balancers import BACKEND_PORT, BACKENDS, BALANCER_SETTINGS, WEB_PORT, Backends
+from tests.machines.load_balancers import BALANCER_SETTINGS, WEB_PORT, Backends
 from tests.machines.machine import PATH, PROJECT, Machine
 from tests.machines.settings import Settings
 from tests.machines.visitors import LoadGenerator, RequestResult
 
-PROGRAMS = ("haproxy", "keepalived", "wrk")
+PROGRAMS = ("haproxy", "keepalived")
 BACKEND_CONCURRENCY, SERVICE_TIME_MS = (
     5,
     100,
 )  # With these values, three backends serve 150 requests per second.
 RATE = 300.0
 QUEUE = 375  # The number of requests that the backends serve in 2.5 s.
-ROUNDS = 4
 WARM_UP_S = 4.0  # The time for the queue to reach its maximum length.
 PATHS = {"platinum": "/orders/1", "gold": "/basket/1", "others": "/"}
 REQUEST_MIX = [
@@ -44,40 +42,15 @@ CLASSES: Settings = {
     "class.platinum": {"importance": 1, "goal": "1250ms", "paths": ["/orders/*"]},
     "class.gold": {"importance": 2, "goal": "3s", "paths": ["/basket/*"]},
 }
-PLAIN = """
-global
-    stats socket /run/plain.sock
-defaults
-    mode http
-    timeout connect 4s
-    timeout client 60s
-    timeout server 60s
-    retries 6
-    option redispatch 1
-frontend plain
-    bind :81
-    default_backend plain
-backend plain
-    balance leastconn
-""" + "".join(f"    server {name} {address}:{BACKEND_PORT} check\n" for name, address in BACKENDS.items())
-FAST_MEMBER = f"""
-defaults
-    mode http
-    timeout client 60s
-frontend member
-    bind :{BACKEND_PORT}
-    http-request return status 200 content-type text/plain string ready
-"""
 
 
 def figures(times: int, seconds: float) -> Iterator[Figure]:
-    """Run the overload, throughput and takeover benchmarks."""
+    """Run the overload and takeover benchmarks."""
     missing = [program for program in PROGRAMS if shutil.which(program, path=PATH) is None]
     if os.geteuid() != 0 or missing:
         print(f"web: skipped; it requires root and {', '.join(PROGRAMS)}. Run `make setup-bench` as root.")
         return
     yield from _overload(seconds)
-    yield from _throughput(times)
     yield from _takeovers(times)
 
 
@@ -137,50 +110,6 @@ def _served(path: str, visits: list[RequestResult]) -> overload.ClassResult:
         refused_percent=100 * (1 - len(took_s) / len(class_visits)),
         share_percent=100 * len(took_s) / len(succeeded),
     )
-
-
-def _throughput(times: int) -> Iterator[Figure]:
-    """Measure the throughput of the kit's HAProxy and of a manually configured one, alternating on the same
-    node.
-    """
-    with ClusterLab(BALANCER_SETTINGS) as lab:
-        for address in BACKENDS.values():
-            lab.vpc.run("ip", "address", "replace", f"{address}/32", "dev", "lo")
-        _run_haproxy(lab.vpc, FAST_MEMBER)
-        lab.start()
-        lab.begin_on("db-01")
-        _run_haproxy(lab.machines["db-01"], PLAIN)
-        # wrk cannot set its source address, so a route sets it.
-        node_address = str(lab.world.node("db-01").interfaces[0].address)
-        lab.vpc.run("ip", "route", "replace", VIRTUAL_ADDRESS, "via", node_address, "src", CLIENTS[0])
-        ports = {"the kit's HAProxy": WEB_PORT, "one by hand": 81}
-        lab.wait_until(lambda: _wrk(lab.vpc, WEB_PORT, 1)[0], 30, "members answer")
-        samples = {name: list[tuple[float, float]]() for name in ports}
-        for _ in range(ROUNDS * times):  # Short rounds expose both proxies to the same load on the host.
-            for name, port in ports.items():
-                samples[name].append(_wrk(lab.vpc, port, 1))
-    for name, rounds in samples.items():
-        rates, p99s_ms = zip(*rounds, strict=True)
-        yield Figure(f"{name}: requests a second", "/s", rates)
-        yield Figure(f"{name}: p99 of the answers' times", "ms", p99s_ms)
-
-
-def _run_haproxy(machine: Machine, text: str) -> None:
-    machine.run("sh", "-ec", "cat >/run/bench.cfg; haproxy -D -f /run/bench.cfg", stdin=text)
-
-
-def _wrk(vpc: Machine, port: int, seconds: int) -> tuple[float, float]:
-    """Run wrk, and return the requests per second and the p99 latency in ms. Both are 0 if any request
-    failed.
-    """
-    url = f"http://{VIRTUAL_ADDRESS}:{port}/"
-    output = vpc.run(
-        "wrk", "-t1", "-c32", f"-d{seconds}s", "--latency", url, timeout_s=seconds + 20, check=False
-    )
-    rate, p99 = re.search(r"Requests/sec: +([\d.]+)", output), re.search(r"99% +([\d.]+)(us|ms|s)", output)
-    if rate is None or p99 is None or "Non-2xx" in output:
-        return 0.0, 0.0
-    return float(rate[1]), float(p99[1]) * {"us": 0.001, "ms": 1, "s": 1_000}[p99[2]]
 
 
 def _takeovers(times: int) -> Iterator[Figure]:
