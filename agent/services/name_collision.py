@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 
 from agent.arbiters.cluster_identity import NameCollision, cluster_fingerprint, find_name_collision
@@ -19,6 +20,7 @@ from agent.runtime.context import ServiceContext
 
 INITIAL_DELAY_S = 30.0  # The delay before the first poll, because votes are more urgent at startup.
 POLL_INTERVAL_S = 60.0
+RETRY_INTERVAL_S = 5.0  # The interval while the status shows the error of the last poll.
 SETTLED_POLLS = 4  # After this many polls without a change, another running cluster would have written too.
 
 _log = logging.getLogger(__name__)
@@ -43,23 +45,27 @@ class NameCollisionDetector:
         self.collision: NameCollision | None = None  # The other cluster, while it is known to be running.
         self._version: Version | None = None
         self._unchanged = 0  # The number of consecutive polls without a change.
-        self._last_error = ""
+        # The error of the last poll, and the start of the outage. In a cluster without hierarchies, nothing
+        # else calls the arbiter, so this is the only evidence of its state.
+        self.last_error, self.failing_since = "", 0.0
 
     async def run(self) -> None:
         """Poll the arbiter for a name collision until cancelled. Return at once without an arbiter."""
         if self._arbiter is None:
             return
         await self._warm.wait()
-        await asyncio.sleep(INITIAL_DELAY_S)
+        await asyncio.sleep(INITIAL_DELAY_S if self._context.config.cluster.hierarchies else 0)
         while True:
             try:
                 await self.poll(self._arbiter)
-                self._last_error = ""
+                self.last_error = ""
             except (ArbiterUnavailableError, ArbiterRefusedError) as error:
-                if not self._last_error:  # Only log this, because the voting code reports arbiter outages.
+                if not self.last_error:  # The voting code raises the alarm about arbiter outages.
                     _log.info("Cannot check the arbiter for other clusters with the same name: %s", error)
-                self._last_error = str(error)
-            await asyncio.sleep(POLL_INTERVAL_S)
+                    self.failing_since = time.time()
+                self.last_error = str(error)
+            is_shown = self.last_error and not self._context.config.cluster.hierarchies
+            await asyncio.sleep(RETRY_INTERVAL_S if is_shown else POLL_INTERVAL_S)
 
     async def poll(self, arbiter: Arbiter) -> None:
         """Read the fingerprints from the arbiter, report a collision, and write this cluster's own if needed.

@@ -51,6 +51,13 @@ def open_page(browser: Any, url: str, **options: Any) -> Any:
     return page
 
 
+def accessibility_violations(page: Any) -> list[str]:
+    """Return the accessibility violations that axe-core finds on a page."""
+    axe = pytest.importorskip("axe_playwright_python.sync_playwright")
+    found = axe.Axe().run(page).response["violations"]
+    return [f"{violation['id']}: {violation['nodes'][0]['html']}" for violation in found]
+
+
 class ConsolePage:
     """A browser page that is signed in to one node's console. `errors` collects the page's errors and
     warnings.
@@ -75,9 +82,7 @@ class ConsolePage:
     @property
     def accessibility_violations(self) -> list[str]:
         """Return the accessibility violations that axe-core finds on the page."""
-        axe = pytest.importorskip("axe_playwright_python.sync_playwright")
-        found = axe.Axe().run(self.page).response["violations"]
-        return [f"{violation['id']}: {violation['nodes'][0]['html']}" for violation in found]
+        return accessibility_violations(self.page)
 
     def go_to(self, screen: str) -> None:
         """Navigate to `screen` and wait until it is rendered. Until then, selectors would match the previous

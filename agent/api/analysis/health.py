@@ -17,8 +17,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from agent.api.analysis.lookup import RUNNING_STATES
-from agent.api.analysis.verdict import REACHABLE, with_verdicts
+from agent.api.analysis.quorum_loss import count_voters
+from agent.api.analysis.verdict import REACHABLE, absent_node_advice, arbiter_advice, with_verdicts
 from agent.api.reports import (
+    Advice,
     HealthReport,
     HierarchyView,
     Problem,
@@ -40,7 +42,8 @@ _STATE_BY_VERDICT = {
     "awaits-quorum": UNKNOWN,
     "left-running": UNKNOWN,
 }
-_SHOW_POOLS = "kage pools"
+_SHOW_POOLS, _SHOW_NODES = "kage pools", "kage node list"
+ARBITER_WARNING = "the arbiter is unavailable"  # The start of the status warning about an arbiter outage.
 
 
 class Evidence(NamedTuple):
@@ -78,6 +81,7 @@ def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
         state=worst([*services.values(), *(problem.state for problem in problems)]),
         services=services,
         problems=sorted(problems, key=lambda problem: -STATES.index(problem.state)),
+        quorum=count_voters(status),
     )
 
 
@@ -93,6 +97,13 @@ def problem_sentence(problem: Problem, language: str = "en") -> str:
     if not problem.command:
         return text
     return catalogue.fill(catalogue.page["see"], {"text": text, "command": problem.command})
+
+
+def further_advice(status: StatusReport) -> list[Advice]:
+    """Return the actions that the problems recommend, and that no hierarchy's verdict recommends as well."""
+    given = [advice for view in status.hierarchies if view.verdict for advice in view.verdict.advice]
+    problems = status.health.problems if status.health is not None else []
+    return [problem.advice for problem in problems if problem.advice and problem.advice not in given]
 
 
 def active_balancers(status: StatusReport) -> Iterator[tuple[HierarchyView, ResourceView]]:
@@ -142,14 +153,18 @@ def _balancer_problems(status: StatusReport, reports: Sequence[PoolReport]) -> I
 
 
 def _backend_problems(hierarchy: str, pool: PoolDetails) -> Iterator[Problem]:
-    down = [backend.name for backend in pool.members if backend.state == "down"]
+    down = [backend for backend in pool.members if backend.state == "down"]
+    values: Values = {"pool": pool.pool}
     if all(backend.state != "up" for backend in pool.members):
-        yield _pool_problem(
-            "no-backends", DOWN, hierarchy, {"pool": pool.pool, "all": str(len(pool.members))}
-        )
+        advice = Advice(id="start-backends", values=values, command=_SHOW_POOLS)
+        error = next((f"{backend.name}: {backend.why}" for backend in down if backend.why), "")
+        values = {**values, "all": str(len(pool.members)), "error": error}
+        yield replace(_pool_problem("no-backends", DOWN, hierarchy, values), advice=advice)
     elif down:
+        advice = Advice(id="repair-backends", values=values, command=_SHOW_POOLS)
         id_ = "backend-down" if len(down) == 1 else "backends-down"
-        yield _pool_problem(id_, DEGRADED, hierarchy, {"pool": pool.pool, "backends": down})
+        values = {**values, "backends": [backend.name for backend in down]}
+        yield replace(_pool_problem(id_, DEGRADED, hierarchy, values), advice=advice)
 
 
 def _pool_problems(status: StatusReport, pools: Sequence[PoolShown]) -> Iterator[Problem]:
@@ -246,19 +261,25 @@ def _policy_problems(status: StatusReport) -> Iterator[Problem]:
 
 
 def _node_problems(status: StatusReport) -> Iterator[Problem]:
-    """Yield the problems of the voting nodes and their comm paths, and the reporting node's warnings."""
+    """Yield the problems of the voters and the comm paths, and the reporting node's warnings."""
     for node in status.nodes:
         values: Values = {"node": node.name}
         if node.standing not in REACHABLE:
-            yield Problem(id="node-absent", values=values, state=DEGRADED, command="kage node list")
+            advice = absent_node_advice(status, node)
+            yield Problem(id="node-absent", values=values, state=DEGRADED, command=_SHOW_NODES, advice=advice)
         elif down := [path.name for path in node.paths if path.state != "up"]:
             values["paths"] = down
-            yield Problem(id="path-down", values=values, state=DEGRADED, command="kage node list")
+            advice = Advice(id="repair-path", values=values, command=_SHOW_NODES)
+            yield Problem(id="path-down", values=values, state=DEGRADED, command=_SHOW_NODES, advice=advice)
+    if arbiter_error := status.arbiter.trouble if status.arbiter is not None else "":
+        values = {"node": status.node, "why": arbiter_error}
+        yield Problem(id="no-arbiter", values=values, state=DEGRADED, advice=arbiter_advice(status.node))
     for rejection in filter(None, (status.config_refused, status.keys_refused)):
         values = {"file": rejection.source, "node": status.node}
         yield Problem(id="rejected", values=values, state=DEGRADED, command="kage status")
     for warning in status.warnings:
-        if warning not in status.notes:  # A note describes a choice in the configuration, and never clears.
+        # A note describes a choice in the configuration, and never clears.
+        if warning not in status.notes and not (arbiter_error and warning.startswith(ARBITER_WARNING)):
             yield Problem(id="warning", values={"text": warning}, state=DEGRADED)
 
 

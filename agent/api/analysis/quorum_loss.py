@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from agent.api.reports import Advice, StatusReport, Verdict
+from agent.api.reports.status import QuorumView
 from agent.core.authority.forced_quorum import command_for
 
 _REACHABLE = frozenset({"self", "alive"})
@@ -12,12 +13,20 @@ _REACHABLE = frozenset({"self", "alive"})
 _WAITS_FOR_MAJORITY = frozenset({"silent", "left-running"})
 
 
+def count_voters(status: StatusReport) -> QuorumView | None:
+    """Return the number of voters and of reachable voters, or None if the cluster does not use quorum."""
+    if status.quorum != "majority":
+        return None
+    reachable = [node.standing in _REACHABLE for node in status.nodes]
+    reachable += [not status.arbiter.trouble] if status.arbiter is not None else []
+    return QuorumView(voters=len(reachable), reachable=sum(reachable), needed=len(reachable) // 2 + 1)
+
+
 def force_command(status: StatusReport) -> str:
     """Return the `kage quorum force` command if the reachable voters are not a majority, and otherwise ""."""
     unreachable = [node.name for node in status.nodes if node.standing not in _REACHABLE]
-    voters = len(status.nodes) + (status.arbiter is not None)
-    missing = len(unreachable) + bool(status.arbiter is not None and status.arbiter.trouble)
-    return command_for(unreachable) if status.quorum == "majority" and 2 * missing >= voters else ""
+    quorum = count_voters(status)
+    return command_for(unreachable) if quorum is not None and quorum.reachable < quorum.needed else ""
 
 
 def with_way_out(status: StatusReport, verdict: Verdict) -> Verdict:

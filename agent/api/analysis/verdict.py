@@ -24,6 +24,7 @@ from agent.api.reports import (
     Advice,
     HierarchyView,
     MaintenanceView,
+    NodeView,
     ResourceOnNode,
     Saying,
     StatusReport,
@@ -190,18 +191,34 @@ def reason_text(id_: str, **values: str | Sequence[str]) -> str:
 
 
 def recommended_steps(hierarchy: HierarchyView, seen_from: str, language: str = "en") -> Iterator[str]:
-    """Yield the actions that a hierarchy's verdict recommends to the operator, each with its command.
+    """Return the actions that a hierarchy's verdict recommends to the operator, each with its command."""
+    assert hierarchy.verdict is not None
+    return (advice_text(advice, seen_from, language) for advice in hierarchy.verdict.advice if advice != WAIT)
+
+
+def advice_text(advice: Advice, seen_from: str, language: str = "en") -> str:
+    """Return a recommended action with its command.
 
     A command that must run on a node other than `seen_from` is prefixed with that node's name, like a shell
     prompt.
     """
-    assert hierarchy.verdict is not None
     catalogue = texts(language)
-    for advice in hierarchy.verdict.advice:
-        if advice != WAIT:
-            prompt = f" {advice.node}$" if advice.node not in {"", seen_from} else ""
-            command = f"{prompt} {advice.command}" if advice.command else ""
-            yield catalogue.fill(catalogue.advice[advice.id], advice.values) + command
+    prompt = f" {advice.node}$" if advice.node not in {"", seen_from} else ""
+    command = f"{prompt} {advice.command}" if advice.command else ""
+    return catalogue.fill(catalogue.advice.get(advice.id, advice.id), advice.values) + command
+
+
+def absent_node_advice(status: StatusReport, node: NodeView) -> Advice:
+    """Return the action that brings back a node from which no heartbeats arrive."""
+    if node.standing == "left":
+        return _start_agent_advice(node.name)
+    is_new = node.name in _nodes_yet_to_join(status)
+    return _join_advice(node.name) if is_new else _start_node_advice(node.name)
+
+
+def arbiter_advice(node: str) -> Advice:
+    """Return the action for a node that cannot reach the arbiter."""
+    return Advice(id="reach-arbiter", values={"node": node}, command="kage check", node=node)
 
 
 WAIT = Advice(id="wait")
@@ -377,9 +394,7 @@ def _not_ready(node: str, hierarchy: HierarchyView) -> _Obstacle:
 
 
 def _no_arbiter(node: str) -> _Obstacle:
-    values: Values = {"node": node}
-    remedy = Advice(id="reach-arbiter", values=values, command="kage check", node=node)
-    return _Obstacle(Saying(id="no-arbiter", values=values), remedy)
+    return _Obstacle(Saying(id="no-arbiter", values={"node": node}), arbiter_advice(node))
 
 
 def _no_quorum(node: str, owner: str) -> _Obstacle:

@@ -159,6 +159,15 @@ class Problem(Saying, frozen=True, kw_only=True):
     state: str  # The health state that the problem causes.
     service: str = ""  # The affected hierarchy or managed pool. Empty if it concerns a node or the cluster.
     command: str = ""  # The command that shows the details.
+    advice: Advice | None = None  # The next step. None if the problem's text or `command` gives it.
+
+
+class QuorumView(msgspec.Struct, frozen=True, kw_only=True):
+    """The voters, including the arbiter, and how many of them the reporting node can reach."""
+
+    voters: int
+    reachable: int
+    needed: int  # The size of a majority.
 
 
 class HealthReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -167,6 +176,7 @@ class HealthReport(msgspec.Struct, frozen=True, kw_only=True):
     state: str  # "healthy" | "degraded" | "unknown" | "down"
     services: dict[str, str]  # The state of each hierarchy and managed pool.
     problems: list[Problem]  # Worst first.
+    quorum: QuorumView | None = None  # None with quorum "none".
 
 
 class VoteView(msgspec.Struct, frozen=True, kw_only=True):
@@ -208,6 +218,8 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     avoid: list[str] = msgspec.field(
         default_factory=list
     )  # The hierarchies that it prefers to run apart from.
+    # The addresses and DNS names at which clients reach the service, as far as its resources define them.
+    addresses: list[str] = msgspec.field(default_factory=list)
 
 
 class ArbiterView(msgspec.Struct, frozen=True, kw_only=True):

@@ -142,7 +142,33 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         maintenance=maintenance_view(node.state, maintenance.hierarchy_record(node.state, spec.name)),
         awaited=list(ordering.not_running(node.context, spec.name)),
         avoid=list(spec.avoid),
+        addresses=service_addresses(agent.config, spec, register.owner),
     )
+
+
+def service_addresses(config: Config, spec: Hierarchy, owner: NodeId | None) -> list[str]:
+    """Return the DNS names and addresses at which clients reach a hierarchy, with any known ports."""
+    node = owner if owner is not None and owner in spec.nodes else spec.nodes[0]
+    hosts, listeners = list[str](), dict[str, str]()
+    for resource in reversed(spec.resources):
+        setup = config.resources.get(resource.tag)
+        if setup is None or (parameters := setup.parameters.get(node)) is None:
+            continue
+        match setup.kit:
+            case "route53":
+                hosts.insert(0, parameters.name.rstrip("."))
+            case "ip":
+                hosts.append(str(parameters.address.ip))
+            case "private-ip":
+                hosts.append(str(parameters.address))
+            case "elastic-ip" if parameters.public_ip is not None:
+                hosts.append(str(parameters.public_ip))
+            case "haproxy":
+                listeners |= {str(bind): bind.host for bind in parameters.listen}
+    with_ports = [
+        [listener for listener, bound in listeners.items() if bound == host] or [host] for host in hosts
+    ]
+    return list(dict.fromkeys(address for addresses in with_ports for address in addresses))
 
 
 def _reach_view(report: HierarchyReport | None) -> ReachView | None:

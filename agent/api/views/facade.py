@@ -69,7 +69,7 @@ class Facade:
         """Return the current cluster status as seen by this node."""
         agent, node = self._agent, self._agent.node
         cluster, counters = node.state.cluster, agent.comm.counters()
-        arbiter = arbiter_view(agent, node)
+        arbiter = arbiter_view(agent, node, self._services.collision_detector)
         return StatusReport(
             cluster=cluster.name,
             node=agent.me,

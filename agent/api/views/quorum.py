@@ -28,15 +28,20 @@ from agent.core.policy.vote_count import (
     count_votes,
     quorum_loss,
 )
+from agent.services.name_collision import NameCollisionDetector
 
 
-def arbiter_view(agent: ReportSource, node: Node) -> ArbiterView | None:
+def arbiter_view(agent: ReportSource, node: Node, detector: NameCollisionDetector) -> ArbiterView | None:
     """Return the arbiter's status, including the start of a current outage, or None if none is configured."""
     parameters = agent.config.arbiter
     if parameters is None:
         return None
     kind = next(kind for kind, type_ in KINDS.items() if isinstance(parameters, type_))
     errors, needed = arbiter_errors(node.state), node.state.cluster.needs_arbiter
+    if not node.state.cluster.hierarchies and detector.last_error:  # No vote is requested in this case.
+        return ArbiterView(
+            kind=kind, trouble=detector.last_error, since_time=detector.failing_since, needed=needed
+        )
     if not errors:
         return ArbiterView(kind=kind, needed=needed)
     error_times = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from agent.api.analysis.health import ARBITER_WARNING
 from agent.api.reports import ArbiterView
 from agent.api.views.quorum import votes_warning
 from agent.api.views.source import ReportSource
@@ -36,7 +37,7 @@ def status_warnings(
     messages += map(in_english, agent.path_faults())
     if arbiter is not None and arbiter.trouble:
         since = f" (since {_format_time(arbiter.since_time)})" if arbiter.since_time is not None else ""
-        messages.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
+        messages.append(f"{ARBITER_WARNING}{since}: {arbiter.trouble}")
     is_pinned = bool(node.state.left_alone) and not node.context.lease_deadlines()
     is_owner = any(
         node.context.authority.register(name).owner == agent.me and not machine.is_down

@@ -5,8 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from agent.api.analysis.health import further_advice
 from agent.api.analysis.lookup import failed_resources, is_in_service
-from agent.api.analysis.verdict import reason_text, recommended_steps, verdict_headline, verdict_sentence
+from agent.api.analysis.verdict import (
+    advice_text,
+    reason_text,
+    recommended_steps,
+    verdict_headline,
+    verdict_sentence,
+)
 from agent.api.reports import (
     HierarchyView,
     NodeView,
@@ -28,7 +35,7 @@ STATE_STYLES = {"ISP": "green", "ISU": "yellow", "OSU": "dim", "OSF": "bold red"
 TONE_STYLES = {"ok": "green", "down": "bold red"}
 UNKNOWN_STYLE = "magenta"
 # Problems that the summary omits, because they have their own place on the page.
-SHOWN_ELSEWHERE = {"warning", "rejected", "node-absent", "standby-failed"}
+SHOWN_ELSEWHERE = {"warning", "rejected", "node-absent", "no-arbiter", "standby-failed"}
 ICONS = {"up": ("●", "green"), "warning": ("▲", "yellow"), "dead": ("✖", "red"), "down": ("✖", "red")}
 ACTION_LABELS = {
     "restore": "restoring…",
@@ -60,6 +67,8 @@ def status_page(
         ]
     if not report.hierarchies:
         page += [Row(), Row((Cell("No hierarchies are configured.", "dim"),))]
+    if steps := [advice_text(advice, report.node, language()) for advice in further_advice(report)]:
+        page += [Row(), *(Row((Cell(step, "yellow"),)) for step in steps)]
     if report.workers:
         overview = f"Pools: {', '.join(report.pools) or 'none'}; workers: {', '.join(report.workers)}"
         page += [Row(), Row((Cell(f"{overview} (see `kage pools`)", "dim"),))]

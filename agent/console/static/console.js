@@ -13,7 +13,7 @@ import { LANGUAGES, initialLanguage, duration, loadLanguage, t, catalogue } from
 
 const SCREENS = { overview: Overview, topology: Topology, history: History, data: Data, pools: Pools, nodes: Nodes };
 // The reports that each screen polls in addition to the streamed status.
-const SCREEN_REPORTS = { overview: ["instances", "tasks"], data: ["mirrors"], pools: ["instances", "pools"], nodes: ["instances"] };
+const SCREEN_REPORTS = { overview: ["instances", "tasks", "mirrors"], data: ["mirrors"], pools: ["instances", "pools"], nodes: ["instances"] };
 const DEBOUNCE_MS = 300; // Events arrive in bursts.
 const POLL_INTERVAL_MS = 5000;
 const MAX_EVENTS = 1000;
@@ -21,7 +21,7 @@ const MAX_EVENTS = 1000;
 let clearResultTimer;
 const model = {
   live: null, screen: "overview", service: null, events: [], timelines: [], drills: [], mirrors: null, pools: null, instances: null, tasks: [],
-  onlyProblems: false, dialog: null, result: "", done: null, signedOut: false,
+  onlyProblems: false, zoom: null, dialog: null, result: "", done: null, signedOut: false,
   get status() { return this.live?.status; },
   get stale() { return this.live?.stale ?? false; },
   get canOperate() { return this.live.session.role !== "guest"; },

@@ -1,6 +1,4 @@
 // Presentation of the health state, which the agent computes and sends with each status.
-import { html } from "./vendor/htm-preact-3.1.1.js";
-import { Command } from "./dialog.js";
 import { t, verdictText } from "./words.js";
 
 const STATE_TONES = { healthy: "ok", degraded: "warning", unknown: "unknown", down: "down" };
@@ -8,16 +6,19 @@ const RANK = ["down", "asks", "unknown", "moving", "warning", "off", "ok"];
 const SERVING_TONES = new Set(["ok", "warning"]);
 
 /** Return the current problems, worst first. An older agent reports no health state. */
-const problems = (status) => status.health?.problems ?? [];
+export const problems = (status) => status.health?.problems ?? [];
 const verdictTitle = (hierarchy) => t("is", { name: hierarchy.name, what: verdictText("headline", hierarchy.verdict) });
 const problemTitle = (problem) => verdictText("problem", problem).replace(/[.。]$/, "");
+
+/** Return the problem that keeps a running hierarchy from serving clients, such as a pool without backends, or undefined. */
+export const outageProblem = (status, hierarchy) => (SERVING_TONES.has(hierarchy.verdict.tone) ? problems(status).find((problem) => problem.service === hierarchy.name && problem.state === "down") : undefined);
 
 /** Return the tone and the title of a hierarchy. They are those of its verdict, unless its health state is worse. */
 export function summary(status, hierarchy) {
   const { tone } = hierarchy.verdict;
   const state = status.health?.services[hierarchy.name];
   if (!state || !SERVING_TONES.has(tone)) return { tone, title: verdictTitle(hierarchy) };
-  const outage = problems(status).find((problem) => problem.service === hierarchy.name && problem.state === "down");
+  const outage = outageProblem(status, hierarchy);
   return { tone: STATE_TONES[state], title: outage ? problemTitle(outage) : verdictTitle(hierarchy) };
 }
 
@@ -29,11 +30,18 @@ export const worstSummary = (status) => [
   ...problems(status).map((problem) => ({ tone: STATE_TONES[problem.state], title: problemTitle(problem) })),
 ].sort((a, b) => RANK.indexOf(a.tone) - RANK.indexOf(b.tone))[0];
 
-/** Return a list item for each problem, and for each hierarchy other than `shown` whose verdict needs attention.
- * An approval is left out once it is among `tasks`, which are shown with buttons. */
-export const problemItems = (status, shown, tasks) => [
-  ...problems(status).filter(({ id, values }) => id !== "approval" || !tasks.some(({ number }) => String(number) === values.number))
-    .map((problem) => html`<li key=${problem.id + JSON.stringify(problem.values)}>${problem.id === "no-backends" ? t("start-backends", problem.values) : verdictText("problem", problem)}${problem.command && html`<${Command} text=${problem.command} />`}</li>`),
+/** Return the time at which a problem began, if the status has it. */
+function startTime(status, { id, values }) {
+  if (id === "no-arbiter") return status.arbiter.since_time;
+  return id === "node-absent" ? status.nodes.find(({ name }) => name === values.node).heard_time : null;
+}
+
+/** Return the active alarms as {tone, text, since, command}: the problems, and the hierarchies other than `shown` that need attention.
+ * The problem in the headline of `shown` is left out. So is an approval that is among `tasks`, which are shown with buttons. */
+export const alarms = (status, shown, tasks) => [
   ...status.hierarchies.filter((other) => other !== shown && other.verdict.tone !== "ok" && status.health?.services[other.name] !== "healthy")
-    .map((other) => html`<li key=${other.name}>${t("sentence", { text: verdictTitle(other) })}<${Command} text=${`kage status ${other.name}`} /></li>`),
-];
+    .map((other) => ({ tone: other.verdict.tone, text: t("sentence", { text: verdictTitle(other) }), command: `kage status ${other.name}` })),
+  ...problems(status).filter((problem) => !shown || problem !== outageProblem(status, shown))
+    .filter(({ id, values }) => id !== "approval" || !tasks.some(({ number }) => String(number) === values.number))
+    .map((problem) => ({ tone: STATE_TONES[problem.state], text: verdictText("problem", problem), since: startTime(status, problem), command: problem.advice ? "" : problem.command })),
+].sort((a, b) => RANK.indexOf(a.tone) - RANK.indexOf(b.tone));

@@ -1,15 +1,16 @@
 // The Overview screen: whether a hierarchy is in service and where, its recent history, and the recommended action.
 import { html } from "./vendor/htm-preact-3.1.1.js";
+import { Advice } from "./advice.js";
 import { Timeline } from "./bars.js";
-import { Command, noBreak } from "./dialog.js";
-import { poolTone, problemItems, summary } from "./health.js";
+import { noBreak } from "./dialog.js";
+import { Events } from "./events.js";
+import { outageProblem, poolTone, summary } from "./health.js";
 import { Switchover, Stop } from "./plan.js";
-import { SEVERITY_SHAPES, STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
-import { outages, serviceSpans } from "./story.js";
-import { Tasks, pendingTasks } from "./tasks.js";
-import { clock, day, eventText, eventSummary, verdictText, duration, t } from "./words.js";
+import { STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
+import { Strip, recentHistory } from "./strip.js";
+import { clock, duration, legText, moment, t, verdictText } from "./words.js";
 
-const DAY_S = 86400;
+const MAX_ERRORS = 2; // The resource table shows all errors.
 const STARTING = new Set(["restore", "recover"]);
 
 export function reasons({ verdict }) {
@@ -18,66 +19,53 @@ export function reasons({ verdict }) {
   return text && t("sentence", { text: startsWithName ? text : text[0].toUpperCase() + text.slice(1) });
 }
 
-/** Return the buttons that carry out `advice`, as [catalogue id, API path, request body]. */
-function adviceActions(model, hierarchy, advice) {
-  const path = `/v1/hierarchies/${encodeURIComponent(hierarchy.name)}`;
-  switch (advice.id) {
-    case "answer": return [["yes", `${path}/confirm`, { take: true }], ["no", `${path}/confirm`, { take: false }]];
-    case "take": return [["yes", `${path}/confirm`, { take: true }]];
-    case "recover": return [["again", `/v1/resources/${encodeURIComponent(advice.values.tags[0])}/recover`, {}]];
-    case "start": return [["start", `${path}/in-service`, { node: null, term: hierarchy.term }]];
-    default: return [];
-  }
-}
-
-function Advice({ model, hierarchy, tasks }) {
-  const { tone } = hierarchy.verdict;
-  const problems = problemItems(model.status, hierarchy, tasks);
-  const advice = hierarchy.verdict.advice.filter(({ id }) => id !== "wait" || !problems.length);
-  if (!problems.length && !advice.length) return tasks.length ? null : html`<p class="no-action">${t("nothing")}</p>`;
-  if (!problems.length && advice.length === 1 && !advice[0].command) return html`<p class="no-action">${verdictText("advice", advice[0])}</p>`;
-  return html`<ol>${advice.map((step) => html`<li key=${step.id + JSON.stringify(step.values)}>${verdictText("advice", step)}
-    ${step.command && html`<${Command} text=${step.command} node=${step.node} />`}
-    ${model.canOperate && adviceActions(model, hierarchy, step).map(([textId, target, body], index) => html`<button type="button" key=${textId} class="btn ${index || tone === "ok" ? "" : "main"}" onClick=${() => model.sendCommand(target, body)}>${t(textId)}</button> `)}</li>`)}${problems}</ol>`;
-}
-
 /** Show the response to the last command. */
 export const CommandResult = ({ model }) => model.result && html`<p class="said" role="status">${model.result}</p>`;
 
-function Verdict({ model, hierarchy }) {
+/** Return the errors of the failed resources, dependencies first, or the error of the problem that causes an outage. */
+function errors(status, hierarchy) {
+  const failed = [...hierarchy.resources].reverse().flatMap(({ tag, nodes }) => Object.entries(nodes)
+    .filter(([, { state, why }]) => state === "OSF" && why).map(([node, { why }]) => `${t("on-node", { tag, node })}${t("colon")}${why}`));
+  return [outageProblem(status, hierarchy)?.values.error, ...failed].filter(Boolean).slice(0, MAX_ERRORS);
+}
+
+function quorumText({ quorum: mode, health }) {
+  if (mode === "none") return t("quorum-none");
+  const quorum = health?.quorum; // An older agent does not report it.
+  return quorum && (quorum.reachable >= quorum.needed ? t("quorum-held", quorum) : html`${shape("osf")} <b>${t("quorum-lost", quorum)}</b>`);
+}
+
+/** Return the rows about one hierarchy, as [catalogue id, value]. */
+function serviceFacts(model, hierarchy, history) {
+  const isDown = model.status.health?.services[hierarchy.name] === "down" || !["ok", "warning"].includes(hierarchy.verdict.tone);
+  const since = isDown && history.downtimes.find(({ open }) => open)?.from;
+  const legs = (model.mirrors ?? []).filter((mirror) => mirror.hierarchy === hierarchy.name).flatMap(({ tag, owner, nodes }) => (nodes[owner]?.details?.legs ?? [])
+    .filter(({ state, node }) => state !== "in-sync" && !hierarchy.in_sync.includes(node)).map((leg) => `${t("on-node", { tag, node: leg.node })}${t("colon")}${legText(leg)}`));
+  return [
+    ["fact-down", since && t("fact-down-for", { time: moment(since, history.end), length: duration((history.end - since) * 1000) })],
+    ...(isDown || hierarchy.verdict.id === "damaged" ? errors(model.status, hierarchy) : []).map((error) => ["fact-error", error]),
+    ...legs.map((leg) => ["fact-resync", leg]),
+    ["fact-address", hierarchy.addresses?.join(t("comma"))],
+  ];
+}
+
+/** Render those of `rows` that have a value, and the quorum. */
+const Facts = ({ status, rows = [] }) => html`<dl>${[...rows, ["fact-quorum", quorumText(status)]].filter(([, value]) => value).map(([textId, value]) => html`<dt>${t(textId)}</dt><dd>${value}</dd>`)}</dl>`;
+
+function Verdict({ model, hierarchy, history }) {
   const { stale } = model;
   const { tone, title } = summary(model.status, hierarchy);
-  const tasks = pendingTasks(model, hierarchy);
+  const why = history.lacksBackends ? "" : reasons(hierarchy); // A standby would have no backends either.
   const targets = stale || !model.canOperate ? [] : Object.entries(hierarchy.nodes).filter(([node, onNode]) => node !== hierarchy.owner && onNode.eligible && hierarchy.verdict.id === "in-service");
-  const copySummary = () => navigator.clipboard?.writeText(`${title}${t("stop")}${reasons(hierarchy)} (${model.status.cluster}, ${clock(model.status.time)})`);
+  const copySummary = () => navigator.clipboard?.writeText(`${title}${t("stop")}${why} (${model.status.cluster}, ${clock(model.status.time)})`);
   return html`<section class="verdict" aria-labelledby="headline">
     <h1 id="headline">${shape(TONE_SHAPES[stale ? "unknown" : tone])}${stale ? t("silent") : noBreak(title)}</h1>
-    <p class="why">${stale ? t("was", { ago: duration(model.live.silentMs()), title }) : reasons(hierarchy)}</p>
+    <p class="why">${stale ? t("was", { ago: duration(model.live.silentMs()), title }) : noBreak(why)}</p>
+    ${!stale && html`<${Facts} status=${model.status} rows=${serviceFacts(model, hierarchy, history)} />`}
     <div class="actions">${targets.map(([node]) => html`<button type="button" class="btn" key=${node} onClick=${() => model.set({ dialog: { Box: Switchover, name: hierarchy.name, node } })}>${t("move", { node })}</button>`)}
       ${model.isAdmin && !stale && !hierarchy.held && html`<button type="button" class="btn" key="stop" onClick=${() => model.set({ dialog: { Box: Stop, name: hierarchy.name } })}>${t("stop-it")}</button>`}
       <button type="button" class="plain" onClick=${copySummary}>${t("summary")}</button></div>
-    <${CommandResult} model=${model} /></section>
-  <section class="todo" aria-labelledby="todo-h"><h2 id="todo-h">${t("todo")}</h2>
-    ${stale ? html`<ol><li>${verdictText("advice", { id: "look" })}</li><li>${t("start-agent")}<${Command} text="systemctl status kagemusha" /></li></ol>` : html`<${Advice} model=${model} hierarchy=${hierarchy} tasks=${tasks} />${tasks.length > 0 && html`<${Tasks} model=${model} tasks=${tasks} />`}`}</section>`;
-}
-
-function ServiceHistory({ model, hierarchy }) {
-  const end = model.stale ? model.status.time : model.live.now();
-  const begin = end - DAY_S;
-  const x = (time) => Math.max(0, Math.min(100, ((time - begin) / DAY_S) * 100));
-  const spans = serviceSpans(model.events, hierarchy, begin, end);
-  const downtimes = outages(spans, hierarchy, end);
-  const downtimeMs = downtimes.reduce((sum, outage) => sum + (outage.to - outage.from) * 1000, 0);
-  // The lanes show where the resources ran, and a load balancer keeps running without backends.
-  const hadNoBackends = summary(model.status, hierarchy).tone === "down" || model.events.some(({ kind, time, tag }) => kind === "pool-down" && time > begin && hierarchy.resources.some((resource) => resource.tag === tag));
-  const hours = [0, 6, 12, 18, 24].map((h) => html`<span key=${h} style=${{ left: `${(h / 24) * 100}%` }}>${h === 24 ? t("now") : clock(begin + h * 3600, false)}</span>`);
-  return html`<section class="ran" aria-labelledby="ran-h">
-    <div class="head"><h2 id="ran-h">${t("ran")}</h2><p class="soft">${downtimeMs ? t("without", { length: duration(downtimeMs) }) : spans.length < 2 && !hadNoBackends && t("unbroken")}</p></div>
-    <p class="vh">${spans.map((span) => t("ran-on", { node: span.node, from: clock(span.from), to: clock(span.to) })).join(" ")}</p>
-    ${Object.keys(hierarchy.nodes).map((node) => html`<span class="soft name" key=${`name ${node}`}>${node}</span><div class="lane" aria-hidden="true" key=${node}>
-      ${spans.filter((span) => span.node === node).map((span) => html`<i class="on" style=${{ left: `min(${x(span.from)}%, 100% - 3px)`, width: `${x(span.to) - x(span.from)}%` }}></i>`)}
-      ${downtimes.filter((outage) => outage.node === node).map((outage) => html`<i class="off" title=${duration((outage.to - outage.from) * 1000)} style=${{ left: `min(${x(outage.from)}%, 100% - 4px)`, width: `${x(outage.to) - x(outage.from)}%` }}></i>`)}</div>`)}
-    <div class="axis" aria-hidden="true">${hours}</div></section>`;
+    <${CommandResult} model=${model} /></section>`;
 }
 
 function Cell({ onNode, stale }) {
@@ -92,7 +80,7 @@ function role(status, hierarchy, node) {
   const onNode = hierarchy.nodes[node];
   if (["lost", "left", "never-heard"].includes(standing)) return ["unknown", standing];
   if (node === hierarchy.owner) return { running: ["isp", "runs"], starting: ["busy", "starts"], stopping: ["busy", "stops"] }[onNode.phase] ?? ["unknown", "owns"];
-  return onNode.eligible ? ["osu", "fit"] : ["isu", "unfit"];
+  return onNode.eligible ? ["osu", hierarchy.owner ? "fit" : "idle"] : ["isu", "unfit"];
 }
 
 /** Return the depth of each resource in the dependency tree, by tag. */
@@ -120,33 +108,24 @@ function ResourceMatrix({ model, hierarchy }) {
   })}</tr></thead><tbody>
   ${hierarchy.resources.map((resource) => html`<tr key=${resource.tag}><th scope="row" class="tagcell" title=${resource.tag}>${depthByTag.get(resource.tag) > 0 && html`<span aria-hidden="true" class="deep-${Math.min(9, depthByTag.get(resource.tag))}">└ </span>`}${resource.tag}</th>
     ${nodes.map((node) => html`<td key=${node} class=${ownerClass(node)}><${Cell} onNode=${resource.nodes[node]} stale=${stale} /></td>`)}</tr>
-    ${Object.entries(resource.nodes).filter(([, onNode]) => onNode.why).map(([node, onNode]) => html`<tr class="err" key=${`${resource.tag} ${node}`}><td></td><td colspan=${nodes.length}><p lang="en">${node}: ${onNode.why}</p></td></tr>`)}`)}
+    ${nodes.some((node) => resource.nodes[node]?.why) && html`<tr class="err" key=${`${resource.tag} errors`}><td></td>${nodes.map((node) => html`<td key=${node} class=${ownerClass(node)}>${resource.nodes[node]?.why && html`<p lang="en" class=${resource.nodes[node].state === "OSF" ? "" : "doubt"}>${resource.nodes[node].why}</p>`}</td>`)}</tr>`}`)}
   </tbody><tbody><tr class="group"><th scope="rowgroup" colspan=${nodes.length + 1}>${t("paths")}</th></tr>
   ${paths.map((path) => html`<tr key=${path.node + path.name}><th scope="row">${several ? `${path.node} ` : ""}${path.name}</th><td colspan=${nodes.length}><span class="link ${path.state}"><b>${path.state === "up" ? t("path-up", { rtt: path.rtt_ms === null ? "–" : path.rtt_ms.toFixed(1), loss: Math.round(path.loss_percent ?? 0) }) : html`${shape("osf")} ${t("path-down")}`}</b></span></td></tr>`)}
   </tbody></table></div></section>`;
 }
 
-const subject = (event) => [event.hierarchy, event.tag, event.peer].filter(Boolean).join(" ");
-
-export function Events({ model, events, limit }) {
-  const shown = events.filter((event) => (event.severity !== "info" || !model.onlyProblems) && (model.screen === "history" || event.kind !== "action-finished")).slice(-limit).reverse();
-  const now = model.live.now();
-  return html`<section aria-labelledby="events-h"><div class="bar-head"><h2 id="events-h">${t("events")}</h2><button type="button" class="toggle" aria-pressed=${model.onlyProblems} onClick=${() => model.set({ onlyProblems: !model.onlyProblems })}>${t("trouble")}</button></div>
-    ${shown.length ? html`<ol class="events">${shown.map((event) => html`<li key=${`${event.node} ${event.id}`} class=${now - event.time < 2 ? "new" : ""}><time datetime=${new Date(event.time * 1000).toISOString()}>${now - event.time < DAY_S ? clock(event.time) : day(event.time)}</time>
-      <span>${SEVERITY_SHAPES[event.severity] && html`${shape(SEVERITY_SHAPES[event.severity])}<span class="vh">${t(event.severity)}</span>`}</span>
-      <span><b>${eventSummary(event.kind)}</b> <span class="text" lang=${eventText(event).lang}>${event.node}: ${subject(event) && `${subject(event)}: `}${eventText(event).text}</span></span></li>`)}</ol>` : html`<p class="soft">${t("no-events")}</p>`}</section>`;
-}
-
 export function Overview({ model }) {
   const { hierarchies } = model.status;
   const hierarchy = hierarchies.find((candidate) => candidate.name === model.service) ?? hierarchies[0];
-  if (!hierarchy) return html`<h1>${t("no-hierarchies")}</h1><section class="todo"><ol>${problemItems(model.status, null, [])}</ol></section>`;
-  const last = model.timelines.find((timeline) => timeline.hierarchy === hierarchy.name);
+  if (!hierarchy) return html`<div class="pair"><section class="verdict"><h1 id="headline">${t(model.stale ? "silent" : "no-hierarchies")}</h1>${!model.stale && html`<${Facts} status=${model.status} />`}</section><${Advice} model=${model} /></div>`;
+  const history = recentHistory(model, hierarchy);
+  const { period } = history;
+  const last = model.timelines.find((timeline) => timeline.hierarchy === hierarchy.name && (!period || (period.from <= timeline.start_time && timeline.start_time <= period.to)));
   const pools = model.instances ?? [];
   return html`${hierarchies.length + pools.length > 1 && html`<div class="rail" role="group" aria-label=${t("services")}>${hierarchies.map((item) => html`<button type="button" key=${item.name} aria-pressed=${item === hierarchy} onClick=${() => model.set({ service: item.name })}>${shape(model.stale ? "unknown" : TONE_SHAPES[summary(model.status, item).tone])}<b>${item.name}</b><span class="soft">${item.owner ?? ""}</span></button>`)}
     ${pools.map((pool) => html`<a key=${`pool ${pool.name}`} href="#/pools">${shape(model.stale ? "unknown" : TONE_SHAPES[poolTone(model.status, pool)])}<b>${pool.name}</b><span class="soft">${pool.instances.filter(({ state }) => state === "up").length}</span></a>`)}</div>`}
-    <div class="pair"><${Verdict} model=${model} hierarchy=${hierarchy} /></div>
-    <${ServiceHistory} model=${model} hierarchy=${hierarchy} />
+    <div class="pair"><${Verdict} model=${model} hierarchy=${hierarchy} history=${history} /><${Advice} model=${model} hierarchy=${hierarchy} /></div>
+    <${Strip} model=${model} hierarchy=${hierarchy} history=${history} />
     <div class="pair body"><div><${ResourceMatrix} model=${model} hierarchy=${hierarchy} /></div>
-    <div class="right">${last && html`<${Timeline} timeline=${last} />`}<${Events} model=${model} events=${model.events} limit=${9} /></div></div>`;
+    <div class="right">${last && html`<${Timeline} timeline=${last} />`}<${Events} model=${model} events=${model.events} limit=${period ? 30 : 9} period=${period} /></div></div>`;
 }

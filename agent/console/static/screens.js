@@ -3,12 +3,13 @@ import { html } from "./vendor/htm-preact-3.1.1.js";
 import { Bars, Timeline } from "./bars.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
 import { Configuration } from "./configuration.js";
-import { Events, CommandResult } from "./overview.js";
+import { Events } from "./events.js";
+import { CommandResult } from "./overview.js";
 import { NodeLoss, Upgrade } from "./plan.js";
 import { Workers } from "./instances.js";
 import { shape } from "./shapes.js";
 import { Scrollable } from "./table.js";
-import { bytes, clock, day, duration, t } from "./words.js";
+import { bytes, clock, day, duration, legText, t } from "./words.js";
 
 const MAX_DRILLS = 5;
 
@@ -32,12 +33,10 @@ export function Pause({ model, tag, node }) {
 function Leg({ model, tag, leg }) {
   const { node } = leg;
   const [kind, icon] = LEGS[leg.state] ?? ["down", "osf"];
-  const progress = leg.state === "copying" && leg.percent !== null ? t("copied-percent", { n: Math.round(leg.percent), left: leg.seconds_left === null ? "?" : duration(leg.seconds_left * 1000) }) : t(`leg-${leg.state}`);
   const resume = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(tag)}/resume`, { node });
   const pause = () => model.set({ dialog: { Box: Pause, tag, node } });
-  return html`<div class="leg"><span class="link ${kind}"><b>${shape(icon)} ${node}: ${progress}</b></span>
-    ${model.canOperate && html`<button type="button" class="btn" key="pause" disabled=${leg.state === "paused"} onClick=${pause}>${t("pause")}…</button>
-      <button type="button" class="btn" key="resume" disabled=${leg.state !== "paused"} onClick=${resume}>${t("resume")}</button>`}</div>`;
+  return html`<div class="leg"><span class="link ${kind}"><b>${shape(icon)} ${node}: ${legText(leg)}</b></span>
+    ${model.canOperate && html`<button type="button" class="btn" onClick=${leg.state === "paused" ? resume : pause}>${leg.state === "paused" ? t("resume") : `${t("pause")}…`}<span class="vh"> ${node}</span></button>`}</div>`;
 }
 
 /** Confirm the wipe of a replica. A wipe is irreversible, so the administrator must type the node's name. */
@@ -57,7 +56,7 @@ function Force({ model, mirror, node }) {
 
 function Mirror({ model, mirror }) {
   const source = mirror.nodes[mirror.owner]?.details;
-  const buttons = (node, onNode) => [["force", Force], ["wipe", Wipe]].map(([textId, Box]) => html`<button type="button" class="btn" key=${textId} disabled=${node === mirror.owner || (textId === "force" && onNode.in_sync)} onClick=${() => model.set({ dialog: { Box, mirror, node } })}>${t(textId)}…<span class="vh"> ${node}</span></button>`);
+  const buttons = (node, onNode) => [["force", Force], ["wipe", Wipe]].filter(([textId]) => node !== mirror.owner && !(textId === "force" && onNode.in_sync)).map(([textId, Box]) => html`<button type="button" class="btn" key=${textId} onClick=${() => model.set({ dialog: { Box, mirror, node } })}>${t(textId)}…<span class="vh"> ${node}</span></button>`);
   return html`<section><h2>${mirror.tag}</h2><${Scrollable} label=${mirror.tag}><table class="facts"><thead><tr><th scope="col">${t("node")}</th><th scope="col">${t("copy-of")}</th><th scope="col">${t("disk")}</th></tr></thead><tbody>
     ${Object.entries(mirror.nodes).map(([node, onNode]) => html`<tr key=${node}><th scope="row">${noBreak(node)}</th><td>${shape(onNode.in_sync ? "isp" : "isu")} ${t(onNode.in_sync ? "whole" : "lacks")}</td>
       <td><div class="row"><span lang="en">${onNode.details?.disk.path || onNode.trouble}${onNode.details?.size_bytes ? `, ${bytes(onNode.details.size_bytes)}` : ""}</span>${model.isAdmin && buttons(node, onNode)}</div></td></tr>`)}</tbody></table><//>

@@ -1,6 +1,7 @@
 // Reconstructs a hierarchy's periods of service and its outages from the event history.
 
-const START_KINDS = new Set(["in-service", "adopted"]);
+const INCIDENT_GAP_S = 60; // Outages that are closer together form one incident.
+export const START_KINDS = new Set(["in-service", "adopted"]);
 const STOP_KINDS = new Set(["out-of-service", "ownership-lost", "fencing-myself"]);
 
 /** Return the periods in which `hierarchy` was in service between `begin` and `to`, as {node, from, to}.
@@ -40,4 +41,35 @@ export function outages(spans, hierarchy, to) {
   const last = spans.at(-1);
   if (last && last.to < to - 1) found.push({ node: last.node, from: last.to, to, open: true });
   return found.filter((outage) => outage.to - outage.from > 0.05);
+}
+
+/** Return the parts of `spans` in which a load balancer of `hierarchy` ran without a healthy backend.
+ * An outage without a closing event lasts to the end of its span, but in the last span only if it `isOngoing`. */
+export function backendOutages(events, hierarchy, spans, isOngoing) {
+  const tags = new Set(hierarchy.resources.map(({ tag }) => tag));
+  const changes = events.filter(({ kind, tag }) => ["pool-down", "pool-up"].includes(kind) && tags.has(tag));
+  return spans.flatMap((span, index) => {
+    const { node } = span;
+    const found = [];
+    let from = null;
+    // A load balancer may report its backends before the rest of its hierarchy has started.
+    for (const { kind, time } of changes.filter((event) => event.node === node && event.time <= span.to && event.time > (spans[index - 1]?.to ?? -Infinity))) {
+      if (kind === "pool-down") from ??= Math.max(time, span.from);
+      else if (from !== null) { found.push({ node, from, to: time }); from = null; }
+    }
+    const isLast = index === spans.length - 1;
+    if (from !== null && (!isLast || isOngoing)) found.push({ node, from, to: span.to, open: isLast });
+    return found.filter((outage) => outage.to > outage.from);
+  });
+}
+
+/** Group `downtimes`, oldest first, into incidents: {from, to, downS}, where `downS` is the sum of their lengths. */
+export function incidents(downtimes) {
+  const found = [];
+  for (const { from, to } of downtimes) {
+    const last = found.at(-1);
+    if (last && from - last.to < INCIDENT_GAP_S) Object.assign(last, { to, downS: last.downS + to - from });
+    else found.push({ from, to, downS: to - from });
+  }
+  return found;
 }

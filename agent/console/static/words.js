@@ -43,12 +43,19 @@ export function eventText(event) {
   }
   return { lang: "en", text: event.text };
 }
-export const eventSummary = (kind) => catalogue.texts.notice[kind]?.happened ?? kind;
+/** Return the fact that an event of this kind reports, such as "db-02 took over groupware".
+ * Return "" if the catalogue has no such text, or the event lacks one of its values. */
+export function eventFact(kind, event) {
+  const text = catalogue.texts.page[`event-${kind}`] ?? "";
+  return [...text.matchAll(/{(\w+)}/g)].every(([, name]) => event[name]) ? fill(text, event) : "";
+}
 
 const locale = () => (catalogue.language === "ja" ? "ja-JP" : "en-GB");
 export const clock = (at, seconds = true) =>
   new Date(at * 1000).toLocaleTimeString(locale(), { hour: "2-digit", minute: "2-digit", second: seconds ? "2-digit" : undefined, hour12: false });
 export const day = (at) => new Date(at * 1000).toLocaleDateString(locale(), { day: "numeric", month: "short" });
+/** Format a time, with its date if it is more than a day before `now`. */
+export const moment = (at, now) => (now - at < 86400 ? clock(at) : `${day(at)} ${clock(at, false)}`);
 
 /** Format a duration, with less precision the longer it is. */
 export function duration(ms) {
@@ -60,4 +67,6 @@ export function duration(ms) {
   if (s < 86400) return t("h", { n: Math.floor(s / 3600), min: Math.floor((s % 3600) / 60) });
   return t("d", { n: Math.floor(s / 86400) });
 }
+/** Describe the state of a mirror's leg, with the progress of a running resync. */
+export const legText = (leg) => (leg.state === "copying" && leg.percent !== null ? t("copied-percent", { n: Math.round(leg.percent), left: leg.seconds_left === null ? "?" : duration(leg.seconds_left * 1000) }) : t(`leg-${leg.state}`));
 export const bytes = (n) => (n < 2 ** 30 ? `${Math.round(n / 2 ** 20)} MiB` : `${(n / 2 ** 30).toFixed(1)} GiB`);

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.analysis.health import Evidence, problem_sentence, with_health
-from agent.api.reports import HealthReport, RefusedView, ResourceOnNode, StatusReport, TaskView
+from agent.api.reports import ArbiterView, HealthReport, RefusedView, ResourceOnNode, StatusReport, TaskView
 from agent.api.reports.balancers import PoolDetails, PoolMemberView, PoolReport
 from agent.core.phrases import message
 from agent.i18n import LANGUAGES, in_english, texts
@@ -75,6 +75,15 @@ CASES = {
     ),
     "one path down": Case(
         status(other=peer(paths=[path(), path("eni-1", "down")])), "degraded", ("path-down",)
+    ),
+    "arbiter unavailable without hierarchies": Case(
+        replace(
+            status(warnings=["the arbiter is unavailable: AccessDenied"]),
+            hierarchies=[],
+            arbiter=ArbiterView(kind="dynamodb", trouble="AccessDenied"),
+        ),
+        "degraded",
+        ("no-arbiter",),
     ),
     "single path": Case(status(other=peer(comm="warning", paths=[path()])), "healthy"),
     "held": Case(status(hierarchy(None, ("stopped",) * 2, held=True, tree=resources("OSU"))), "degraded"),

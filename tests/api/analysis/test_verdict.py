@@ -8,11 +8,13 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
+from agent.api.analysis.health import further_advice, with_health
 from agent.api.analysis.verdict import NO_MAJORITY_REASONS, compute_verdict, verdict_sentence, with_verdicts
 from agent.api.reports import Saying, Verdict
 from agent.core.enums import Reason
 from agent.core.policy.takeover import REPORTED_BLOCKERS
 from agent.i18n import LANGUAGES, texts
+from tests.api.analysis.test_health import CASES as HEALTH_CASES
 from tests.api.example_reports import status
 from tests.api.verdict_cases import CASES, waiting_status
 from tests.support.messages import english
@@ -55,6 +57,8 @@ def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:
         "why": [each for verdict in verdicts for each in verdict.why],
         "advice": [each for verdict in verdicts for each in verdict.advice],
     }
+    for case in HEALTH_CASES.values():
+        said["advice"] += further_advice(with_health(case.report, case.evidence))
     for language in LANGUAGES:
         for part, sayings in said.items():
             known: dict[str, str] = getattr(texts(language), part)

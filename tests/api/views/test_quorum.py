@@ -36,7 +36,8 @@ from agent.system.clock import boottime_ms
 from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware, running
 from tests.simulated.world import World
 from tests.support.in_process_agent import ME, NAME, make_agent, make_backend, read_config, write_config
-from tests.support.messages import shows
+from tests.support.messages import english, shows
+from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
 MINUTE_MS = 60_000
 THREE_VOTERS = {"quorum": Quorum.MAJORITY, "nodes": (A, B, C), "witnesses": (C,)}
@@ -272,6 +273,21 @@ def test_missing_self_fence_timer_is_status_warning(agent: Agent, monkeypatch: p
     monkeypatch.setattr(SelfFenceTimers, "problems", ["watchdog: no such device"])
     warnings = make_backend(agent).reports.status().warnings
     assert "self-fencing on a is degraded: watchdog: no such device" in warnings
+
+
+def test_arbiter_outage_degrades_a_cluster_without_hierarchies() -> None:
+    async def scenario(virtual: VirtualCluster) -> None:
+        virtual.arbiter.is_down = True
+        await virtual.start(cluster_toml("ab", hierarchies={}))
+        await asyncio.sleep(15)
+        printed = (await virtual["a"].kage("status")).stdout
+        assert "Health: degraded" in printed
+        assert english("advice.reach-arbiter", node="a") in printed
+        virtual.arbiter.is_down = False
+        await asyncio.sleep(15)
+        assert "arbiter is unavailable" not in (await virtual["a"].kage("status")).stdout
+
+    simulate(scenario)
 
 
 def test_cluster_name_collision_is_first_warning(agent: Agent) -> None:

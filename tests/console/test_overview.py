@@ -1,0 +1,91 @@
+"""Browser tests for the Overview: outage facts, the event list, the zoom, and the resource table."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from agent.api.reports import EventView, ResourceOnNode
+from tests.api.example_reports import event, hierarchy, resources, status
+from tests.console.browser_pages import ConsolePage, page_problems
+from tests.console.conftest import Node
+from tests.support.messages import english
+
+pytestmark = pytest.mark.slow
+
+NOW = status().time
+
+
+def history(*entries: tuple[float, str, str, dict[str, Any]]) -> list[EventView]:
+    """Return an event of groupware for each entry: (seconds ago, node, kind, other fields)."""
+    blank = replace(event(0), hierarchy="groupware", tag=None, peer=None, took_ms=None, severity="info")
+    return [
+        replace(blank, id=number, time=NOW - ago_s, node=node, kind=kind, **fields)
+        for number, (ago_s, node, kind, fields) in enumerate(entries, 1)
+    ]
+
+
+def test_events_lead_with_facts_collapse_and_follow_the_zoom(node: Node, browser: Any) -> None:
+    flaps = [
+        (ago_s - delay_s, "db-01", f"path-{state}", {"text": f"eni-1 is {state}.", "hierarchy": None})
+        for ago_s in (300, 200, 100)
+        for delay_s, state in ((0, "down"), (5, "up"))
+    ]
+    node.agent.stored_events = history(
+        (7_200, "db-02", "in-service", {}),
+        (3_600, "db-02", "out-of-service", {}),
+        (3_590, "db-01", "in-service", {}),
+        *flaps,
+    )
+    window = ConsolePage(browser, node, locale="en-GB", timezone_id="UTC")
+    page, entries = window.page, window.page.locator(".events .what")
+    window.wait_for("took over")
+    up, down, *moves = entries.all_inner_texts()
+    assert up.startswith("db-01: eni-1 is up. 3 times since ")
+    assert down.startswith("db-01: eni-1 is down. 3 times since ")
+    assert moves == ["db-01 took over groupware.", "db-02 stopped groupware.", "db-02 started groupware."]
+
+    def outage_share() -> float:
+        mark, lane = (page.locator(box).first.bounding_box()["width"] for box in (".ran .off", ".ran .lane"))
+        return float(mark / lane)
+
+    assert outage_share() < 0.01
+    page.get_by_role("button", name="(10 s)").click()
+    assert outage_share() == pytest.approx(0.5, abs=0.01)
+    assert entries.all_inner_texts() == moves[:2]
+    assert list(page_problems(window, "zoomed", check_accessibility=True)) == []
+    page.get_by_role("button", name=english("page.zoom-out")).click()
+    assert entries.count() == 5
+    window.go_to("history")
+    assert entries.count() == 9, "the history keeps the order of alternating events"
+    page.close()
+    assert window.errors == []
+
+
+def test_outage_shows_start_and_errors_under_their_nodes_with_one_retry_button(
+    node: Node, browser: Any
+) -> None:
+    errors = {"db-01": "restore: disk full", "db-02": "restore: no licence"}
+    failed = {name: ResourceOnNode(state="OSF", why=why) for name, why in errors.items()}
+    tree = [replace(view, nodes=failed) if view.tag == "cyde_5_0" else view for view in resources("OSU")]
+    node.agent.statuses = [
+        status(hierarchy(phases=("starting", "stopped"), tree=tree, why_not=("failed", "failed")))
+    ]
+    node.agent.stored_events = history(
+        (7_200, "db-01", "in-service", {}), (4_000, "db-01", "resource-failed", {"tag": "cyde_5_0"})
+    )
+    window = ConsolePage(browser, node, locale="en-GB")
+    page = window.page
+    window.wait_for(english("page.fact-down"))
+    facts = page.inner_text(".verdict dl")
+    assert "(1 h " in facts
+    assert "cyde_5_0 on db-01: restore: disk full" in facts
+    assert page.locator(".map .err td").all_inner_texts() == ["", *errors.values()]
+    assert "standby" not in page.locator(".map tbody").first.inner_text()
+    assert page.get_by_role("button", name="Retry cyde_5_0 now").count() == 1
+    assert page.get_by_role("button", name="kage recover cyde_5_0").count() == 1
+    assert list(page_problems(window, "down", check_accessibility=True)) == []
+    page.close()
+    assert window.errors == []
