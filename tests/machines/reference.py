@@ -182,14 +182,17 @@ class ReferenceCluster(ManagedEnvironment, Generic[M]):
         for name in nodes or NODES:
             self.agents[name].start()
 
-    def install(self, node: str, release: str | None) -> None:
+    def install(self, node: str, release: str | None, **env: str) -> None:
         """Stop the node's agent, and select the version that it runs from its next start.
 
         `release` is the commit of a released version, or None for the working tree. The protection against
         resetting the host lies in the machine and its configuration file, so it applies to every version.
+        `env` extends the agent's environment.
         """
         self.agents[node].stop()
-        self.agents[node] = self._create_agent(node, **(release_environment(release) if release else {}))
+        self.agents[node] = self._create_agent(
+            node, **(release_environment(release) if release else {}), **env
+        )
 
     def power_off(self, node: str) -> None:
         """Simulate a power cut of the node, which kills all its processes and removes its links."""

@@ -6,51 +6,29 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 import subprocess
-import sys
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
 from agent.api.analysis.event_filter import HistoryQuery
 from tests.cluster.cluster import GRANT_MS, TIMEOUT_S, Cluster
+from tests.cluster.consoles import FIRST_PORT, listens, running_consoles
 from tests.console.browser_pages import launch_browser, open_page
 from tests.machines.lab import HIERARCHY, NODES
-from tests.machines.reference import RUNTIME
 from tests.support.messages import english
-from tests.support.ports import free_port
 
 pytestmark = pytest.mark.cluster
-
-FIRST_PORT = free_port(consecutive=len(NODES))
-SERVE = (
-    "import asyncio, sys; from pathlib import Path; from agent.console import ports, server; "
-    "ports.FIRST_PORT = int(sys.argv[1]); asyncio.run(server.serve(Path(sys.argv[2])))"
-)
 
 
 @pytest.fixture
 def consoles(cluster: Cluster) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
-    """Provide a console process for each node's agent. They run on the host, where the browser runs."""
-    with ExitStack() as stack:
-        started = dict[str, subprocess.Popen[bytes]]()
-        for node in NODES:
-            path = cluster.machines[node].path(f"{RUNTIME}-console/agent.sock")
-            cluster.wait_until(path.exists, TIMEOUT_S, f"{node} has a socket for the console")
-            process = subprocess.Popen([sys.executable, "-c", SERVE, str(FIRST_PORT), str(path)])
-            started[node] = stack.enter_context(process)
-            stack.callback(process.kill)
+    """Provide a console process for each node's agent."""
+    with running_consoles(cluster, *NODES) as started:
         yield started
-
-
-def listens(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def duration_s(action: Callable[[], object]) -> float:
