@@ -46,8 +46,8 @@ from recovery_kits.linux.exhaustion import is_resource_exhaustion
 POLL_INTERVAL_S = (
     1.0  # Interval between polls of the backends' states and of changed certificates or error pages.
 )
-# HAProxy is killed if it takes longer to respond while its ports are being switched. A quick check waits
-# twice as long.
+# HAProxy is killed if it takes longer to respond while its ports are being switched. A quick check fails if
+# it has not responded for twice as long.
 RESPONSE_TIMEOUT_S = 2.0
 _ALERT = re.compile(r"^\[ALERT\]\s+\(\d+\) : (?:config : )?(?:parsing \[.*?\] ?: )?(.*)$", re.MULTILINE)
 
@@ -59,7 +59,6 @@ class HaproxyKit(Kit[HaproxyParameters]):
     brings, looks_at = (), ()
     summary = "an HAProxy load balancer in front of a pool of backends"
     Parameters = HaproxyParameters
-    default_check_interval_ms = 5_000  # A frozen HAProxy is then replaced within 15 s.
 
     def __init__(self, parameters: HaproxyParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -159,8 +158,11 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
         An HAProxy that does not respond has failed, even if the agent's check timeout is longer.
         """
+        # The polls usually reveal a freeze long before the next check. Their wait counts, so that HAProxy is
+        # replaced within 15 s at the default check interval.
+        timeout_s = max(2 * RESPONSE_TIMEOUT_S - self._proxy.waiting_s, RESPONSE_TIMEOUT_S / 2)
         try:
-            if not await self._is_running():
+            if not await self._is_running(timeout_s):
                 return Check.failed("HAProxy is not running")
         except OSError as error:
             health = Check.unknown if is_resource_exhaustion(error) else Check.failed
@@ -295,17 +297,17 @@ class HaproxyKit(Kit[HaproxyParameters]):
         with self._as_kit_error(action):
             await self._pools.discover_backends()
 
-    async def _is_running(self) -> bool:
+    async def _is_running(self, timeout_s: float) -> bool:
         """Return whether HAProxy is running. Raise TimeoutError if it does not respond."""
         query = asyncio.create_task(self._proxy.running_fingerprint())
         try:
             # There are two waits, so that a pause of the agent itself cannot use up all of the time.
             for _ in range(2):
-                if (await asyncio.wait([query], timeout=RESPONSE_TIMEOUT_S))[0]:
+                if (await asyncio.wait([query], timeout=timeout_s / 2))[0]:
                     return query.result() is not None
+            raise TimeoutError(f"no response within {self._proxy.waiting_s:.0f} s")
         finally:
             query.cancel()
-        raise TimeoutError(f"no response within {2 * RESPONSE_TIMEOUT_S:g} s")
 
     async def _kill_old_workers(self) -> None:
         try:
@@ -315,8 +317,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     async def _kill_if_hung(self, action: str) -> None:
         try:
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                await self._proxy.running_fingerprint()
+            await self._is_running(RESPONSE_TIMEOUT_S)
         except TimeoutError:
             await self._kill(action)
         except OSError:

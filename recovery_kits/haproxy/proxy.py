@@ -16,6 +16,7 @@ import pwd
 import re
 import secrets
 import tempfile
+import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from ipaddress import ip_address
@@ -52,6 +53,12 @@ class Proxy:
     def __init__(self, instance: ProxyInstance, ports: Collection[HostPort], tools: Tools) -> None:
         self._instance, self._tools = instance, tools
         self._ports = frozenset(ports)
+        self._sent_at_s = list[float]()  # When each command that has no response yet was sent, oldest first.
+
+    @property
+    def waiting_s(self) -> float:
+        """Return for how long the oldest unanswered command has been waiting, or 0 if there is none."""
+        return time.monotonic() - self._sent_at_s[0] if self._sent_at_s else 0.0
 
     async def running_fingerprint(self) -> str | None:
         """Return the fingerprint of HAProxy's running configuration, or None if HAProxy is not running."""
@@ -60,7 +67,11 @@ class Proxy:
 
     async def execute(self, command: str) -> str:
         """Send a Runtime API command to HAProxy's current worker process, and return the response."""
-        return await _send_command(self._instance.admin_socket, command)
+        self._sent_at_s.append(sent_at_s := time.monotonic())
+        try:
+            return await _send_command(self._instance.admin_socket, command)
+        finally:
+            self._sent_at_s.remove(sent_at_s)
 
     async def execute_all(self, commands: Iterable[str]) -> str:
         """Send Runtime API commands in order over few connections, and return the concatenated responses."""

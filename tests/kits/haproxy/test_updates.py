@@ -295,6 +295,29 @@ def test_frozen_haproxy_fails_its_check_and_is_replaced(
     assert http_get(balancer.at) == "app-01"
 
 
+def test_check_counts_the_time_for_which_polls_have_waited(
+    balancer: Balancer, members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker, timeouts = balancer.start(members[0].at), list[float]()
+    monkeypatch.setattr("recovery_kits.haproxy.kit.RESPONSE_TIMEOUT_S", 0.2)
+    wait = asyncio.wait
+
+    async def record_wait(tasks: Any, *, timeout: float) -> object:  # noqa: ASYNC109 (as in asyncio.wait)
+        timeouts.append(timeout)
+        return await wait(tasks, timeout=timeout)
+
+    async def check_while_polling() -> Health:
+        polls = asyncio.create_task(balancer.kit.control("end-drain", {"name": members[0].at}))
+        await run_until(asyncio.sleep(60), lambda: balancer.kit._proxy.waiting_s > 0.4)
+        monkeypatch.setattr(asyncio, "wait", record_wait)
+        check = await balancer.kit.quick_check()
+        polls.cancel()
+        return check.health
+
+    os.kill(worker, signal.SIGSTOP)
+    assert (asyncio.run(check_while_polling()), timeouts) == (Health.FAILED, [0.05, 0.05])
+
+
 def test_thousands_of_backends_and_networks_are_accepted(balancer: Balancer, members: Members) -> None:
     networks = tuple(ip_network(f"127.{100 + number // 250}.{number % 250}.0/24") for number in range(4_000))
     rule = Rule("blocked", RuleTable(answer="status 403", clients=networks))
