@@ -35,6 +35,7 @@ from recovery_kits.haproxy import scale_in
 from recovery_kits.haproxy.configuration import ProxyInstance, render_config
 from recovery_kits.haproxy.configuration.health_check import check_findings
 from recovery_kits.haproxy.configuration.unmatchable import unmatchable_notes
+from recovery_kits.haproxy.node_defaults import with_node_defaults
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.proxy import PROGRAM, Proxy
 from recovery_kits.haproxy.raw_lines import rejected_entry
@@ -69,7 +70,10 @@ class HaproxyKit(Kit[HaproxyParameters]):
         )
         self._proxy = Proxy(self._instance, parameters.listen, tools)
         self._pools = ServedPools(parameters.pool, self._instance, self._proxy, tools)
-        self._updater = ProxyUpdater(parameters, self._instance, self._proxy, tools)
+        effective, self._default_findings = with_node_defaults(parameters)
+        self._updater = ProxyUpdater(effective, self._instance, self._proxy, tools)
+        for finding in self._default_findings:
+            tools.log(f"{finding.problem}; {finding.remedy}")
 
     @classmethod
     def touches(cls, parameters: HaproxyParameters) -> tuple[Thing, ...]:
@@ -239,7 +243,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
         findings = [finding for hook in hooks for finding in await hook.findings()]
         findings += [finding for pool in self.parameters.pool.with_others for finding in check_findings(pool)]
         findings += await self._updater.certificate_findings()
-        return [*findings, *await self._pools.discovery_findings()]
+        return [*findings, *self._default_findings, *await self._pools.discovery_findings()]
 
     async def reach(self) -> Mapping[str, bool]:
         """Return whether each backend passed its last health check from this node."""

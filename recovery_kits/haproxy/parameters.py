@@ -59,7 +59,7 @@ class HaproxyParameters:
         Meta(
             description="The networks of HTTP proxies in front of the load balancer, such as a CDN. Their "
             "`X-Forwarded-For` header identifies the client. Forwarding headers from other sources are "
-            "removed."
+            "removed. If this is empty, the agent's environment variable `KAGE_TRUSTED_PROXIES` applies."
         ),
     ] = ()
     proxy_protocol_from: Annotated[

@@ -13,6 +13,7 @@ import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from ipaddress import IPv4Network
 from typing import Any
 from urllib.parse import unquote
@@ -191,6 +192,22 @@ def test_forwarding_headers_of_untrusted_client_are_replaced(
         "x-forwarded-proto": "http",
         "x-real-ip": "127.0.0.1",
     }
+
+
+@pytest.mark.parametrize(("configured", "scheme"), [((), "https"), ((IPv4Network("10.0.0.0/8"),), "http")])
+def test_node_default_is_trusted_unless_the_file_names_proxies(
+    configured: tuple[IPv4Network, ...],
+    scheme: str,
+    echo: PoolTable,
+    tools: Tools,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("KAGE_TRUSTED_PROXIES", f"127.0.0.1/8, {PROXIES[0]}")  # The first has host bits set.
+    logged, headers = list[str](), {"X-Forwarded-Proto": "https"}
+    with serving(replace(tools, log=logged.append), Pool("shop", echo), trusted_proxies=configured) as at:
+        received = [http_request(at, headers=headers, source=source)[1] for source in (PROXY, "127.0.0.1")]
+    assert [json.loads(body)["x-forwarded-proto"] for body in received] == [scheme, "http"]
+    assert any("127.0.0.1/8 has host bits set" in line for line in logged) == (not configured)
 
 
 def test_client_is_last_untrusted_address_behind_trusted_proxy(echo: PoolTable, tools: Tools) -> None:
