@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import csv
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -134,6 +134,21 @@ def with_old_workers(pool: str, stats: PoolStats, outputs: Sequence[str]) -> Poo
             )
     members = (
         replace(backend, under_way=backend.under_way + old_in_flight[backend.name])
+        for backend in stats.members
+    )
+    return replace(stats, members=tuple(members))
+
+
+def with_previous_requests(stats: PoolStats, previous: PoolStats, names: Collection[str]) -> PoolStats:
+    """Keep at least the previous number of requests in flight for the backends in `names`.
+
+    While the old worker processes cannot be queried, their requests must not count as finished.
+    """
+    before = {backend.name: backend.under_way for backend in previous.members if backend.name in names}
+    members = (
+        replace(backend, under_way=max(backend.under_way, before[backend.name]))
+        if backend.name in before
+        else backend
         for backend in stats.members
     )
     return replace(stats, members=tuple(members))

@@ -83,19 +83,20 @@ class Proxy:
                 lines.append(command)
         return "".join([await self.execute(line) for line in lines])
 
-    async def execute_on_old_workers(self, command: str) -> list[str]:
+    async def execute_on_old_workers(self, command: str) -> list[str] | None:
         """Send a Runtime API command to each old HAProxy worker process, and return the responses.
 
-        An old worker process was replaced by a reload and exits when its last connection closes. Processes
-        that cannot be reached, for example during a reload, are omitted from the result.
+        An old worker process was replaced by a reload and exits when its last connection closes. Return
+        None if some process cannot be reached, for example during a reload.
         """
         master, responses = self._instance.master_socket, list[str]()
         with suppress(OSError):
             async with asyncio.timeout(_OLD_WORKERS_TIMEOUT_S):
-                _, _, old_workers = (await _send_command(master, "show proc")).partition("# old workers")
-                for pid in _WORKER.findall(old_workers):
+                listing = await _send_command(master, "show proc")
+                for pid in _WORKER.findall(listing.partition("# old workers")[2]):
                     responses.append(await _send_command(master, f"@!{pid} {command}"))
-        return responses
+            return responses if listing else None
+        return None
 
     async def kill_old_workers(self) -> None:
         """Kill the worker processes that reloads have replaced, and with them their connections."""

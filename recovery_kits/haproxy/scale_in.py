@@ -21,7 +21,7 @@ from recovery_kits.haproxy.members import BackendStats
 from recovery_kits.haproxy.parameters import HaproxyParameters
 
 # How long a drain must stay done before its instance is released. During a reload of HAProxy, a poll can miss
-# the requests of the replaced worker process.
+# the latest requests of the replaced worker process.
 IDLE_S = 5.0
 _TERMINATING = "autoscaling:EC2_INSTANCE_TERMINATING"
 _GROUP_ARN_PREFIX = "arn:{partition}:autoscaling:{region}:{account}:autoScalingGroup:*:autoScalingGroupName/"

@@ -28,6 +28,7 @@ from recovery_kits.haproxy.members import (
     parse_check_results,
     parse_stats,
     with_old_workers,
+    with_previous_requests,
 )
 from recovery_kits.haproxy.overrides import Override, OverrideStore
 from recovery_kits.haproxy.proxy import Proxy
@@ -124,10 +125,13 @@ class PoolMonitor:
         if commands := drain_commands(name, before_drain, drains):
             await self._proxy.execute_all(commands)
             output = await self._proxy.execute("show stat")  # Include requests that arrived before the drain.
-        stats = await asyncio.to_thread(parse_stats, name, output, drains)
+        stats = await asyncio.to_thread(parse_stats, name, output, drains) if commands else before_drain
         if stats.members:
             old = await self._proxy.execute_on_old_workers("show stat")
-            combined = await asyncio.to_thread(with_old_workers, name, stats, old) if old else stats
+            if old is None:
+                combined = with_previous_requests(stats, self._combined, drains)
+            else:
+                combined = await asyncio.to_thread(with_old_workers, name, stats, old) if old else stats
             self._stats, self._combined, self._polled_ms = stats, combined, round(read_at_s * 1_000)
             self._advance_drains(read_at_s)
         return bool(stats.members)
@@ -209,8 +213,11 @@ class PoolMonitor:
             name: self._progress.get(name) or self._begin_drain(requested.get(name))
             for name in (*requested, *leaving)
         }
+        # An instance that is going to stop is diverted even without affinity. It must then pass a health
+        # check again, although it may restart too quickly to be marked down.
         stages = dict.fromkeys(placement.diverted if placement else (), Stage.REQUESTS)
-        stages |= {name: progress.stage for name, progress in self._progress.items() if progress.diverts}
+        if self._pool.settings.affinity is not None:
+            stages |= {name: progress.stage for name, progress in self._progress.items() if progress.diverts}
         drains: dict[str, BackendState] = dict.fromkeys(closed | leaving, "draining")
         for backend in backends:
             is_forced = backend.name in requested and requested[backend.name].now
@@ -230,8 +237,9 @@ class PoolMonitor:
         With `cut_sessions`, that state closes the backend's connections, so it waits until there are none.
         """
         settings = self._pool.settings
-        would_cut = settings.cuts_sessions and backend.under_way > 0
-        return settings.affinity is not None and (stage is Stage.DONE or not would_cut)
+        # Without affinity, no connection can arrive after these statistics once the backend is draining.
+        may_be_busy = backend.under_way > 0 or (settings.affinity is None and backend.state == "up")
+        return stage is Stage.DONE or not (settings.cuts_sessions and may_be_busy)
 
     def _without_instance(self, backends: Sequence[BackendStats], placement: Placement | None) -> list[str]:
         """Return the backends of a managed pool on which no instance runs, according to the placement.

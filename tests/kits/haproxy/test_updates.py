@@ -11,6 +11,7 @@ import signal
 import socket
 import ssl
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from ipaddress import ip_network
@@ -33,6 +34,7 @@ from tests.kits.haproxy.clients import (
     run_until,
 )
 from tests.kits.haproxy.conftest import FakeBackend, running
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 Members = tuple[FakeBackend, FakeBackend]
@@ -335,3 +337,69 @@ def test_thousands_of_backends_and_networks_are_accepted(balancer: Balancer, mem
     assert (len(pool_stats(balancer.tools).members), balancer.worker()) == (3_000, worker)
     with pytest.raises(ConnectionError, match="403"):
         http_get(balancer.at, source="127.115.249.1")
+
+
+def test_restarted_instance_gets_no_request_before_it_passes_a_check(
+    balancer: Balancer, members: Members
+) -> None:
+    stays, restarts = members
+    balancer.start(stays.at, restarts.at, check_fall=100, check_interval_ms=100)
+    balancer.attend_until(lambda: all(stats.answers for stats in pool_stats(balancer.tools).members))
+
+    def place(*backends: FakeBackend, diverted: str = "") -> None:
+        names = " ".join(backend.at for backend in backends)
+        asyncio.run(balancer.kit.control("placed", {"name": names, "diverted": diverted, "for_s": "600"}))
+
+    place(stays, diverted=restarts.at)
+    restarts.health = "starting"
+    place(stays)
+    place(stays, restarts)
+    assert {http_get(balancer.at) for _ in range(4)} == {stays.name}
+    restarts.health = "ready"
+    balancer.attend_until(lambda: http_get(balancer.at) == restarts.name)
+
+
+def test_drain_waits_for_request_in_old_process_while_master_does_not_respond(
+    balancer: Balancer, members: Members
+) -> None:
+    backend, master = members[0], admin_socket_path(balancer.tools).with_name("master")
+    balancer.start(backend.at)
+    backend.may_respond.clear()
+
+    def drain() -> tuple[int, str]:
+        asyncio.run(balancer.kit.control("drain", {"name": backend.at}))
+        (stats,) = balancer.kit.details()["members"]
+        return stats["under_way"], stats["drain"]
+
+    with ThreadPoolExecutor(1) as clients:
+        try:
+            request = clients.submit(http_get, balancer.at)
+            wait_until(lambda: backend.requested_paths)
+            balancer.start(backend.at, queue_within_ms=999)
+            balancer.attend_until(lambda: balancer.kit.details()["members"])
+            wait_until(lambda: drain() == (1, "requests"))
+            master.rename(master.with_name("moved"))
+            assert drain() == (1, "requests")
+            master.with_name("moved").rename(master)
+        finally:
+            backend.may_respond.set()
+    assert request.result() == backend.name
+    wait_until(lambda: drain() == (0, "done"))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"http_version": "2", "check": "grpc", "send_proxy": "v2", "slow_start_ms": 1_000},
+        {"http_version": "2", "requests_at_once": "auto", "weights": "dynamic", "affinity": "client"},
+        {"protocol": "tcp", "check": "pgsql", "check_user": "lb", "send_proxy": "v1", "balance": "client"},
+    ],
+    ids=["grpc", "h2", "tcp"],
+)
+def test_backend_with_any_server_option_is_added_without_reload(
+    balancer: Balancer, settings: dict[str, Any]
+) -> None:
+    first, second = str(free_address()), f"[::1]:{free_address().port}"
+    worker = balancer.start(first, check_expect=None, **settings)
+    assert balancer.start(first, second, check_expect=None, **settings) == worker
+    assert len(pool_stats(balancer.tools).members) == 2
