@@ -44,9 +44,8 @@ from recovery_kits.haproxy.setup import referenced_files
 from recovery_kits.haproxy.updates.updater import ProxyUpdater
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
-POLL_INTERVAL_S = (
-    1.0  # Interval between polls of the backends' states and of changed certificates or error pages.
-)
+POLL_INTERVAL_S = 1.0  # The interval between polls of the backends' states and of the operator's files.
+_BACKENDS_PER_INTERVAL, _MAX_INTERVALS = 1_000, 5  # More backends lengthen the interval, to limit CPU use.
 # HAProxy is killed if it takes longer to respond while its ports are being switched. A quick check fails if
 # it has not responded for twice as long.
 RESPONSE_TIMEOUT_S = 2.0
@@ -208,7 +207,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
                     await self._pools.complete_hooks(hooks)
             if update_error is not None:
                 raise update_error
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await self._wait_for_next_poll()
 
     async def stand_by(self) -> None:
         """Keep HAProxy running and up to date on a standby node, with its ports closed, until cancelled."""
@@ -223,7 +222,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
                 with self._as_kit_error("stand-by"):
                     await self._pools.poll(emit_events=False)
             may_be_open = False
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await self._wait_for_next_poll()
 
     async def withdraw(self) -> None:
         """Kill the standby HAProxy after the resource has been removed from this node's configuration."""
@@ -295,7 +294,12 @@ class HaproxyKit(Kit[HaproxyParameters]):
         """Bring HAProxy up to date. Return True if it was started or reloaded, which opens its ports."""
         with self._as_kit_error(action):
             rules = await asyncio.to_thread(self._pools.rule_states)
-            return await self._updater.update(await self._pools.resolved_pool(), rules, may_start=may_start)
+            pool = await self._pools.resolved_pool()
+            return await self._updater.update(pool, rules, self._pools.backend_states(), may_start=may_start)
+
+    async def _wait_for_next_poll(self) -> None:
+        backends = sum(map(len, self._pools.backend_states().values()))
+        await asyncio.sleep(POLL_INTERVAL_S * min(max(1, backends / _BACKENDS_PER_INTERVAL), _MAX_INTERVALS))
 
     async def _discover_backends(self, action: str) -> None:
         with self._as_kit_error(action):

@@ -115,14 +115,14 @@ class Proxy:
             file.flush()
             await self._tools.run(PROGRAM, "-c", "-L", self._tools.node, "-f", file.name)
 
-    async def start(self, setup: ProxySetup) -> None:
-        """Start HAProxy with `setup`, and return once it is listening.
+    async def start(self, setup: ProxySetup, state: str = EMPTY_STATE) -> None:
+        """Start HAProxy with `setup` and the server state file `state`, and return once it is listening.
 
         Raise CommandFailed with HAProxy's error output if it does not start, or OSError on a system error.
         """
         await self.kill()  # An unresponsive instance may still be running.
         await asyncio.to_thread(self._write_auxiliary_files, setup)
-        await asyncio.to_thread(self._write_config, setup.render(_new_description(setup)), EMPTY_STATE)
+        await asyncio.to_thread(self._write_config, setup.render(_new_description(setup)), state)
         instance = self._instance
         master = f"{instance.master_socket},mode,600,level,admin"
         argv = (PROGRAM, "-W", "-D", "-L", self._tools.node, "-f", str(instance.configuration), "-S", master)

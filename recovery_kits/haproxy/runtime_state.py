@@ -97,6 +97,13 @@ class ServedPools:
             await monitor.poll(emit_events=emit_events)
         await self._apply_rule_states()
 
+    def backend_states(self) -> Mapping[str, Mapping[str, str]]:
+        """Return the state of each pool's backends as of the last poll."""
+        return {
+            name: {backend.name: backend.state for backend in monitor.backends}
+            for name, monitor in self._monitors.items()
+        }
+
     def hooks(self, name: str | None) -> Mapping[str, LifecycleHook]:
         """Create a handler for the lifecycle hook `name` in each Auto Scaling group, keyed by group name.
 

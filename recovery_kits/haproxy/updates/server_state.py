@@ -4,19 +4,20 @@ Invariants:
 - The state file carries over only health, drains and dynamic weights. HAProxy's own dump also contains
   settings, such as whether TLS is used, which would override the new configuration.
 - A backend that a reload adds starts as down, unless its pool would then have no backend that is up.
+- After a restart of HAProxy, the same applies to a backend that the last poll found down or drained.
 
 Source: HAProxy 2.6, management guide, section 9.3, "show servers state".
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from recovery_kits.haproxy.configuration.backend import ServerList
 
 EMPTY_STATE = "1\n"  # A state file that contains only the format version.
-_STOPPED = "0"
+_STOPPED, _RUNNING = "0", "2"
 _MAINTENANCE, _DRAIN = 0x01, 0x08
 _CHECK_FAILED = "2"
 
@@ -83,6 +84,29 @@ def render_state_file(output: str, pools: Mapping[str, ServerList]) -> str:
     states = (
         state for name, pool in pools.items() for state in _carry_over(name, pool, running.get(name, {}))
     )
+    return _render(states)
+
+
+def render_restart_state(polled: Mapping[str, Mapping[str, str]], pools: Mapping[str, ServerList]) -> str:
+    """Return the state file for a start, given the state of each pool's backends at the last poll, if any."""
+    states = list[ServerState]()
+    for name, pool in pools.items():
+        if "up" not in (known := polled.get(name, {})).values():
+            continue
+        for server in pool.servers:
+            weight, port = str(server.weight), str(server.at.port)
+            state = ServerState(pool=name, name=server.name, weight=weight, initial_weight=weight, port=port)
+            if known.get(server.name) in {"draining", "closing"}:  # Its sessions must still reach it.
+                health = str(pool.settings.check_rise)
+                states.append(
+                    state._replace(operational_state=_RUNNING, admin_state=str(_DRAIN), check_health=health)
+                )
+            elif known.get(server.name) != "up":
+                states.append(state)
+    return _render(states)
+
+
+def _render(states: Iterable[ServerState]) -> str:
     return EMPTY_STATE + "".join(f"{' '.join(state)}\n" for state in states)
 
 

@@ -25,6 +25,7 @@ from recovery_kits.haproxy.proxy import Proxy
 from recovery_kits.haproxy.setup import ProxySetup, build_setup, modification_times
 from recovery_kits.haproxy.updates import ReloadRequiredError
 from recovery_kits.haproxy.updates.certificates import update_certificates
+from recovery_kits.haproxy.updates.server_state import render_restart_state
 from recovery_kits.haproxy.updates.servers import ServerUpdater
 
 _REMINDER_INTERVAL_S = 86_400.0  # A warning about a certificate is repeated daily.
@@ -45,9 +46,17 @@ class ProxyUpdater:
         self._applied: ProxySetup | None = None
         self._warned_at_s = dict[Finding, float]()
 
-    async def update(self, pool: Pool, rules: Mapping[str, bool], *, may_start: bool) -> bool:
+    async def update(
+        self,
+        pool: Pool,
+        rules: Mapping[str, bool],
+        polled: Mapping[str, Mapping[str, str]],
+        *,
+        may_start: bool,
+    ) -> bool:
         """Bring HAProxy up to date with `pool`, whose backends are resolved, and with the operator's files.
 
+        `polled` has the last known state of each pool's backends, with which a restarted HAProxy begins.
         Return True if HAProxy was started or reloaded, either of which opens its ports.
         """
         certificates = await self._refresh_certificates()
@@ -59,7 +68,10 @@ class ProxyUpdater:
         if running is None and not may_start:
             return False
         self._applied = None
-        await (self._proxy.start(setup) if running is None else self._proxy.reload(setup))
+        if running is None:
+            await self._proxy.start(setup, await asyncio.to_thread(render_restart_state, polled, setup.pools))
+        else:
+            await self._proxy.reload(setup)
         self._applied = setup
         return True
 

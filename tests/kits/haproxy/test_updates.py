@@ -403,3 +403,23 @@ def test_backend_with_any_server_option_is_added_without_reload(
     worker = balancer.start(first, check_expect=None, **settings)
     assert balancer.start(first, second, check_expect=None, **settings) == worker
     assert len(pool_stats(balancer.tools).members) == 2
+
+
+@pytest.mark.parametrize("state", ["down", "draining"])
+def test_restarted_haproxy_sends_no_new_client_to_backend_that_was_out_of_rotation(
+    balancer: Balancer, members: Members, state: str
+) -> None:
+    good, other = members
+    other.health = "starting" if state == "down" else "ready"
+    balancer.start(good.at, other.at)
+    if state == "draining":
+        asyncio.run(balancer.kit.control("drain", {"name": other.at}))
+    states = ["up", state]
+    balancer.attend_until(lambda: [row["state"] for row in balancer.kit.details()["members"]] == states)
+    asyncio.run(balancer.kit.force_remove())
+    asyncio.run(balancer.kit.recover())
+    assert {http_get(balancer.at) for _ in range(4)} == {good.name}
+    assert [stats.state for stats in pool_stats(balancer.tools).members] == states
+    other.health = "ready"
+    asyncio.run(balancer.kit.control("end-drain", {"name": other.at}))
+    balancer.attend_until(lambda: http_get(balancer.at) == other.name)
