@@ -257,17 +257,18 @@ class _PoolPlanner:
 
     def changes(self) -> Iterator[Change]:
         spec, pool_state, at_ms = self._spec, self._pool_state, self._view.at_ms
-        if pool_state.stopped or pool_state.maintenance or pool_state.mode_at(spec, at_ms) is Mode.MANUAL:
+        if pool_state.stopped or pool_state.maintenance:
             return
         if set(spec.after).difference(self._view.in_service):
             return  # Running instances keep running.
-        urgent = list(self.urgent_changes())
+        is_manual = pool_state.mode_at(spec, at_ms) is Mode.MANUAL
+        urgent = [] if is_manual else list(self.urgent_changes())
         yield from urgent
         if urgent or pool_state.is_rolling:
             return
         if (evacuation := self._evacuation()) is not None:
-            yield evacuation
-        elif self._is_settled():
+            yield evacuation  # An operator has requested it, so it also applies in manual mode.
+        elif not is_manual and self._is_settled():
             yield from self._scaling_changes()
 
     def _scaling_changes(self) -> Iterator[Change]:

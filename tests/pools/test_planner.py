@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
 from agent.pools.model import InstanceState, Mode, PoolSpec, Worker
@@ -214,16 +216,17 @@ def test_instances_running_before_pool_existed_are_adopted_once() -> None:
     assert still_needed(SPEC, given_up, workers, lambda each: each) == []
 
 
-def test_instance_on_vacating_worker_stops_only_after_its_replacement_is_up() -> None:
+@pytest.mark.parametrize("mode", Mode)
+def test_instance_on_vacating_worker_stops_only_after_its_replacement_is_up(mode: Mode) -> None:
     vacating = Worker(node=ONE, instances=UP, resting=True, vacates=True)
-    state = PoolState(runs=(ONE, TWO))
+    state = PoolState(runs=(ONE, TWO), mode=mode)
     assert plan_pool(state, planner_input(TWO, first=replace(vacating, vacates=False))) == []
     (change,) = plan_pool(state, planner_input(TWO, first=vacating))
     assert change == Change(SHOP, ChangeReason.MAINTENANCE, start=THREE, stop=ONE)
     state = apply_change(state, change, 0)
     assert plan_pool(state, planner_input(TWO, first=vacating)) == []
     (change,) = plan_pool(state, planner_input(TWO, THREE, first=vacating))
-    assert apply_change(state, change, 0) == PoolState(runs=(TWO, THREE))
+    assert apply_change(state, change, 0) == PoolState(runs=(TWO, THREE), mode=mode)
 
 
 def test_instance_on_vacating_worker_stops_without_replacement_only_above_minimum() -> None:

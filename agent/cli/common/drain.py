@@ -26,8 +26,8 @@ def describe_pending_instances(pools: Sequence[PoolShown], name: str) -> str:
             if name not in {pool.name, instance.node}:
                 continue
             subject = f"{pool.name} on {instance.node}"
-            if instance.belongs and (pool.mode == "manual" or pool.maintenance):
-                pending.append(f"{subject} stays, because the pool is in manual mode or in maintenance")
+            if instance.belongs and pool.maintenance:
+                pending.append(f"{subject} stays, because the pool is in maintenance")
             elif instance.belongs:
                 pending.append(f"{subject} stays until an instance on another worker serves clients")
             elif instance.state not in {"down", "lost"}:

@@ -214,9 +214,9 @@ def _drain(options: Namespace) -> int:
         _report(options, f"{node} is unreachable, so its instances cannot be drained or stopped.")
         return exits.OK
     for pool, view in states:
-        if view.belongs and (pool.mode == "manual" or pool.maintenance):
+        if view.belongs and pool.maintenance:
             print_error(
-                f"cannot drain {node}: pool {pool.name} is in manual mode or in maintenance",
+                f"cannot drain {node}: pool {pool.name} is in maintenance",
                 f"stop the instance with `kage pool stop {pool.name} --node {node}`, and repeat this command",
             )
             return exits.REFUSED
