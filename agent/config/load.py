@@ -26,6 +26,7 @@ from agent.config.resolve import (
     membership,
     quorum,
     start_order,
+    unmatchable,
     workers,
 )
 from agent.config.resolve.conflicts import clash_text, find_clashes
@@ -198,6 +199,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
             *quorum.notes(cluster, draft.watchdog),
             *hierarchies.notes(runnable),
             *address_warnings.notes(draft.hierarchies),
+            *unmatchable.notes(document, problems),
             *(f"{show_key(where)}: {redact(reason, secrets)}" for where, reason in violations.values()),
         ),
         new_syntax=dict.fromkeys(aliased_keys, KEY_ALIASES) | find_additions(document),

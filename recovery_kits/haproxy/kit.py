@@ -34,7 +34,6 @@ from recovery_kits.contract import (
 from recovery_kits.haproxy import scale_in
 from recovery_kits.haproxy.configuration import ProxyInstance, render_config
 from recovery_kits.haproxy.configuration.health_check import check_findings
-from recovery_kits.haproxy.configuration.unmatchable import unmatchable_notes
 from recovery_kits.haproxy.node_defaults import with_node_defaults
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.proxy import PROGRAM, Proxy
@@ -93,8 +92,8 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     @classmethod
     def notes(cls, parameters: HaproxyParameters) -> tuple[str, ...]:
-        """Warn about unmatchable conditions, classes without a queue, and shared affinity cookies."""
-        pool, notes, first = parameters.pool, list(unmatchable_notes(parameters.pool)), dict[str, str]()
+        """Warn about classes without a queue, and about shared affinity cookies."""
+        pool, notes, first = parameters.pool, list[str](), dict[str, str]()
         if pool.classes and pool.settings.requests_at_once is None:
             notes.append(
                 f"the pool {pool.name} has no request queue, so its request classes are counted but not "

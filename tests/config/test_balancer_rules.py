@@ -52,7 +52,9 @@ def test_invalid_rule_condition_is_rejected_with_line(setting: str, message: str
     ],
 )
 def test_value_that_cannot_match_loads_with_warning(table: str) -> None:
-    assert len([note for note in read(f"{WEB}{table}\n").notes if "can never match" in note]) == 1
+    config = read(f"{WEB}{SECOND}{table}\n")
+    (note,) = (note for note in config.notes if "can never match" in note)
+    assert note.startswith(f"line {config.text.splitlines().index(table.splitlines()[-1]) + 1}: ")
 
 
 def test_valid_conditions_cause_no_warning() -> None:

@@ -17,6 +17,7 @@ from agent.config.toml.reader import Table, read_named
 from agent.config.toml.time_window import parse_hours
 from agent.config.toml.values import Problems
 
+REJECTED_METHODS = ("TRACE", "CONNECT")  # A load balancer rejects these before it evaluates the rules.
 _RESPONSE = re.compile(r"sorry|status [45][0-9]{2}|redirect https?://[!-~]+|pool [!-~]+")
 RequestPath = Annotated[str, Meta(title="a URL path", pattern=r"^/[!-)+-~]*\*?\Z", examples=["/admin/*"])]
 HostName = Annotated[

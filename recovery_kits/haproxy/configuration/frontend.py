@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from agent.config.schema.rules import REJECTED_METHODS
 from agent.config.toml.host_port import HostPort
 from recovery_kits.haproxy.configuration.access_log import access_log_directives
 from recovery_kits.haproxy.configuration.error_pages import error_page_directives
 from recovery_kits.haproxy.configuration.forwarding import forwarding_directives, proxy_protocol_directives
 from recovery_kits.haproxy.configuration.rules import routing_directives
-from recovery_kits.haproxy.configuration.unmatchable import REJECTED_METHODS
 from recovery_kits.haproxy.matching import normalization_directives
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.quoting import quoted
