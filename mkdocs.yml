@@ -70,6 +70,9 @@ nav:
       - Add a health check: docs/how-to/health-checks.md
       - Write a recovery kit: docs/how-to/write-a-kit.md
       - Run an application on several nodes: docs/how-to/pools.md
+      - Connect clients to a load balancer: docs/how-to/balancer-clients.md
+      - Route and prioritize requests: docs/how-to/balancer-rules.md
+      - Discover backends on AWS: docs/how-to/discover-backends.md
       - Run scheduled jobs on the active node: docs/how-to/run-jobs.md
       - Create a mirror: docs/how-to/create-a-mirror.md
       - Convert a filesystem into a mirror: docs/how-to/convert-to-mirror.md

@@ -41,7 +41,8 @@ def frontend_directives(
         if parameters.redirect_to_https:
             yield from _https_redirect(parameters)
         yield from routing_directives(pool, rules_map)
-        yield "http-request disable-l7-retry unless METH_GET"  # METH_GET matches both GET and HEAD.
+        # If a raw line sets `retry-on`, it repeats only GET and HEAD, both of which METH_GET matches.
+        yield "http-request disable-l7-retry unless METH_GET"
     for other in pool.others:
         yield f"use_backend {other.name} if {{ var(txn.pool) -m str {other.name} }}"
     yield f"default_backend {pool.name}"
