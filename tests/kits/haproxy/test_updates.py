@@ -202,7 +202,7 @@ def test_client_hash_is_independent_of_order_of_additions(balancer: Balancer, me
     assert balancer.worker() == worker
     before = assignment()
     asyncio.run(balancer.kit.force_remove())
-    asyncio.run(balancer.kit.restore())
+    balancer.start(members[0].at, members[1].at, balance="client")
     assert assignment() == before
 
 
