@@ -89,12 +89,12 @@ def test_balancer_serves_only_in_service_and_reconfigures_without_errors(
             assert {*visitor.answers[2:]} == {"app-02"}
             await kit(balance="round-robin").control("end-drain", first)
             await run_until(kit(balance="round-robin").attend(), lambda: "app-01" in visitor.answers)
-
-            members[0].shutdown()
-            members[0].server_close()
-            before = len(visitor.answers)
-            await run_until(kit(balance="round-robin").attend(), lambda: len(visitor.answers) > before + 50)
         assert visitor.errors == []
+
+        # No request is in flight now. One that the backend had accepted would fail instead of being repeated.
+        members[0].shutdown()
+        members[0].server_close()
+        assert {await asyncio.to_thread(http_get, at) for _ in range(50)} == {"app-02"}
 
         members[1].shutdown()
         members[1].server_close()
