@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from agent.cli.parser import build_parser
+from agent.cli.parser.introspection import iter_subcommands
 from agent.config.load import load
 from recovery_kits.registry import kits
 from tests.released.answers import answers
@@ -52,6 +54,21 @@ def test_external_interface_of_release_has_no_breaking_changes(
     for name in ("KAGE_CONFIG", "KAGE_SOCKET"):
         monkeypatch.delenv(name, raising=False)
     assert set(breaking_changes(offered(ROOT), recorded(commit, "offered.json"))) <= CORRECTED
+
+
+@released
+def test_abbreviated_options_of_release_keep_their_meaning(commit: str) -> None:
+    parsers = {f"kage {command.name}": command.parser for command in iter_subcommands(build_parser())}
+    parsers["kage"] = build_parser()
+    changed = []
+    for command, words in recorded(commit, "offered.json")["kage"].items():
+        options, parser = [word for word in words if word.startswith("--")], parsers[command]
+        for option, prefix in ((word, word[:end]) for word in options for end in range(3, len(word))):
+            if sum(other.startswith(prefix) for other in options) == 1:
+                meanings = [match[1] for match in parser._get_option_tuples(prefix)]
+                if meanings != [option] or prefix in parser._option_string_actions:
+                    changed.append(f"{command} {prefix} meant {option}, and now fits {meanings}")
+    assert changed == []
 
 
 @released
