@@ -14,6 +14,7 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 
 from agent.config.model import Address
+from agent.config.toml.positions import quoted, show_key
 
 CLUSTER_PORT = 7400  # UDP for heartbeats, and TCP for messages and for `kage join`.
 COMM_PATH = "main"
@@ -76,10 +77,10 @@ def render_config(cluster: NewCluster) -> str:
         "# To change it, edit a copy and run `kage config apply FILE`.",
         "",
         "[cluster]",
-        f"name = {_quote(cluster.name)}",
+        f"name = {quoted(cluster.name)}",
         f'preset = "{preset}"  # A node is declared lost after {detection}.',
         'quorum = "majority"  # A node needs more than half of all votes to run a service.',
-        f"key_file = {_quote(cluster.key_file)}  # Anyone who has this key can act as a node.",
+        f"key_file = {quoted(str(cluster.key_file))}  # Anyone who has this key can act as a node.",
         f"port = {cluster.port}  # The nodes must reach each other on this UDP and TCP port.",
     ]
     if witnesses:
@@ -92,21 +93,21 @@ def render_config(cluster: NewCluster) -> str:
             "# The arbiter casts the deciding vote, which prevents split-brain. `kage aws setup` creates it.",
             "[arbiter]",
             'kind = "dynamodb"',
-            f"table = {_quote(arbiter_table(cluster.name))}",
+            f"table = {quoted(arbiter_table(cluster.name))}",
         ]
     if cluster.watchdog is not None:
         lines += [
             "",
             "# The watchdog resets a host whose agent hangs while it runs a service.",
             "[watchdog]",
-            f"device = {_quote(cluster.watchdog)}",
+            f"device = {quoted(str(cluster.watchdog))}",
         ]
     lines += [
         "",
         "# The nodes and their addresses. A host finds its entry by its host name, or else by its address.",
         f"[comm_path.{COMM_PATH}]",
         "priority = 1",
-        *(f'{_key(name)} = "{address}"' for name, address in {**cluster.nodes, **witnesses}.items()),
+        *(f'{show_key((name,))} = "{address}"' for name, address in {**cluster.nodes, **witnesses}.items()),
     ]
     return "\n".join(lines) + "\n"
 
@@ -124,11 +125,3 @@ def route_parameters(cluster: str, vip: Address) -> dict[str, str]:
     """Return the keys of the `route` resource that `kage protect` writes and `kage aws setup` authorizes."""
     key, value = route_table_tag(cluster)
     return {"kit": "route", "destination": str(ip_interface(vip)), "route_tables_by": f"tag:{key}={value}"}
-
-
-def _quote(value: object) -> str:
-    return json.dumps(str(value), ensure_ascii=False)  # A JSON string is also a TOML basic string.
-
-
-def _key(name: str) -> str:
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _quote(name)

@@ -4,7 +4,8 @@
 invitation is in a file in the agent's runtime directory, so that a repeated `kage init` can show it again.
 The process holds a lock on that file, which is its standard input.
 
-A node whose name `kage init` derived from its address gets the name of its host when that host joins.
+A node whose name `kage init` derived from its address gets the name of its host when that host joins. The
+node is renamed before the files are sent, and gets its former name back if the host declines them.
 
 Invariants:
 - An invitation is valid only while its file exists and is locked, and for at most `VALID_S`.
@@ -23,6 +24,7 @@ import subprocess
 import sys
 import time
 from argparse import Namespace
+from ipaddress import ip_address
 from pathlib import Path
 
 import msgspec
@@ -124,12 +126,9 @@ def _seen_peers(options: Namespace) -> set[str]:
 
 
 def _rename(config: Config, node: str, name: str, options: Namespace) -> str:
-    """Give `node` the host name `name` if that is safe, and return the node's name afterwards."""
-    is_provisional = any(
-        node == other == default_node_name(address) for other, address in config.paths[0].addresses.items()
-    )
+    """Give `node` the name `name` if that is safe, and return the node's name afterwards."""
     is_in_use = config.resources or config.pools or _joined_addresses(options) or _seen_peers(options)
-    if not is_provisional or is_in_use or not is_usable_host_name(name) or name in config.cluster.nodes:
+    if is_in_use or not is_usable_host_name(name) or name in config.cluster.nodes:
         return node
     text = re.sub(rf"(?<![\w./-]){re.escape(node)}(?![\w./-])", name, config.text)
     try:
@@ -155,8 +154,12 @@ def _invite(invitation: Invitation, node: str, address: str, options: Namespace)
     """Try once to give the files to the host at `address`, and return a description of the result."""
     try:
         name = request_host_name(invitation, address)
-        node = _rename(load_file(options.config, options.socket), node, name, options)
-        response = send_bundle(invitation, address, node, options)
+        is_provisional = node == default_node_name(ip_address(address))
+        config = load_file(options.config, options.socket)
+        name = _rename(config, node, name, options) if is_provisional else node
+        response = send_bundle(invitation, address, name, options)
+        if not response.accepted and name != node:
+            _rename(load_file(options.config, options.socket), name, node, options)
     except OSError as error:
         return describe_error(error, invitation.port)
     except (ConfigError, KeyFileError, StepError) as error:

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agent.api.reports import AnswerReport
 from agent.aws.metadata import ENDPOINT_VARIABLE
 from agent.cli.guided import init_discovery, inviter
 from agent.cli.guided.conventions import NewCluster, default_node_name, recorded_vip, render_config
@@ -205,6 +206,30 @@ def test_node_gets_its_host_name_only_while_the_cluster_is_unused(
     with lock_directories([host.state] if obstacle == "agent" else []):
         assert inviter._rename(load(host.file, kits()), PROVISIONAL, name, options) == expected
     assert load(host.file, kits()).cluster.nodes == ("db-01", expected)
+
+
+@pytest.mark.parametrize(
+    ("peer", "is_accepted", "sent", "final"),
+    [
+        (PROVISIONAL, True, "db-02", "db-02"),
+        (PROVISIONAL, False, "db-02", PROVISIONAL),
+        ("chosen", True, "chosen", "chosen"),
+    ],
+)
+def test_node_keeps_its_host_name_only_if_it_joins_and_was_given_no_name(
+    host: Host, monkeypatch: pytest.MonkeyPatch, peer: str, sent: str, final: str, *, is_accepted: bool
+) -> None:
+    def send_bundle(_invitation: Invitation, _address: str, node: str, _options: Namespace) -> AnswerReport:
+        assert (node, load(host.file, kits()).cluster.nodes[1]) == (sent, sent)
+        return AnswerReport(accepted=is_accepted, text="response")
+
+    assert host.init("shop", "--peer", f"{peer}={PEER}", "--yes") == 0
+    text = host.file.read_text()
+    monkeypatch.setattr(inviter, "request_host_name", lambda *_: "db-02")
+    monkeypatch.setattr(inviter, "send_bundle", send_bundle)
+    paths = {"config": host.file, "socket": host.run / "agent.sock", "state_dir": host.state}
+    assert inviter._invite(Invitation(7400), peer, PEER, Namespace(**paths, uses_systemd=False)) == "response"
+    assert host.file.read_text() == text.replace(peer, final)
 
 
 def test_expired_invitation_is_not_offered(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
