@@ -5,6 +5,7 @@
 - An ENI that was created with an instance or a NAT gateway is deleted with it, unless `DeleteOnTermination`
   is false.
 - Any other ENI becomes available when its instance terminates.
+- Instances can be found by their instance profile.
 
 The patches apply to the whole process and were written against moto 5.2.
 """
@@ -14,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from moto.ec2 import utils
 from moto.ec2.models.elastic_network_interfaces import NetworkInterface
 from moto.ec2.models.instances import Instance
 from moto.ec2.models.nat_gateways import NatGatewayBackend
@@ -21,19 +23,21 @@ from moto.ec2.responses.instances import InstanceResponse
 
 from tests.aws_server.launch_templates import template_interfaces
 
+_FILTERS = {"iam-instance-profile.arn": "iam_instance_profile.Arn"}
 _moto_delete_nat = NatGatewayBackend.delete_nat_gateway
 _moto_parameter = InstanceResponse._get_param
 _moto_prepare = Instance.prep_nics
 _moto_terminate = Instance.terminate
 
 
-def patches() -> Iterator[tuple[type, str, object]]:
-    """Yield the class, the attribute name and the replacement for each moto patch."""
+def patches() -> Iterator[tuple[object, str, object]]:
+    """Yield the owner, the attribute name and the replacement for each moto patch."""
     yield Instance, "security_groups", property(_groups, _set_groups)
     yield Instance, "source_dest_check", property(_source_dest_check, _set_source_dest_check)
     yield Instance, "prep_nics", _prepare_nics
     yield Instance, "terminate", _terminate
     yield InstanceResponse, "_get_param", _parameter
+    yield utils, "filter_dict_attribute_mapping", utils.filter_dict_attribute_mapping | _FILTERS
     yield NatGatewayBackend, "delete_nat_gateway", _delete_nat
     yield NetworkInterface, "group_set", property(lambda eni: eni._group_set)
 

@@ -296,3 +296,24 @@ def test_table_with_other_key_is_refused(account: NewAccount) -> None:
         KeySchema=[{"AttributeName": "id", "KeyType": "HASH"}],
     )
     account.assert_refused(*NODES, words=("cannot be an arbiter",))
+
+
+def test_aws_region_takes_precedence_as_in_the_aws_cli(
+    account: NewAccount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
+    monkeypatch.setenv("AWS_REGION", REGION)
+    assert account.set_up(*NODES, "--dry-run") == 0, account.err
+    assert f"({REGION}, account" in account.out
+
+
+def test_role_that_another_instance_shares_is_a_warning(account: NewAccount) -> None:
+    launch = {"ImageId": "ami-03cf127a", "MinCount": 1, "MaxCount": 1}
+    launched = account.call("ec2", "run_instances", **launch, SubnetId=account.world.subnets["app-a"])
+    other = launched["Instances"][0]["InstanceId"]
+    assert account.set_up(*NODES, "--dry-run") == 0, account.err
+    assert "share their IAM role" not in account.err
+    profile = {"Name": f"{ROLE}-profile"}
+    account.call("ec2", "associate_iam_instance_profile", InstanceId=other, IamInstanceProfile=profile)
+    assert account.set_up(*NODES, "--dry-run") == 0, account.err
+    assert f"share their IAM role with other instances ({other})" in account.err

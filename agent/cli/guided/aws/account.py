@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -54,6 +55,8 @@ class Account:
         self._profile, self._clients = profile, dict[str, Any]()
         with _reporting_errors("sts", "LoadConfiguration"):
             self._session = botocore.session.Session(profile=profile)
+            # Unlike the AWS CLI, botocore ignores AWS_REGION.
+            region = region or os.environ.get("AWS_REGION")
             self.region: str = region or self._session.get_config_variable("region")
         if not self.region:
             raise StepError(

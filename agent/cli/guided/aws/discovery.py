@@ -25,6 +25,7 @@ class Host:
     instance: str
     zone: str
     role: str | None  # The name of the IAM role. It is None for a witness, which does not call AWS.
+    profile: str  # The ARN of the instance profile, or "".
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +39,7 @@ class Site:
     witnesses: tuple[Host, ...]
     groups: Mapping[str, SecurityGroup]
     tables: Mapping[str, VpcRouteTable]
+    role_sharers: tuple[str, ...]  # The other instances that have a node's instance profile.
 
 
 def discover(
@@ -67,7 +69,16 @@ def discover(
         witnesses=tuple(hosts[address] for address in witnesses),
         groups=parse_groups(account.call("ec2", "DescribeSecurityGroups", GroupIds=group_ids)),
         tables=parse_tables(account.call("ec2", "DescribeRouteTables", Filters=[_filter("vpc-id", [vpc])])),
+        role_sharers=_find_role_sharers(account, [hosts[address] for address in nodes]),
     )
+
+
+def _find_role_sharers(account: Account, nodes: Sequence[Host]) -> tuple[str, ...]:
+    """Return the IDs of the region's other instances that have the instance profile of a node."""
+    filters = [_filter("iam-instance-profile.arn", sorted({node.profile for node in nodes}))]
+    reservations = account.call("ec2", "DescribeInstances", Filters=filters)["Reservations"]
+    instances = {item["InstanceId"] for reservation in reservations for item in reservation["Instances"]}
+    return tuple(sorted(instances - {node.instance for node in nodes}))
 
 
 def _find_interfaces(
@@ -121,6 +132,7 @@ def _describe_hosts(
             instance=instance,
             zone=items[instance]["Placement"]["AvailabilityZone"],
             role=_find_role(account, address, items[instance]) if address in nodes else None,
+            profile=items[instance].get("IamInstanceProfile", {}).get("Arn", ""),
         )
         for instance, address in addresses.items()
     }

@@ -107,6 +107,13 @@ def _warnings(site: Site, vip: Address | None) -> Iterator[tuple[str, str]]:
             f"all nodes are in {site.nodes[0].zone}, so an outage of that zone stops the service",
             "launch one of the nodes in another availability zone",
         )
+    if site.role_sharers:
+        count = len(site.role_sharers)
+        others = site.role_sharers[0] + (f" and {count - 1} more" if count > 1 else "")
+        yield (
+            f"the nodes share their IAM role with other instances ({others}), which could vote and route too",
+            "give the nodes a role of their own first; see docs/tutorials/aws.md",
+        )
     if vip and (routes := network.shadowed_routes(site, vip)):
         yield (
             f"the virtual IP {vip} is inside a network that the VPC routes elsewhere: {', '.join(routes)}",
