@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import shutil
+import signal
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
@@ -110,6 +111,42 @@ def test_move_that_is_killed_at_any_step_is_completed_by_the_next_run(
         if not was_killed:
             break
     assert calls > 4
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP, signal.SIGTERM])
+def test_repeated_signals_at_any_step_leave_the_database_online(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: signal.Signals
+) -> None:
+    def run(*argv: str) -> str:
+        if next(calls) >= first_signal:
+            signal.raise_signal(number)
+        return database._run(*argv)
+
+    handler, outcomes = signal.getsignal(number), set[tuple[bool, bool]]()
+    for first_signal in range(8):
+        database, calls = Database(tmp_path / str(first_signal), monkeypatch), count()
+        monkeypatch.setattr(host, "run", run)
+        with suppress(KeyboardInterrupt):
+            database.run_move()
+        outcomes.add((database.is_up, database.is_active))
+    assert outcomes <= {(True, False), (False, True)}
+    assert (False, True) in outcomes
+    assert signal.getsignal(number) is handler
+
+
+def test_private_file_is_never_readable_by_others_while_it_is_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def copy_and_record(old: Path, new: Path, **_: bool) -> None:
+        copy_file(old, new)
+        modes.append(new.stat().st_mode & 0o777)
+
+    source, modes, copy_file = tmp_path / "source", list[int](), shutil.copyfile
+    source.mkdir()
+    (source / "ibdata1").touch(0o660)
+    monkeypatch.setattr(shutil, "copyfile", copy_and_record)
+    TreeCopy(source, tmp_path / "target", lambda _: None).copy_live()
+    assert modes == [0o600]
 
 
 def test_rejected_change_puts_the_original_back_in_service(

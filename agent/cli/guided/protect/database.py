@@ -2,6 +2,7 @@
 
 Invariants:
 - A database is never protected without a mirror, because a failover would start the standby's own data.
+- A server that the cluster already runs is never stopped or moved.
 - Whatever can be checked is checked before the server is stopped.
 """
 
@@ -88,6 +89,12 @@ def plan_standby(cluster: Cluster, engine: Engine) -> list[Step]:
         raise StepError(
             f"the database of {name} is being moved from {cluster.me}", "use --standby on the other nodes"
         )
+    units = engines.find_units(engine, cluster.options.service)
+    for unit in filter(host.is_running, units):
+        manager = _managing_hierarchy(cluster, engine, unit)
+        if manager and (view := cluster.view(manager)) and view.owner == cluster.me:
+            hint = "use --standby on the other nodes"
+            raise StepError(f"{cluster.me} is the active node of {manager}, which runs {unit}", hint)
 
     def retire(unit: str) -> None:
         engines.disable(unit)
@@ -104,7 +111,7 @@ def plan_standby(cluster: Cluster, engine: Engine) -> list[Step]:
                 "kept, but the cluster does not use them."
             ),
         )
-        for unit in engines.find_units(engine, cluster.options.service)
+        for unit in units
     ]
     return [*stops, *storage.plan_host(name)]
 
@@ -115,10 +122,22 @@ def _hierarchy_name(cluster: Cluster, engine: Engine) -> str:
     return str(cluster.options.hierarchy or next(existing, engine.kit))
 
 
+def _managing_hierarchy(cluster: Cluster, engine: Engine, unit: str) -> str | None:
+    """Return the hierarchy that manages the server of a running unit, by its unit or its data directory."""
+    properties = host.show_unit(unit)
+    units = {unit, properties["Id"], *properties["PartOf"].split()}
+    data = Path(f"/proc/{properties['MainPID']}/cwd").resolve()
+    for name, _, resource in cluster.resources("systemd", engine.kit):
+        if resource.get("unit") in units or ("data" in resource and Path(resource["data"]).resolve() == data):
+            return name
+    return None
+
+
 def _plan_remainder(cluster: Cluster, engine: Engine, name: str, tag: str) -> Plan:
     """Return the steps that may remain once the cluster manages the database."""
     server = load_record(_record_path(cluster, name))
-    if (other := engines.find_server(engine, cluster.options.service)) is not None:
+    other = engines.find_server(engine, cluster.options.service)
+    if other is not None and _managing_hierarchy(cluster, engine, other.unit) != name:
         raise StepError(
             f"{name} already has a database, and {other.unit} runs another one on {cluster.me}",
             "to protect that one too, add --hierarchy with a new name; to stop it, use --standby",
@@ -146,6 +165,11 @@ def _find_move(cluster: Cluster, engine: Engine, name: str) -> Move:
         raise StepError(
             f"systemd runs no {engine.title} server on {cluster.me}",
             "start the server, or run this command on the node where it runs",
+        )
+    if running is not None and (manager := _managing_hierarchy(cluster, engine, running.unit)):
+        raise StepError(
+            f"the hierarchy {manager} already manages {running.unit}, and would restart it during the move",
+            "delete that resource from the configuration, start the unit, and run the same command again",
         )
     keys = {**server.resource_keys(Path(server.data)), "config": server.config}
     _require_movable(cluster, keys, is_running=running is not None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+from collections.abc import Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatch
 from pathlib import Path
@@ -168,14 +169,12 @@ def _inspect(engine: Engine, unit: str, pid: int) -> Server:
             f"{unit} does not run {engine.title} in {data}",
             "" if engine.kit == "postgresql" else f"try: kage protect {actual} --mirror DISK",
         )
+    config: str | None
     if engine.kit == "postgresql":
-        config: str | None = str(_postgresql_config(unit, data))
-    elif unknown := [option for option in argv[1:] if not option.startswith(_KNOWN_OPTIONS)]:
-        raise StepError(
-            f"{unit} starts the server with {unknown[0]}, which the cluster would not use",
-            "move that setting to the server's option file on every node, and restart the server",
-        )
+        config = str(_postgresql_config(unit, data))
+        _require_known_options(unit, unknown_postgresql_options(argv[1:], Path(config), data))
     else:
+        _require_known_options(unit, [option for option in argv[1:] if not option.startswith(_KNOWN_OPTIONS)])
         config = next((item.partition("=")[2] for item in argv if item.startswith("--defaults-file=")), None)
     listeners = tcp_listeners(Process(pid, tuple(argv)))
     return Server(
@@ -186,6 +185,27 @@ def _inspect(engine: Engine, unit: str, pid: int) -> Server:
         port=min((port for _, port in listeners), default=engine.port),
         listens_everywhere=any(address.is_unspecified for address, _ in listeners),
     )
+
+
+def unknown_postgresql_options(arguments: Sequence[str], config: Path, data: Path) -> list[str]:
+    """Return the settings on a PostgreSQL server's command line that a move would lose."""
+    unknown, words = list[str](), iter(arguments)
+    for word in words:
+        flag, value = (word, next(words, "")) if word in {"-c", "-D", "-p"} else (word[:2], word[2:])
+        name, _, setting = value.partition("=")
+        name = name.replace("-", "_") if flag in {"-c", "--"} else ""
+        is_moved = name == "config_file" and (data / setting).resolve() == config.resolve()
+        if not (flag in {"-D", "-p"} or name in {"data_directory", "port"} or is_moved):
+            unknown.append(f"-c {value}" if flag == "-c" else word)
+    return unknown
+
+
+def _require_known_options(unit: str, unknown: Sequence[str]) -> None:
+    if unknown:
+        raise StepError(
+            f"{unit} starts the server with {unknown[0]}, which the cluster would not use",
+            "move that setting to the server's configuration file on every node, and restart the server",
+        )
 
 
 def _postgresql_config(unit: str, data: Path) -> Path:

@@ -11,7 +11,16 @@ from recovery_kits.sdk.results import last_lines
 
 TIMEOUT_S = 3_600.0  # A large database can take this long to shut down, or to be flushed to disk.
 ENABLED = frozenset({"enabled", "enabled-runtime"})
-_PROPERTIES = ("Id", "LoadState", "ActiveState", "UnitFileState", "FragmentPath", "MainPID", "TriggeredBy")
+_PROPERTIES = (
+    "Id",
+    "LoadState",
+    "ActiveState",
+    "UnitFileState",
+    "FragmentPath",
+    "MainPID",
+    "TriggeredBy",
+    "PartOf",
+)
 
 
 def run(program: str, *arguments: str) -> str:

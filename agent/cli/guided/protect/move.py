@@ -10,6 +10,7 @@ Invariants:
 - The copy gets its final name only while the original is retired, so at most one of the two can be started.
 - A directory with the final name is never overwritten or deleted.
 - The original is reinstated only if the cluster cannot have started the copy.
+- Only SIGKILL can interrupt the restart of the original, or the hand-over that begins with its retirement.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from agent.system.atomic_file import replace_file
 from recovery_kits.databases.server import DatabaseServer
 
 RETIRED_SUFFIX = ".moved"
+_SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)
 
 
 def load_record(path: Path) -> Server | None:
@@ -143,8 +145,10 @@ class Move:
             _flush(self.staging)
             if self.staging.stat().st_dev != device:
                 raise StepError(f"{self.target.parent} was unmounted while the data was being copied")
+            _ignore_signals()
             self._retire()
         finally:
+            _ignore_signals()
             if not self.is_committed:
                 host.systemctl("start", "--", unit)
         return stopped_at_s
@@ -181,16 +185,26 @@ class Move:
 @contextmanager
 def _interrupt_on_signals() -> Iterator[None]:
     """Treat a lost terminal and SIGTERM like Ctrl-C, so that a stopped original is started again."""
-    numbers = (signal.SIGHUP, signal.SIGTERM)
-    handlers = {number: signal.getsignal(number) for number in numbers}
+
+    def interrupt(*_: object) -> None:
+        _ignore_signals()  # A lost terminal sends SIGHUP more than once.
+        raise KeyboardInterrupt
+
+    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
     for number, handler in handlers.items():
         if handler is not signal.SIG_IGN:  # The operator may have used nohup.
-            signal.signal(number, signal.default_int_handler)
+            signal.signal(number, interrupt)
     try:
         yield
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
+
+
+def _ignore_signals() -> None:
+    """Ignore interrupts, also in child processes, until the end of `_interrupt_on_signals`."""
+    for number in _SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
 
 
 def _flush(path: Path) -> None:

@@ -109,6 +109,8 @@ class TreeCopy:
         if stat.S_ISDIR(entry.mode):
             target.mkdir(mode=0o700, exist_ok=True)
         else:
+            if stat.S_ISREG(entry.mode):
+                target.touch(0o600)  # Other users may be able to enter the directory.
             shutil.copyfile(self._source / name, target, follow_symlinks=False)
         os.chown(target, entry.uid, entry.gid, follow_symlinks=False)
         shutil.copystat(self._source / name, target, follow_symlinks=False)

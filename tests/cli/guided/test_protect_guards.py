@@ -1,0 +1,76 @@
+"""Tests that `kage protect` leaves a database alone if the cluster runs it or a move would change it."""
+
+from __future__ import annotations
+
+import os
+from argparse import Namespace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from agent.cli.guided.protect import database, engines, host, storage
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.steps import StepError
+
+UNIT, ENGINE = "postgresql@15-main.service", engines.ENGINES["postgresql"]
+AS_UNIT = f'{{ kit = "systemd", unit = "{UNIT}" }}'
+AS_WRAPPER = '{ kit = "systemd", unit = "postgresql.service" }'
+AS_DATABASE = '{ kit = "postgresql", data = "/proc/self/cwd" }'
+AS_OTHER_DATABASE = '{ kit = "postgresql", data = "/mnt/db/data" }'
+
+
+class FakeCluster(Cluster):
+    """The node db-01 of a cluster whose hierarchy `db` has one resource and runs on `owner`."""
+
+    def __init__(self, folder: Path, resource: str, owner: str = "db-01") -> None:
+        self.options = Namespace(service=UNIT, hierarchy=None, state_dir=folder)
+        self.me, self.owner = "db-01", owner
+        self.text = f'[hierarchy.db]\nnodes = ["db-01", "db-02"]\nresource.server = {resource}\n'
+
+    def view(self, name: str) -> Any:
+        return SimpleNamespace(owner=self.owner)
+
+
+@pytest.fixture(autouse=True)
+def running_unit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make this process the running server of `UNIT`, whose data directory is the working directory."""
+    output = f"Id={UNIT}\nActiveState=active\nMainPID={os.getpid()}\nPartOf=postgresql.service\n"
+    server = engines.Server(kit=ENGINE.kit, unit=UNIT, data=".", config=None, port=1, listens_everywhere=True)
+    monkeypatch.setattr(host, "run", lambda *_: output)
+    monkeypatch.setattr(engines, "find_server", lambda *_: server)
+    monkeypatch.setattr(engines, "starts_at_boot", lambda _: False)
+    monkeypatch.setattr(storage, "plan_host", lambda _: [])
+
+
+@pytest.mark.parametrize("resource", [AS_UNIT, AS_WRAPPER, AS_DATABASE])
+def test_server_that_the_cluster_runs_is_neither_stopped_nor_moved(tmp_path: Path, resource: str) -> None:
+    cluster = FakeCluster(tmp_path, resource)
+    with pytest.raises(StepError, match="db-01 is the active node of db"):
+        database.plan_standby(cluster, ENGINE)
+    with pytest.raises(StepError, match="the hierarchy db already manages"):
+        database._find_move(cluster, ENGINE, "new")
+
+
+@pytest.mark.parametrize(("resource", "owner"), [(AS_UNIT, "db-02"), (AS_OTHER_DATABASE, "db-01")])
+def test_standby_stops_a_server_that_the_cluster_does_not_run(
+    tmp_path: Path, resource: str, owner: str
+) -> None:
+    (step,) = database.plan_standby(FakeCluster(tmp_path, resource, owner), ENGINE)
+    assert (step.summary.startswith(f"{UNIT} stopped"), step.done) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "unknown"),
+    [
+        ("-D /data -c config_file=/conf/postgresql.conf", []),
+        ("-D/data -p 5433 --port=5433 --config-file=/conf/postgresql.conf", []),
+        ("-D /data -c archive_mode=on", ["-c archive_mode=on"]),
+        ("--max-connections=500 -i", ["--max-connections=500", "-i"]),
+        ("-c config_file=/other.conf", ["-c config_file=/other.conf"]),
+    ],
+)
+def test_postgresql_settings_on_the_command_line_are_found(arguments: str, unknown: list[str]) -> None:
+    config, data = Path("/conf/postgresql.conf"), Path("/data")
+    assert engines.unknown_postgresql_options(arguments.split(), config, data) == unknown
