@@ -172,7 +172,7 @@ def _format_instructions(cluster: Cluster, owner: str, standby: str, link: str |
         f"  {kage} timeline",
         f"  curl {_url(cluster)}",
         f"  echo off > {switch}    # Cuts the power of {owner}; `echo on` restores it.",
-        f"  {kage} in-service {HIERARCHY} --node {third}    # Moves the service.",
+        f"  {kage} switchover {HIERARCHY} --node {third}    # Moves the service.",
         "\nThe status warns that no watchdog is configured. The demo never uses one.",
     ]
     if link:
