@@ -39,6 +39,7 @@ class CborMiddleware:
         body = urlencode(request["body"]).encode()
         query_environ = {
             "PATH_INFO": "/",
+            "HTTP_SMITHY_PROTOCOL": "",  # moto 5.2.7 would otherwise parse the translated body as CBOR.
             "CONTENT_TYPE": "application/x-www-form-urlencoded",
             "CONTENT_LENGTH": str(len(body)),
             "wsgi.input": io.BytesIO(body),
