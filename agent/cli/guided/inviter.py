@@ -150,16 +150,19 @@ def _rename(config: Config, node: str, name: str, options: Namespace) -> str:
     return name
 
 
-def _invite(invitation: Invitation, node: str, address: str, options: Namespace) -> str:
-    """Try once to give the files to the host at `address`, and return a description of the result."""
+def _invite(invitation: Invitation, node: str, address: str, first_name: str, options: Namespace) -> str:
+    """Try once to give the files to the host at `address`, and return a description of the result.
+
+    `first_name` is the name that `node` had before any attempt, because a failed attempt may have renamed it.
+    """
     try:
         name = request_host_name(invitation, address)
-        is_provisional = node == default_node_name(ip_address(address))
+        is_provisional = first_name == default_node_name(ip_address(address))
         config = load_file(options.config, options.socket)
         name = _rename(config, node, name, options) if is_provisional else node
         response = send_bundle(invitation, address, name, options)
-        if not response.accepted and name != node:
-            _rename(load_file(options.config, options.socket), name, node, options)
+        if not response.accepted and is_provisional:
+            _rename(load_file(options.config, options.socket), name, first_name, options)
     except OSError as error:
         return describe_error(error, invitation.port)
     except (ConfigError, KeyFileError, StepError) as error:
@@ -179,6 +182,7 @@ def _serve(offer: Offer) -> None:
         uses_systemd=offer.uses_systemd,
     )
     invitation, results = Invitation.parse(offer.invitation), dict[str, str]()
+    first_names = dict[str, str]()
     deadline = time.monotonic() + offer.expires_time - time.time()
     while time.monotonic() < deadline and _has_offer_file():
         try:
@@ -189,7 +193,7 @@ def _serve(offer: Offer) -> None:
         if not missing:
             return
         for node, address in missing.items():
-            result = _invite(invitation, node, address, options)
+            result = _invite(invitation, node, address, first_names.setdefault(address, node), options)
             if results.get(address) != result:
                 results[address] = result
                 _log.info("%s: %s", address, result)
