@@ -8,8 +8,6 @@ Invariants:
 from __future__ import annotations
 
 import shlex
-import shutil
-import subprocess
 import sys
 from argparse import Namespace
 from functools import partial
@@ -17,12 +15,12 @@ from importlib import metadata
 from pathlib import Path
 
 import agent
+from agent.cli.guided import host
 from agent.cli.guided.conventions import WATCHDOG_DEVICE
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.parser import CONFIG, SOCKET, STATE_DIR
 from agent.config.model import Config
 from agent.system.atomic_file import replace_file
-from agent.system.programs import find_program
 
 AGENT_UNIT, SOFTDOG_UNIT = "kagemusha.service", "kagemusha-softdog.service"
 SYSTEMD_MARKER = Path("/run/systemd/system")  # See sd_booted(3).
@@ -33,7 +31,6 @@ PROVIDED_UNIT_DIRS = (
 )
 LOCAL_LIB = Path("/usr/local/lib")
 SOFTDOG_MODULE = Path("/sys/module/softdog")
-SYSTEMCTL_TIMEOUT_S = 120  # Longer than systemd's default start timeout.
 _UNIT_SUFFIXES = {".service", ".slice", ".target", ".timer"}
 _HELPER = "metadata-users"
 
@@ -106,24 +103,12 @@ def render_units(command: list[str]) -> dict[Path, str]:
 
 
 def systemctl(*arguments: str) -> None:
-    """Run `systemctl`. Raise StepError if it fails."""
-    argv = [shutil.which("systemctl") or find_program("systemctl") or "systemctl", *arguments]
+    """Run `systemctl` for Kagemusha's own units. Raise StepError if that fails."""
     try:
-        result = subprocess.run(
-            argv,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=SYSTEMCTL_TIMEOUT_S,
-            check=False,
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise StepError(f"cannot run systemctl: {error}") from error
-    if result.returncode != 0:
-        raise StepError(
-            f"`systemctl {shlex.join(arguments)}` failed: {result.stderr.strip()}",
-            "`journalctl --unit 'kagemusha*'` shows the cause. Fix it, and run the same command again",
-        )
+        host.systemctl(*arguments)
+    except StepError as error:
+        hint = "`journalctl --unit 'kagemusha*'` shows the cause. Fix it, and run the same command again"
+        raise StepError(error.text, hint) from error
 
 
 def _is_running(unit: str) -> bool:

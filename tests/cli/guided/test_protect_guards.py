@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from agent.cli.guided.protect import database, engines, host, storage
+from agent.cli.guided import host
+from agent.cli.guided.protect import database, engines, storage
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
 
@@ -64,7 +65,7 @@ def test_standby_stops_a_server_that_the_cluster_does_not_run(
 @pytest.mark.parametrize(
     ("arguments", "unknown"),
     [
-        ("-D /data -c config_file=/conf/postgresql.conf", []),
+        ("-D /data -c config_file=/conf/postgresql.conf -c external_pid_file=/run/main.pid", []),
         ("-D/data -p 5433 --port=5433 --config-file=/conf/postgresql.conf", []),
         ("-D /data -c archive_mode=on", ["-c archive_mode=on"]),
         ("--max-connections=500 -i", ["--max-connections=500", "-i"]),

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.protect import host, tree_copy
+from agent.cli.guided import host
+from agent.cli.guided.protect import tree_copy
 from agent.cli.guided.protect.cluster import RejectedError
 from agent.cli.guided.protect.engines import Server, move_postgresql_config
 from agent.cli.guided.protect.move import Move, load_record

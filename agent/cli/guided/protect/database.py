@@ -15,7 +15,8 @@ from functools import partial
 from pathlib import Path
 
 from agent.cli import exits
-from agent.cli.guided.protect import engines, host, storage, tables
+from agent.cli.guided import host
+from agent.cli.guided.protect import engines, storage, tables
 from agent.cli.guided.protect.address import plan_address
 from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.protect.engines import Engine, Server

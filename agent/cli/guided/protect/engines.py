@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from agent.cli import exits
-from agent.cli.guided.protect import host
+from agent.cli.guided import host
 from agent.cli.guided.steps import StepError
 from agent.system.atomic_file import replace_file
 from recovery_kits.databases.kit import MissingPrerequisiteError
@@ -28,6 +28,8 @@ _DEBIAN_FILES = ("start.conf", "pg_ctl.conf", "environment")  # Only Debian's to
 _AUTO_START = re.compile(r"^[ \t]*auto\b", re.MULTILINE)
 # The options of a MariaDB or MySQL server that the kit passes on, or that it does not need.
 _KNOWN_OPTIONS = ("--defaults-file=", "--basedir=", "--datadir=", "--pid-file=", "--user=", "--daemonize")
+# The same for PostgreSQL. Debian's pg_ctlcluster adds the last two if the configuration lacks them.
+_KNOWN_SETTINGS = ("data_directory", "port", "external_pid_file", "unix_socket_directories")
 
 
 @dataclass(frozen=True)
@@ -195,7 +197,7 @@ def unknown_postgresql_options(arguments: Sequence[str], config: Path, data: Pat
         name, _, setting = value.partition("=")
         name = name.replace("-", "_") if flag in {"-c", "--"} else ""
         is_moved = name == "config_file" and (data / setting).resolve() == config.resolve()
-        if not (flag in {"-D", "-p"} or name in {"data_directory", "port"} or is_moved):
+        if not (flag in {"-D", "-p"} or name in _KNOWN_SETTINGS or is_moved):
             unknown.append(f"-c {value}" if flag == "-c" else word)
     return unknown
 

@@ -26,7 +26,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.cli.guided.protect import host
+from agent.cli.guided import host
 from agent.cli.guided.protect.cluster import RejectedError
 from agent.cli.guided.protect.engines import ENGINES, Server
 from agent.cli.guided.protect.tree_copy import TreeCopy

@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from functools import partial
 
 from agent.cli import exits
-from agent.cli.guided.protect import host, tables
+from agent.cli.guided import host
+from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.address import plan_address
 from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.engines import ENGINES

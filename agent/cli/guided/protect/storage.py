@@ -21,7 +21,8 @@ from pathlib import Path
 from agent.api.reports.mirrors import DiskDetails
 from agent.cli import exits
 from agent.cli.common.polling import in_service_on
-from agent.cli.guided.protect import host, tables
+from agent.cli.guided import host
+from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.operate import mirror_destructive
