@@ -150,7 +150,7 @@ def _rename(config: Config, node: str, name: str, options: Namespace) -> str:
     return name
 
 
-def _invite(invitation: Invitation, node: str, address: str, first_name: str, options: Namespace) -> str:
+def _invite(invitation: Invitation, node: str, address: str, options: Namespace, *, first_name: str) -> str:
     """Try once to give the files to the host at `address`, and return a description of the result.
 
     `first_name` is the name that `node` had before any attempt, because a failed attempt may have renamed it.
@@ -193,7 +193,9 @@ def _serve(offer: Offer) -> None:
         if not missing:
             return
         for node, address in missing.items():
-            result = _invite(invitation, node, address, first_names.setdefault(address, node), options)
+            result = _invite(
+                invitation, node, address, options, first_name=first_names.setdefault(address, node)
+            )
             if results.get(address) != result:
                 results[address] = result
                 _log.info("%s: %s", address, result)

@@ -229,7 +229,7 @@ def test_node_keeps_its_host_name_only_if_it_joins_and_was_given_no_name(
     monkeypatch.setattr(inviter, "send_bundle", send_bundle)
     paths = {"config": host.file, "socket": host.run / "agent.sock", "state_dir": host.state}
     options = Namespace(**paths, uses_systemd=False)
-    assert inviter._invite(Invitation(7400), peer, PEER, peer, options) == "response"
+    assert inviter._invite(Invitation(7400), peer, PEER, options, first_name=peer) == "response"
     assert host.file.read_text() == text.replace(peer, final)
 
 

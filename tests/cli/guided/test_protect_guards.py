@@ -67,6 +67,7 @@ def test_standby_stops_a_server_that_the_cluster_does_not_run(
     [
         ("-D /data -c config_file=/conf/postgresql.conf -c external_pid_file=/run/main.pid", []),
         ("-D/data -p 5433 --port=5433 --config-file=/conf/postgresql.conf", []),
+        ("-c hba_file=/conf/pg_hba.conf -c ident_file=/other", ["-c ident_file=/other"]),
         ("-D /data -c archive_mode=on", ["-c archive_mode=on"]),
         ("--max-connections=500 -i", ["--max-connections=500", "-i"]),
         ("-c config_file=/other.conf", ["-c config_file=/other.conf"]),

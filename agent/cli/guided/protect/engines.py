@@ -192,11 +192,12 @@ def _inspect(engine: Engine, unit: str, pid: int) -> Server:
 def unknown_postgresql_options(arguments: Sequence[str], config: Path, data: Path) -> list[str]:
     """Return the settings on a PostgreSQL server's command line that a move would lose."""
     unknown, words = list[str](), iter(arguments)
+    files = {"config_file": config.name, "hba_file": "pg_hba.conf", "ident_file": "pg_ident.conf"}
     for word in words:
         flag, value = (word, next(words, "")) if word in {"-c", "-D", "-p"} else (word[:2], word[2:])
         name, _, setting = value.partition("=")
         name = name.replace("-", "_") if flag in {"-c", "--"} else ""
-        is_moved = name == "config_file" and (data / setting).resolve() == config.resolve()
+        is_moved = name in files and (data / setting).resolve() == config.with_name(files[name]).resolve()
         if not (flag in {"-D", "-p"} or name in _KNOWN_SETTINGS or is_moved):
             unknown.append(f"-c {value}" if flag == "-c" else word)
     return unknown
