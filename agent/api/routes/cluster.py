@@ -31,6 +31,7 @@ from agent.api.reports import (
     StatusReport,
     TimelineReport,
 )
+from agent.api.reports.topology import TopologyReport
 from agent.api.routes.backend import Backend
 from agent.api.routes.balancers import query_pools
 from agent.api.routes.core_commands import answer_report
@@ -154,6 +155,12 @@ class ClusterEndpoints:
                 "Check whether the standbys are ready to take over",
                 list[ReadyView],
             ),
+            get(
+                "/v1/topology",
+                with_timeout(self.topology),
+                "Get the zones, comm paths and routes",
+                TopologyReport,
+            ),
             get("/v1/console", self.console, "Get the web console's sign-in settings", ConsoleReport),
             Operation("/v1/metrics", with_timeout(self.metrics), "Get Prometheus metrics", "text/plain"),
             get(
@@ -222,6 +229,9 @@ class ClusterEndpoints:
 
     async def ready(self, _request: Request) -> Response:
         return to_json(await self._reports.ready())
+
+    async def topology(self, _request: Request) -> Response:
+        return to_json(await self._reports.topology())
 
     async def console(self, _request: Request) -> Response:
         signed_out = list(await self._backend.services.sign_outs.revoked())

@@ -16,7 +16,6 @@ from agent.api.routes.openapi import Guard, Operation
 from agent.api.routes.plan import PlanEndpoints
 from agent.api.routes.quorum import QuorumEndpoints
 from agent.api.routes.tasks import TaskEndpoints
-from agent.api.routes.topology import topology_operation
 
 
 def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]:
@@ -38,7 +37,6 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         ),
         *PlanEndpoints(reports, services.drills).operations(with_timeout, guard, api.with_check_timeout),
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
-        topology_operation(reports, with_timeout),
         *BalancerEndpoints(reports, core).operations(with_timeout),
         *InstanceEndpoints(services.pools, privileged=api.privileged).operations(with_timeout),
         *QuorumEndpoints(services.forced_quorum).operations(),

@@ -63,7 +63,7 @@ function nodeElement({ status, topology }, node) {
       ...hosted.map(({ name: service, nodes }) => [service, nodes[name].why_not]),
       ...hosted.flatMap(({ resources }) => resources.map(({ tag, nodes }) => [tag, nodes[name]?.why])), ...voteFacts(votes)],
     actions: reachable
-      ? [...hosted.filter(({ owner, nodes, verdict }) => owner !== name && nodes[name].eligible && verdict.id === "in-service").map((hierarchy) => ({ type: "switchover", name: hierarchy.name, node: name })), { type: "node-loss", node: name }]
+      ? [...hosted.filter(({ owner, nodes, verdict }) => owner !== name && nodes[name].eligible && verdict.id === "in-service").map((hierarchy) => ({ type: "switchover", name: hierarchy.name, node: name })), { type: "node-loss", node: name }, { type: "maintenance", of: node }]
       : [{ ...command("systemctl status kagemusha"), node: name }],
   });
 }
@@ -174,7 +174,7 @@ function serviceElement(evidence, hierarchy) {
   return element("service", name, name, TONES[tone], text, {
     children, wires: owner && !children.length ? [{ node: owner }] : [],
     facts: [...verdict.why.map((reason) => [t("topo-reason"), verdictText("why", reason)]), ...verdict.advice.map((advice) => [t("todo"), verdictText("advice", advice)])],
-    actions: [...verdict.advice.filter((advice) => advice.command).map((advice) => ({ ...command(advice.command), node: advice.node })), command(`kage explain ${name}`)],
+    actions: [...verdict.advice.filter((advice) => advice.command).map((advice) => ({ ...command(advice.command), node: advice.node })), command(`kage explain ${name}`), { type: "maintenance", of: hierarchy }],
   });
 }
 

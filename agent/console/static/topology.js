@@ -4,6 +4,7 @@
 // number of nodes. Wires run only in the gutters beside the nodes. Every wire is also stated in its element's text.
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
+import { Maintenance } from "./maintenance.js";
 import { CommandResult } from "./overview.js";
 import { NodeLoss, Switchover } from "./plan.js";
 import { Drain } from "./pools.js";
@@ -68,13 +69,15 @@ function Details({ model, id, label }) {
   const item = currentTopology(model).elements.find((candidate) => candidate.id === id);
   if (!item) return html`<${Dialog} model=${model} heading=${label} cancelLabel=${t("close")}><p class="lead">${t("topo-gone")}</p><//>`;
   const commands = item.actions.filter(({ type }) => type === "command");
-  const buttons = model.canOperate ? item.actions.filter(({ type }) => type !== "command").map((action) => actionButton(model, action)) : [];
+  const maintenance = item.actions.find(({ type }) => type === "maintenance");
+  const buttons = model.canOperate ? item.actions.filter(({ type }) => !["command", "maintenance"].includes(type)).map((action) => actionButton(model, action)) : [];
   // Closing this dialog first returns the focus to the element, where the next dialog leaves it too.
   const closeThen = (run) => (event) => { const box = event.currentTarget.closest("dialog"); box.addEventListener("close", run, { once: true }); box.close(); };
   return html`<${Dialog} model=${model} heading=${item.label} cancelLabel=${t("close")}><p class="soft">${t(`topo-kind-${item.kind}`)}${item.kind === "mirror" && `${t("comma")}${item.note}`}</p>
     <p class="lead">${shape(SHAPES[item.state])} ${item.text}</p>
     ${item.facts.length > 0 && html`<dl class="topo-facts">${item.facts.map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`}
     ${buttons.length > 0 && html`<div class="row topo-buttons">${buttons.map(([text, run]) => html`<button type="button" class="btn" key=${text} onClick=${closeThen(run)}>${text}</button>`)}</div>`}
+    ${maintenance && html`<${Maintenance} model=${model} of=${maintenance.of} />`}
     ${commands.length > 0 && html`<h3>${t("topo-commands")}</h3>${commands.map(({ text, node }) => html`<${Command} key=${text} text=${text} node=${node} />`)}`}<//>`;
 }
 
@@ -96,7 +99,7 @@ const Group = ({ model, name, heading, items }) => items.length > 0 && html`<sec
 
 const Tap = ({ path, node }) => html`<span class="topo-tap is-${path.taps[node] ?? "absent"} bus-${path.state}">${path.taps[node] && html`${shape(SHAPES[path.taps[node]])}<span class="vh">${path.label}${t("colon")}${t(`topo-tap-${path.taps[node]}`)}</span>`}</span>`;
 
-const Nodes = ({ model, topology: { zones, paths } }) => html`<section class="topo-nodes"><div class="topo-row head"><h2>${t("topo-nodes")}</h2>
+const Nodes = ({ model, topology: { zones, paths } }) => html`<section class="topo-nodes" style=${{ "--paths": String(paths.length) }}><div class="topo-row head"><h2>${t("topo-nodes")}</h2>
     ${paths.map((path) => html`<${Item} key=${path.id} model=${model} item=${path} text=${path.brief} />`)}</div>
   ${zones.map(({ name, nodes }) => html`<div class="topo-zone ${name ? "" : "is-unknown"}" key=${name}><div class="topo-row"><h3>${name || t("topo-zone-unknown")}</h3>${paths.map((path) => html`<span class="topo-tap is-absent bus-${path.state}" key=${path.id}></span>`)}</div>
     ${nodes.map((node) => html`<div class="topo-row" key=${node.id}><${Item} model=${model} item=${node} />${paths.map((path) => html`<${Tap} key=${path.id} path=${path} node=${node.label} />`)}</div>`)}</div>`)}</section>`;
@@ -148,7 +151,7 @@ export function Topology({ model }) {
   const group = (name, heading) => html`<${Group} model=${model} name=${name} heading=${heading} items=${topology[name]} />`;
   const hasRight = topology.mirrors.length + topology.balancers.length > 0;
   return html`<h1 class="screen">${t("topology")}</h1><${Faults} model=${model} topology=${topology} /><${CommandResult} model=${model} />
-    <div class="topo ${topology.nodes.length >= DENSE_FROM_NODES ? "dense" : ""}">
+    <div class="topo ${topology.nodes.length >= DENSE_FROM_NODES ? "dense" : ""} ${hasRight ? "" : "two-columns"}">
       <div class="topo-side">${group("services", t("services"))}${group("voting", t("votes"))}</div><${Nodes} model=${model} topology=${topology} />
       ${hasRight && html`<div class="topo-side">${group("mirrors", t("data"))}${group("balancers", t("pools"))}</div>`}<${Wires} elements=${topology.elements} /></div>
     <p class="topo-legend soft">${Object.entries(SHAPES).map(([state, name]) => html`<span key=${state}>${shape(name)} ${t(`topo-state-${state}`)}</span>`)}<span>${t("topo-seen-from", { node: model.status.node })}</span></p>`;
