@@ -165,6 +165,8 @@ def test_node_lost_drill_requires_typed_node_name(node: Node, browser: Any) -> N
 def test_guest_sees_no_command_buttons(node: Node, browser: Any) -> None:
     page = open_page(browser, f"{node.url}/#token={node.link('guest')}")
     page.get_by_text("Live from db-01").wait_for()
-    names = page.eval_on_selector_all("button", "buttons => buttons.map(each => each.innerText)")
+    names = page.eval_on_selector_all(
+        "button:not(.tagcell *)", "buttons => buttons.map(each => each.innerText)"
+    )
     page.close()
     assert names == ["日本語", english("page.sign-out"), english("page.summary"), english("page.trouble")]

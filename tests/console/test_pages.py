@@ -121,7 +121,7 @@ def test_every_confirmation_dialog_is_accessible(node: Node, browser: Any, theme
             page.wait_for_selector("dialog", state="detached")
     page.close()
     assert problems + window.errors == []
-    assert len(set(asked)) == 8, asked
+    assert len(set(asked)) == 10, asked
 
 
 @pytest.mark.parametrize(("theme", "language"), THEMES_AND_LANGUAGES)

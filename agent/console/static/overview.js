@@ -6,6 +6,7 @@ import { noBreak } from "./dialog.js";
 import { Events } from "./events.js";
 import { outageProblem, poolTone, summary } from "./health.js";
 import { Switchover, Stop } from "./plan.js";
+import { ResourceButton } from "./resource.js";
 import { STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
 import { Strip, recentHistory } from "./strip.js";
 import { clock, duration, legText, moment, t, verdictText } from "./words.js";
@@ -106,7 +107,7 @@ function ResourceMatrix({ model, hierarchy }) {
     const [icon, roleId] = role(status, hierarchy, node);
     return html`<th scope="col" key=${node} class=${ownerClass(node)}><b>${node}</b><span class="soft">${shape(icon)} ${t(`role-${roleId}`)}</span></th>`;
   })}</tr></thead><tbody>
-  ${hierarchy.resources.map((resource) => html`<tr key=${resource.tag}><th scope="row" class="tagcell" title=${resource.tag}>${depthByTag.get(resource.tag) > 0 && html`<span aria-hidden="true" class="deep-${Math.min(9, depthByTag.get(resource.tag))}">└ </span>`}${resource.tag}</th>
+  ${hierarchy.resources.map((resource) => html`<tr key=${resource.tag}><th scope="row" class="tagcell" title=${resource.tag}>${depthByTag.get(resource.tag) > 0 && html`<span aria-hidden="true" class="deep-${Math.min(9, depthByTag.get(resource.tag))}">└ </span>`}<${ResourceButton} model=${model} tag=${resource.tag} /></th>
     ${nodes.map((node) => html`<td key=${node} class=${ownerClass(node)}><${Cell} onNode=${resource.nodes[node]} stale=${stale} /></td>`)}</tr>
     ${nodes.some((node) => resource.nodes[node]?.why) && html`<tr class="err" key=${`${resource.tag} errors`}><td></td>${nodes.map((node) => html`<td key=${node} class=${ownerClass(node)}>${resource.nodes[node]?.why && html`<p lang="en" class=${resource.nodes[node].state === "OSF" ? "" : "doubt"}>${resource.nodes[node].why}</p>`}</td>`)}</tr>`}`)}
   </tbody><tbody><tr class="group"><th scope="rowgroup" colspan=${nodes.length + 1}>${t("paths")}</th></tr>

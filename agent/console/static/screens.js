@@ -1,12 +1,14 @@
 // The History, Replicas and Nodes screens.
 import { html } from "./vendor/htm-preact-3.1.1.js";
 import { Bars, Timeline } from "./bars.js";
+import { Charts } from "./charts.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
 import { Configuration } from "./configuration.js";
 import { Events } from "./events.js";
 import { CommandResult } from "./overview.js";
 import { NodeLoss, Upgrade } from "./plan.js";
 import { Workers } from "./instances.js";
+import { NodeMaintenance } from "./maintenance.js";
 import { shape } from "./shapes.js";
 import { Scrollable } from "./table.js";
 import { bytes, clock, day, duration, legText, t } from "./words.js";
@@ -65,7 +67,8 @@ function Mirror({ model, mirror }) {
 }
 
 export const Data = ({ model }) => html`<h1 class="screen">${t("data")}</h1><div class="body"><${CommandResult} model=${model} />
-  ${model.mirrors === null ? html`<p class="soft">${t("asking")}</p>` : model.mirrors.length ? model.mirrors.map((mirror) => html`<${Mirror} key=${mirror.tag} model=${model} mirror=${mirror} />`) : html`<p>${t("no-mirrors")}</p>`}</div>`;
+  ${model.mirrors === null ? html`<p class="soft">${t("asking")}</p>` : model.mirrors.length ? model.mirrors.map((mirror) => html`<${Mirror} key=${mirror.tag} model=${model} mirror=${mirror} />`) : html`<p>${t("no-mirrors")}</p>`}
+  <${Charts} model=${model} metrics=${["lag"]} /></div>`;
 
 const COMM = { up: "isp", warning: "isu", dead: "osf" };
 
@@ -80,9 +83,11 @@ export function Nodes({ model }) {
     ${model.canOperate && html`<p class="row">${status.nodes.filter((node) => ["self", "alive"].includes(node.standing)).map(({ name }) => html`<button type="button" class="btn" key=${name} onClick=${() => model.set({ dialog: { Box: NodeLoss, node: name } })}>${t("lose", { node: name })}…</button> `)}
       <button type="button" class="btn" key="upgrade" onClick=${() => model.set({ dialog: { Box: Upgrade } })}>${t("upgrade")}…</button>
       ${model.isAdmin && html`<button type="button" class="btn" key="configure" onClick=${() => model.set({ dialog: { Box: Configuration } })}>${t("configure")}…</button>`}</p><${CommandResult} model=${model} />`}
+    <${NodeMaintenance} model=${model} />
     <${Workers} pools=${model.instances ?? []} />
     <h2>${t("paths")}</h2><${Scrollable} label=${t("paths")}><table class="facts"><thead><tr>${["to", "path", "state", "rtt", "loss", "from-to"].map((column) => html`<th scope="col" key=${column}>${t(column)}</th>`)}</tr></thead><tbody>
     ${status.nodes.flatMap((node) => node.paths.map((path) => html`<tr key=${node.name + path.name}><td>${node.name}</td><th scope="row">${path.name}</th><td>${shape(path.state === "up" ? "isp" : "osf")} ${t(`path-is-${path.state}`)}</td><td>${path.rtt_ms === null ? "–" : t("ms", { n: path.rtt_ms.toFixed(1) })}</td><td>${path.loss_percent === null ? "–" : `${Math.round(path.loss_percent)} %`}</td><td>${path.local} → ${path.remote}</td></tr>`))}</tbody></table><//>
+    <${Charts} model=${model} metrics=${["rtt"]} />
     ${Object.keys(votes).length > 0 && html`<h2>${t("votes")}</h2><ul class="votes">${Object.entries(votes).map(([voter, vote]) => html`<li key=${voter}>${voter} → ${vote.candidate ?? "–"}, ${t("term", { n: vote.term })}</li>`)}</ul>`}
     ${status.warnings.length > 0 && html`<h2>${t("warnings")}</h2><ul class="remarks" lang="en">${status.warnings.map((warning) => html`<li key=${warning}>${shape("isu")} ${warning}</li>`)}</ul>`}</div>`;
 }
