@@ -86,7 +86,7 @@ def test_model_shows_unknown_without_evidence(model: Model) -> None:
 
     hierarchy = scene["status"]["hierarchies"][0]
     hierarchy["resources"][1]["nodes"]["db-01"]["state"] = "ISU"  # The check of the routes got no response.
-    del hierarchy["authority"]["votes"]["(arbiter)"]
+    scene["topology"]["arbiter_responded"] = False
     unchecked = states(model(scene))
     assert unchecked[f"route:route-vip:{TABLES[0]}"] == unchecked["arbiter:"] == "unknown"
 

@@ -74,7 +74,7 @@ def _healthy(count: int) -> Scene:
     ]
     return {
         "status": _status(names),
-        "topology": {"nodes": nodes, "addresses": addresses},
+        "topology": {"nodes": nodes, "addresses": addresses, "arbiter_responded": True},
         "mirrors": [{**mirror, "nodes": {"db-01": source}}],
         "pools": [{"tag": "lb", **owned, "nodes": {"db-01": {"pool": "web", "members": members}}}],
     }

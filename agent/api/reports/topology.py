@@ -41,3 +41,5 @@ class TopologyReport(msgspec.Struct, frozen=True, kw_only=True):
 
     nodes: list[TopologyNode]
     addresses: list[AddressView]
+    # The arbiter has responded to the reporting node since its start. `ArbiterView` has any later error.
+    arbiter_responded: bool = False

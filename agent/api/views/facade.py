@@ -151,7 +151,10 @@ class Facade:
     async def topology(self) -> TopologyReport:
         """Return the zones, comm paths and routes that the nodes know of, without calling AWS."""
         facts = await self._services.topology.collect()
-        return topology_report(self._agent.config, facts, self._services.topology.locations)
+        responded = any(election.arbiter.read for election in self._agent.node.state.quorum.seats.values())
+        return topology_report(
+            self._agent.config, facts, self._services.topology.locations, arbiter_responded=responded
+        )
 
     async def ready(self) -> list[ReadyView]:
         """Run the standby readiness check on all nodes concurrently, and return the results by hierarchy."""

@@ -22,7 +22,11 @@ ADDRESS_PARAMETERS = {  # The parameters that can name the address, by kit. None
 
 
 def topology_report(
-    config: Config, facts: Mapping[NodeId, NodeFacts], locations: Mapping[NodeId, Location]
+    config: Config,
+    facts: Mapping[NodeId, NodeFacts],
+    locations: Mapping[NodeId, Location],
+    *,
+    arbiter_responded: bool = False,
 ) -> TopologyReport:
     """Combine the `facts` of the nodes that responded with the last known `locations` of all nodes."""
     return TopologyReport(
@@ -36,6 +40,7 @@ def topology_report(
             for name in config.cluster.nodes
         ],
         addresses=list(_addresses(config, facts, locations)),
+        arbiter_responded=arbiter_responded,
     )
 
 

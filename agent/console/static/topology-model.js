@@ -105,14 +105,15 @@ function pathElement(evidence, name) {
   });
 }
 
-function arbiterElement({ status }) {
+/** Return the arbiter. It casts no vote while the nodes have a majority without it. */
+function arbiterElement({ status, topology }) {
   const { kind, trouble, since_time: since } = status.arbiter;
   const votes = trouble ? [] : votesOf(status, ARBITER);
   const lacking = status.nodes.filter((node) => isReachable(node) && node.lacks_arbiter).map(({ name }) => name);
-  let [state, text] = ["unknown", t("topo-no-vote")];
+  let [state, text] = ["unknown", t("unknown")];
   if (trouble) [state, text] = ["failed", t("topo-unreachable-from", { nodes: unique([status.node, ...lacking]) })];
   else if (lacking.length) [state, text] = ["warning", t("topo-unreachable-from", { nodes: lacking })];
-  else if (status.hierarchies.some(({ authority }) => authority?.votes[ARBITER])) [state, text] = ["ok", voteText(votes) || t("answers")];
+  else if (topology?.arbiter_responded) [state, text] = ["ok", voteText(votes) || t("answers")];
   return element("arbiter", "", `${t("arbiter")} (${{ dynamodb: "DynamoDB", s3: "S3" }[kind] ?? kind})`, state, text, {
     wires: unique(votes.map(([, vote]) => vote.candidate)).map((node) => ({ node })),
     facts: [[t("topo-error"), trouble], [t("topo-since"), time(since)], ...voteFacts(votes)], actions: [command("kage doctor")],

@@ -125,3 +125,13 @@ def test_viewers_share_one_collection_that_shows_faults_between_peers() -> None:
         assert await host.call(host.services.topology.collect()) is not first
 
     simulate(scenario)
+
+
+def test_arbiter_that_has_cast_no_vote_is_reported_as_responding() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        await asyncio.sleep(5)
+        for host in (cluster["a"], cluster["b"]):
+            assert (await host.call(host.backend.reports.topology())).arbiter_responded
+
+    simulate(scenario)
