@@ -71,6 +71,7 @@ class PoolMonitor:
         self._drains, self._placements = drains, placements
         self.discovery = BackendDiscovery(pool, tools)
         self._emitted_warning: Finding | None = None  # The last warning of `discovery` that was emitted.
+        self._drain_lock = asyncio.Lock()
         self._stats = PoolStats()
         self._polled_ms = 0  # The monotonic time at which `_stats` was read.
         self._combined = PoolStats()  # `_stats` with the requests of HAProxy's old worker processes.
@@ -115,8 +116,13 @@ class PoolMonitor:
     async def apply_drains(self) -> bool:
         """Apply the desired drains to HAProxy, and store the pool's resulting statistics.
 
-        Return False if HAProxy has no backends for the pool.
+        Return False if HAProxy has no backends for the pool. Calls are serialized, because a slow poll would
+        otherwise overwrite the result of a later command or placement with its outdated one.
         """
+        async with self._drain_lock:
+            return await self._reconcile_drains()
+
+    async def _reconcile_drains(self) -> bool:
         read_at_s = time.monotonic()
         name, output = self._pool.name, await self._proxy.execute("show stat")
         # Pass no drains, so that a backend that is down gets a drain command too. It may recover at any time.
