@@ -33,6 +33,7 @@ from tests.machines.machine import PATH, wait_until
 
 TARGET = 0.95
 TIMEOUT_S = 30.0
+MAX_ATTEMPTS = 5
 # The cost of the rules for forwarding headers grows with the number of headers, so these are a browser's.
 REQUEST_HEADERS = (
     "User-Agent: Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0",
@@ -137,7 +138,15 @@ class Proxy:
     admin_socket: Path
 
     def measure(self) -> Round:
-        """Saturate the proxy for two seconds. Raise RuntimeError if a request fails."""
+        """Saturate the proxy for one round. Raise RuntimeError if a request fails or none completes."""
+        for _ in range(MAX_ATTEMPTS):
+            if result := self._run_wrk():
+                return result
+            print(f"The round is repeated, because no request to {self.admin_socket.name} completed.")
+        raise RuntimeError(f"no request to {self.url} completed")
+
+    def _run_wrk(self) -> Round | None:
+        """Run wrk. Return None if no request completed, as when slow TLS handshakes fill the round."""
         headers = [word for header in REQUEST_HEADERS for word in ("-H", header)]
         argv = ("wrk", "-t1", "-c32", "-d2s", *headers, self.url)
         pid = re.findall(r"(?m)^Pid: (\d+)", admin_command(self.admin_socket, "show info"))[0]
@@ -145,9 +154,9 @@ class Proxy:
         output = subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=True).stdout
         cpu_us = (_cpu_time_ns(pid) - before_ns) / 1_000
         totals = re.search(r"(?s)\b([1-9]\d*) requests in.*Requests/sec: +([\d.]+)", output)
-        if totals is None or "Non-2xx" in output or "Socket errors" in output:
+        if "Non-2xx" in output or "Socket errors" in output:
             raise RuntimeError(f"requests to {self.url} failed:\n{output}")
-        return Round(float(totals[2]), cpu_us / int(totals[1]))
+        return Round(float(totals[2]), cpu_us / int(totals[1])) if totals else None
 
 
 def _cpu_time_ns(pid: str) -> int:

@@ -201,6 +201,8 @@ def shop() -> Iterator[Shop]:
         access_log.bind(("127.0.0.1", 0))
         with closing(Shop(Path(folder), access_log.getsockname()[1])) as cluster:
             yield cluster
+            for agent in cluster.started:  # pytest shows this output if the test has failed.
+                print(agent.log.name, agent.log.read_text(), sep="\n")
 
 
 def scale_out(shop: Shop, users: Users) -> None:
