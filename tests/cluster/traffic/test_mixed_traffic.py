@@ -47,9 +47,10 @@ quick-check)
 esac
 """
 # The pool is at `max` after the first step, so the load on this host does not scale it.
+# Only one node runs HAProxy, because all nodes share this host and therefore its listening port.
 TABLES = """
 [hierarchy.web]
-nodes = ["a", "b"]
+nodes = ["a"]
 
 [hierarchy.web.resource.lb-web]
 kit = "haproxy"
