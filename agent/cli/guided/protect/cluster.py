@@ -124,6 +124,11 @@ class Cluster:
                 unprepared |= dict.fromkeys(others)
         if problems:
             advice = ["fix these problems on the nodes that report them"] if has_other_problem else []
+            advice += [
+                f"if the witness {node.name} has not joined yet, run `sudo kage join` there"
+                for node in self._status.nodes
+                if node.witness and node.standing == "never-heard"
+            ]
             advice += [f"on {' and '.join(unprepared)}, run `sudo {standby_command}`"] if unprepared else []
             raise StepError(
                 "\n  ".join(["not every node can run the service; nothing was changed", *problems]),
