@@ -7,24 +7,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Any
 
-from agent.config.aliases import find_tables
 from agent.config.schema.rules import REJECTED_METHODS
 from agent.config.toml.positions import show_key
-from agent.config.toml.reader import Table
+from agent.config.toml.reader import Table, subtables
 from agent.config.toml.values import Problems
 
 _HOST = re.compile(r"(\*\.)?[^.-][^.]*(\.[^.]+)*\.?")
 
 
-def notes(document: dict[str, Any], problems: Problems) -> Iterator[str]:
+def notes(document: Table, problems: Problems) -> Iterator[str]:
     """Yield a warning, with its line, for each path, host and method in a valid file that can never match."""
-    for pattern in ("rule.*", "class.*"):
-        for where, table in find_tables(document, pattern):
+    for kind in ("rule", "class"):
+        for name, table in subtables(document, kind, "NAME", where=(), problems=problems).items():
             for key, value, reason in _unmatchable(table):
-                line, name = problems.line_of((*where, key)), show_key((*where, key))
-                yield f'line {line}: {name}: "{value}" can never match, because {reason}'
+                line, where = problems.line_of((kind, name, key)), show_key((kind, name, key))
+                yield f'line {line}: {where}: "{value}" can never match, because {reason}'
 
 
 def _unmatchable(table: Table) -> Iterator[tuple[str, str, str]]:
