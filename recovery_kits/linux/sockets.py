@@ -151,9 +151,16 @@ def _find_holder(inode: str, uid: int) -> PortHolder:
     visible.
     """
     wanted = Path(f"socket:[{inode}]")
-    for file in _PROC.glob("[0-9]*/fd/*"):
+    for process in _PROC.iterdir():  # `Path.glob` would raise an error if a process exits during the scan.
         with suppress(OSError):  # The process has exited or belongs to another user.
-            if file.readlink() == wanted:
-                process = file.parents[1]
-                return PortHolder(uid, int(process.name), (process / "comm").read_text().strip())
+            if process.name.isdigit() and any(_links_to(file, wanted) for file in (process / "fd").iterdir()):
+                name = (process / "comm").read_text(errors="replace").strip()
+                return PortHolder(uid, int(process.name), name)
     return PortHolder(uid)
+
+
+def _links_to(descriptor: Path, target: Path) -> bool:
+    try:
+        return descriptor.readlink() == target
+    except FileNotFoundError:  # The descriptor was closed during the scan.
+        return False
