@@ -45,8 +45,10 @@ class LineLog:
             self._suppressed += 1
             return
         self._logged += 1
-        ellipsis = " …" if len(line) > LINE_BYTES else ""
-        self._log(line[:LINE_BYTES].decode(errors="replace").rstrip() + ellipsis)
+        # A replacement character needs three bytes, so the line is measured after decoding.
+        encoded = line[: LINE_BYTES + 1].decode(errors="replace").encode()
+        ellipsis = " …" if len(encoded) > LINE_BYTES else ""
+        self._log(encoded[:LINE_BYTES].decode(errors="ignore").rstrip() + ellipsis)
 
     def flush(self) -> None:
         """Log the number of lines that the rate limit has suppressed, if any."""

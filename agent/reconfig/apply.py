@@ -69,9 +69,17 @@ QUERY_ALL_INTERVAL_S = 30.0
 RECENT_VERSION_AGE_S = 600.0
 # A rejected catch-up is retried, because a missing script may have been installed since.
 CATCH_UP_RETRY_S = 60.0
-MAX_TEXT_LENGTH = 700_000  # in characters; a text of this length always fits into one RPC message
+# In bytes of JSON, as the text is sent. The rest of the 1 MiB of an RPC message is left for the other fields.
+MAX_TEXT_LENGTH = 1_000_000
 
 _Responses = dict[NodeId, ConfigResponse]
+
+
+def check_size(text: str) -> Rejection | None:
+    """Return a rejection if a configuration is too large to be sent to the other nodes."""
+    if (length := len(msgspec.json.encode(text))) > MAX_TEXT_LENGTH:
+        return Rejection(message("apply-too-long", length=length, limit=MAX_TEXT_LENGTH))
+    return None
 
 
 class _Commit(NamedTuple):
@@ -151,9 +159,9 @@ class ConfigCoordinator:
             timeout_s: The time after which to return a pending result. The first phase is always completed.
         """
         started_s = self._context.clock.monotonic()
-        rejection = await self._history.check_loaded()
+        rejection = check_size(text) or await self._history.check_loaded()
         reachable, lineage = self._reachable_peers(), self._participant.lineage()
-        if rejection := rejection or self._check_can_apply(text, reachable):
+        if rejection := rejection or self._check_can_apply(reachable):
             return ChangeResult(Status.REJECTED, rejection.message)
         if base_digest not in {"", lineage.text_digest}:
             return ChangeResult(Status.REJECTED, self._stale_base_message(lineage))
@@ -395,7 +403,7 @@ class ConfigCoordinator:
     def _reachable_peers(self) -> list[NodeId]:
         return [peer for peer in self._context.peers if not self._context.rpc.unavailable_reason(peer)]
 
-    def _check_can_apply(self, text: str, reachable: list[NodeId]) -> Rejection | None:
+    def _check_can_apply(self, reachable: list[NodeId]) -> Rejection | None:
         """Return the reason why this node cannot start a cluster-wide change now, or None if it can."""
         context = self._context
         if is_worker(context.me, context.config):
@@ -403,8 +411,6 @@ class ConfigCoordinator:
             return Rejection(message("apply-on-worker", node=context.me, voters=voters))
         if coordinator := self._busy_with():
             return Rejection(message("apply-busy-retry", node=coordinator))
-        if len(text) > MAX_TEXT_LENGTH:
-            return Rejection(message("apply-too-long", length=len(text), limit=MAX_TEXT_LENGTH))
         missing = [peer for peer in context.peers if peer not in reachable]
         for peer in missing:
             if context.cluster.peer_status(peer) is PeerStanding.ALIVE:

@@ -114,7 +114,7 @@ class Versions:
         self._all.append(version)
         bytes_left = MAX_TOTAL_BYTES
         for index in range(len(self._all) - 1, -1, -1):
-            bytes_left -= len(self._all[index].text)
+            bytes_left -= len(self._all[index].text.encode())
             if bytes_left < 0 or len(self._all) - index > MAX_VERSIONS:
                 del self._all[: index + 1]
                 break

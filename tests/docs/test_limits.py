@@ -5,8 +5,11 @@ from __future__ import annotations
 import re
 
 from agent.api.analysis import event_filter
+from agent.api.routes import plan
 from agent.api.transport import responses
+from agent.cli.setup import import_lifekeeper
 from agent.config import load
+from agent.notify import secretfile
 from agent.process import output
 from agent.reconfig import apply
 from agent.reconfig import history as versions
@@ -20,12 +23,18 @@ LIMITS = {
     "Resources in all hierarchies; in all pools": [load.MAX_RESOURCES],
     "Size of `cluster.toml`": [load.MAX_BYTES],
     "Size of a file for `kage config apply`": [apply.MAX_TEXT_LENGTH],
-    "Size of an API request": [responses.MAX_BODY_BYTES, responses.MAX_CONFIG_BODY_BYTES],
+    "Size of an API request": [
+        responses.MAX_BODY_BYTES,
+        plan.MAX_REPORT_BYTES,
+        responses.MAX_CONFIG_BODY_BYTES,
+    ],
     "Events in one API response": [event_filter.MAX_LIMIT],
     "Configuration history": [versions.MAX_VERSIONS, versions.MAX_TOTAL_BYTES],
     "Events stored on a node": [notice_log.MAX_NOTICES],
     "Drill reports stored on a node": [drill_store.MAX_STORED],
     "Script output in the log": [output.LINES_PER_S, output.LINE_BYTES],
+    "Secret of a notification destination": [secretfile.MAX_SECRET_BYTES],
+    "Input of `kage import-lifekeeper`": [import_lifekeeper.MAX_INPUT_BYTES],
 }
 
 

@@ -217,3 +217,10 @@ print(asyncio.run(run("sh", "-ec", "echo healthy")), end="")
 def test_command_succeeds_after_output_directory_is_deleted(run: Runner, folder: Path) -> None:
     folder.rmdir()
     assert asyncio.run(run("echo", "printed")) == "printed\n"
+
+
+@pytest.mark.parametrize(("unit", "shown"), [("あ".encode(), "あ"), (b"\xff", "\N{REPLACEMENT CHARACTER}")])
+def test_overlong_line_is_truncated_in_bytes_between_characters(unit: bytes, shown: str) -> None:
+    lines: list[str] = []
+    output.LineLog(lines.append)(unit * 2_000)
+    assert lines == [shown * (output.LINE_BYTES // 3) + " …"]

@@ -64,3 +64,10 @@ def test_history_is_persisted_and_bounded_in_count_and_size(tmp_path: Path) -> N
     again.load()
     assert again.newest is None
     assert (tmp_path / "configurations.json.damaged").read_text() == "["
+
+
+def test_history_size_is_counted_in_bytes(tmp_path: Path) -> None:
+    versions = Versions(tmp_path / "configurations.json")
+    for number in range(1, 7):
+        versions.add(version(number, "あ" * 300_000))
+    assert [kept.number for kept in versions.all()] == [3, 4, 5, 6]

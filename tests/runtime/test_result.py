@@ -7,10 +7,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from agent.comm.channel import MAX_FRAME_BYTES
+from agent.comm.codec import encode_message
+from agent.comm.wire import TAG_BYTES
+from agent.core.messages import RpcRequest
 from agent.core.phrases import message
 from agent.daemon import build_reloader, build_services
 from agent.i18n import in_english
 from agent.reconfig import apply
+from agent.reconfig.participant import CONFIGURATION, ConfigRequest
 from agent.runtime.result import REJECTION, RESULT, Rejection, Result, Status, join_lines, rejection_of
 from tests.support.in_process_agent import make_agent
 from tests.support.messages import english
@@ -45,8 +50,19 @@ async def test_apply_rejects_oversized_text_with_message_id_and_values(tmp_path:
     agent = await make_agent(tmp_path)
     services = build_services(agent, build_reloader(agent))
     await services.reloader.history.open(agent.config)
-    result = await services.config_coordinator.apply("#" * (apply.MAX_TEXT_LENGTH + 1), dry_run=True)
+    result = await services.config_coordinator.apply("#" * (apply.MAX_TEXT_LENGTH - 1), dry_run=True)
     assert (result.status, result.message) == (
         Status.REJECTED,
         message("apply-too-long", length=apply.MAX_TEXT_LENGTH + 1, limit=apply.MAX_TEXT_LENGTH),
     )
+
+
+@pytest.mark.parametrize(("character", "size"), [("#", 1), ("\n", 2), ('"', 2), ("あ", 3)])
+def test_largest_accepted_text_fits_into_one_rpc_message(character: str, size: int) -> None:
+    text = character * ((apply.MAX_TEXT_LENGTH - 2) // size)
+    assert apply.check_size(text) is None
+    assert apply.check_size(text + character) is not None
+    request = ConfigRequest("preview", "n" * 63, text=text, name="/" * 4_096)
+    body = CONFIGURATION.request.encode(request)
+    encoded = encode_message(1, RpcRequest(number=1, topic=CONFIGURATION.topic, body=body))
+    assert len(encoded) <= MAX_FRAME_BYTES - TAG_BYTES

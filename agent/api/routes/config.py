@@ -25,9 +25,10 @@ from agent.api.transport.responses import (
     to_json,
 )
 from agent.api.views.facade import Facade
+from agent.config.load import MAX_BYTES
 from agent.core.ids import NodeId
 from agent.decoding import convert
-from agent.reconfig.apply import ConfigCoordinator
+from agent.reconfig.apply import ConfigCoordinator, check_size
 from agent.reconfig.progress import ChangeResult
 from agent.reconfig.reload import Reloader
 from agent.runtime.result import Rejection, Result, Status
@@ -133,6 +134,9 @@ class ConfigEndpoints:
         """Activate the configuration in the request body on all nodes or on none (two-phase commit)."""
         body = await _read_config_body(request)
         params = decode(body, Applied, 'send {"text": "…"}; add "dry_run": true to only preview the changes')
+        if too_large := check_size(params.text):  # The forecast would parse the whole text.
+            refusal = ChangeResult(Status.REJECTED, too_large.message)
+            return command_response(_change_report(refusal, dry_run=params.dry_run))
         async with asyncio.timeout(APPLIED_WITHIN_S):
             forecast = await self._reports.forecast_votes(params.text, params.name)
             if forecast.quorum_loss and not params.lose_quorum:
@@ -178,6 +182,8 @@ class ConfigEndpoints:
         """Predict how applying the configuration in the request body would affect the services."""
         body = await _read_config_body(request)
         params = decode(body, PlannedText, 'send {"text": "…"}')
+        if len(params.text.encode()) > MAX_BYTES:
+            raise HttpError(413, f"the configuration exceeds the limit of {MAX_BYTES >> 20} MiB")
         try:
             async with asyncio.timeout(APPLIED_WITHIN_S):
                 return to_json(await self._reports.plan_config(params.text, params.name))

@@ -69,7 +69,9 @@ def test_cursor_returns_each_event_once_including_late_node(agent: FakeAgent, so
     assert seen == [("db-02", 50), ("db-02", 51), ("db-02", 52), ("db-01", 4)]
 
 
-@pytest.mark.parametrize("query", ["limit=0", "limit=x", "severity=bad", "since=now", "after=x", "mood=good"])
+@pytest.mark.parametrize(
+    "query", ["limit=0", "limit=1001", "limit=x", "severity=bad", "since=now", "after=x", "mood=good"]
+)
 def test_invalid_query_returns_400_naming_parameter(agent: FakeAgent, socket_path: Path, query: str) -> None:
     for kind in ("events", "timelines"):
         status, answer = AgentClient(socket_path)._exchange("GET", f"/v1/history/{kind}?{query}", None)
