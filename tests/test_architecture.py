@@ -69,14 +69,20 @@ ALLOWED = {
         "agent.core",
         "agent.aws",
         *(f"agent.system.{name}" for name in ("addresses", "atomic_file", "blocking", "memory", "programs")),
-        "agent.system.syscalls",
+        *(f"agent.system.{name}" for name in ("pem", "syscalls", "text")),
         "agent.decoding",
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),
         "agent.pools.drain",
         "agent.config.errors",
         "agent.config.toml.host_port",
     ),
-    "agent.console": ("agent.i18n", "agent.api.reports", "agent.api.transport", "agent.decoding"),
+    "agent.console": (
+        "agent.i18n",
+        "agent.api.reports",
+        "agent.api.transport",
+        "agent.decoding",
+        "agent.system.pem",
+    ),
 }
 AGENT, COMPOSITION_ROOT = "agent.runtime.agent", "agent.daemon"
 PURE = (

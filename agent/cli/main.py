@@ -20,10 +20,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     An empty or invalid command line raises `SystemExit(2)`.
     """
-    options = parse_arguments(sys.argv[1:] if argv is None else argv)
+    arguments = sys.argv[1:] if argv is None else argv
+    options = parse_arguments(arguments)
     if isinstance(sys.stdout, TextIOWrapper):
         # Do not fail on an icon that the terminal's encoding cannot represent.
         sys.stdout.reconfigure(errors="replace")
+    # A file name may consist of any bytes, but text is sent to the agent and stored as UTF-8.
+    if text := _find_undecodable(list(vars(options).values())):
+        return _report_undecodable(text, "set the terminal's encoding to UTF-8, and repeat the command")
     try:
         code = _load_handler(options.run)(options)
         sys.stdout.flush()
@@ -38,10 +42,26 @@ def main(argv: Sequence[str] | None = None) -> int:
         text = ": ".join(str(part) for part in (exc.filename, exc.strerror) if part)
         hint = "use sudo" if isinstance(exc, PermissionError) and os.geteuid() != 0 else ""
         return _report_error(text, hint, exits.REFUSED)
+    except UnicodeEncodeError as exc:  # A file name or an environment variable was needed as text.
+        if not (text := _find_undecodable([*arguments, exc.object[max(exc.start - 40, 0) : exc.end + 40]])):
+            raise
+        return _report_undecodable(text, "use a name that is valid UTF-8")
     except ApiError as exc:
         code = exits.NO_AGENT if isinstance(exc, Unreachable) else exits.REFUSED
         return _report_error(exc.text, exc.hint, code)
     return code
+
+
+def _find_undecodable(value: object) -> str:
+    """Return the first string in `value`, or in its nested lists, that has undecodable bytes, or ""."""
+    if isinstance(value, (list, tuple)):
+        return next(filter(None, map(_find_undecodable, value)), "")
+    return value if isinstance(value, str) and any("\udc80" <= char <= "\udcff" for char in value) else ""
+
+
+def _report_undecodable(text: str, hint: str) -> int:
+    shown = text.encode(errors="surrogateescape").decode(errors="backslashreplace")
+    return _report_error(f'"{shown}" is not valid UTF-8', hint, exits.USAGE)
 
 
 def _report_error(text: str, hint: str, code: int) -> int:

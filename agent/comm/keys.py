@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from agent.core.ids import NodeId
 from agent.system.atomic_file import create_file, replace_file
 from agent.system.memory import disable_core_dumps
-from agent.system.text import decode_text
+from agent.system.text import decode_text, shell_word
 
 KEY_BYTES = 32
 KEY_ID_BYTES = 4
@@ -283,7 +283,9 @@ def generate(path: Path) -> Keyring:
             "first",
         ) from exc
     except FileNotFoundError as exc:
-        raise KeyFileError(path, f"no such directory. Create it with `mkdir -p {path.parent}`") from exc
+        raise KeyFileError(
+            path, f"no such directory. Create it with `mkdir -p {shell_word(path.parent)}`"
+        ) from exc
     except OSError as exc:
         raise KeyFileError(path, f"cannot write the key file: {exc.strerror}") from exc
     return Keyring([key])
@@ -296,12 +298,13 @@ def _check_owner(path: Path, status: os.stat_result) -> None:
         raise KeyFileError(
             path,
             f"the key file is owned by uid {status.st_uid}, but the agent runs as uid {os.geteuid()}. "
-            f"Run `chown {os.geteuid()} {path}`",
+            f"Run `chown {os.geteuid()} {shell_word(path)}`",
         )
     mode = stat.S_IMODE(status.st_mode)
     if mode not in _MODES:
         raise KeyFileError(
-            path, f"the key file has mode {mode:04o} instead of 0400 or 0600. Run `chmod 0400 {path}`"
+            path,
+            f"the key file has mode {mode:04o} instead of 0400 or 0600. Run `chmod 0400 {shell_word(path)}`",
         )
 
 

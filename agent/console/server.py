@@ -18,7 +18,7 @@ import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
@@ -55,6 +55,7 @@ from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, console_port
 from agent.console.upstream import SETTINGS, Upstream
 from agent.decoding import decode_json
+from agent.system.pem import openssl_path
 
 # The settings list the keys, users and sign-outs, so their age bounds how long revoked access lasts.
 SETTINGS_REFRESH_INTERVAL_S = 30.0
@@ -446,8 +447,10 @@ async def serve(socket_path: Path) -> None:
     """
     agent = Upstream(socket_path)
     settings = await _wait_for_settings(agent)
-    console, certificate = Console(agent, settings), _load_certificate(settings)
-    with _create_listener(settings) as listener:
+    console = Console(agent, settings)
+    with ExitStack() as stack:
+        certificate = _load_certificate(settings, stack)
+        listener = stack.enter_context(_create_listener(settings))
         _log.info(
             "The web console of %s is available at %s", settings.node, console_url(settings, settings.node)
         )
@@ -465,20 +468,21 @@ def _create_listener(settings: ConsoleReport) -> socket.socket:
     return socket.create_server(("", settings.web.port))
 
 
-def _load_certificate(settings: ConsoleReport) -> Certificate | None:
+def _load_certificate(settings: ConsoleReport, stack: ExitStack) -> Certificate | None:
     """Validate and return the configured TLS certificate, or return None if [console] is not configured.
 
-    Raise SystemExit if the certificate or its key cannot be loaded.
+    The paths are valid until `stack` is closed. Raise SystemExit if the files cannot be loaded.
     """
     if settings.web is None:
         return None
     files = Certificate(settings.web.certificate, settings.web.certificate_key)
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(*files)
+        loadable = Certificate(*(stack.enter_context(openssl_path(path)) for path in files))
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(*loadable)
     except OSError as error:
         reason = (
             f"[console]: cannot load the TLS certificate {files.chain} and key {files.key}: "
             f"{error.strerror or error}"
         )
         raise SystemExit(f"{reason}. Check that the group kagemusha-console can read both files.") from error
-    return files
+    return loadable

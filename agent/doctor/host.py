@@ -20,6 +20,7 @@ from agent.fencing import reset_scope
 from agent.fencing.reset_scope import ResetScope
 from agent.fencing.self_fence import SYSRQ
 from agent.system.programs import find_program
+from agent.system.text import shell_word
 
 _TIME_ERROR = 5  # The return value of adjtimex(2) for an unsynchronised clock.
 _MODULES_LOAD_PATHS = (
@@ -144,12 +145,13 @@ def check_file_permissions(host: Host) -> Iterator[DoctorVerdict]:
         if not file.safe:
             unsafe = True
             yield problem(
-                f"{path} can be modified by users other than root", f"chown root {path} && chmod go-w {path}"
+                f"{path} can be modified by users other than root",
+                f"chown root {shell_word(path)} && chmod go-w {shell_word(path)}",
             )
     for secret_path in host.exposed_console_secrets:
         yield problem(
             f"{secret_path} contains secrets of the web console, but is readable by every user",
-            f"chmod o= {secret_path}",
+            f"chmod o= {shell_word(secret_path)}",
         )
     if not unsafe:
         yield ok("only root can modify the configuration file and the fencing and notification programs")
@@ -198,7 +200,7 @@ def check_address_retention(config: Config, node: NodeId, host: Host) -> Iterato
                 f"systemd-networkd removes virtual IP addresses from {device} whenever it reconfigures "
                 "the device",
                 "set KeepConfiguration=static under [Network] in a drop-in for the file that "
-                f"`networkctl status {device}` shows, then run `networkctl reload`",
+                f"`networkctl status {shell_word(device)}` shows, then run `networkctl reload`",
             )
     if devices and host.network_manager.lower() in {"no", "false", "0"}:
         has_problem = True

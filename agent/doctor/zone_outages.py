@@ -22,6 +22,7 @@ from agent.doctor.contract import DoctorOutcome, DoctorVerdict, ok, problem, req
 from agent.doctor.egress import Trace, Tracer, guarded, parse_address
 from agent.doctor.host_network import HostNetwork
 from agent.doctor.topology import Subnet
+from agent.system.text import shell_word
 from recovery_kits.registry import kits
 
 _AMAZON_RESOLVERS = frozenset({"AmazonProvidedDNS", "169.254.169.253", "fd00:ec2::253"})
@@ -231,7 +232,8 @@ def check_source_routing(network: HostNetwork) -> Iterator[DoctorVerdict]:
         yield problem(
             f"{subject} {fault}",
             f"configure persistent source-based routing, as with `ip rule add from {route.source} "
-            f"table 101` and `ip route add default via SUBNET_ROUTER dev {route.device} table 101`",
+            "table 101` and `ip route add default via SUBNET_ROUTER dev "
+            f"{shell_word(route.device)} table 101`",
         )
 
 

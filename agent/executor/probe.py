@@ -26,6 +26,7 @@ from agent.core.ids import NodeId, Tag
 from agent.executor.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
 from agent.system.addresses import is_local
 from agent.system.blocking import BlockingRunner
+from agent.system.pem import openssl_path
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
 from recovery_kits.linux.connections import DynamicAddresses
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
@@ -219,5 +220,6 @@ def _tls_context(settings: HealthCheckTable) -> ssl.SSLContext:
     if settings.tls_authority is None:
         context.verify_mode = ssl.CERT_NONE
     else:
-        context.load_verify_locations(settings.tls_authority)
+        with openssl_path(settings.tls_authority) as path:
+            context.load_verify_locations(path)
     return context

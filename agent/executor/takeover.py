@@ -20,6 +20,7 @@ from agent.core.ids import Tag
 from agent.core.model import Cluster
 from agent.executor.data_placement import Placement, StorageMap
 from agent.system.blocking import BlockingRunner
+from agent.system.text import shell_word
 from recovery_kits.contract import (
     CommandFailed,
     Finding,
@@ -225,7 +226,10 @@ def _file_fault(file: NeededFile, is_accessible: bool) -> tuple[str, str] | None
         return fault, "correct the owner and mode of it and its directories, or the user's groups"
     status = path.stat()
     if file.private and status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
-        return "is accessible to other users", f"chmod {'640' if status.st_uid == 0 else '600'} {path}"
+        return (
+            "is accessible to other users",
+            f"chmod {'640' if status.st_uid == 0 else '600'} {shell_word(path)}",
+        )
     if file.certificate and Path(file.certificate).exists() and not _is_key_of(path, file.certificate):
         return f"is not the key of {file.certificate}", "install a certificate together with its key"
     return None

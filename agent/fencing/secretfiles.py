@@ -13,6 +13,7 @@ from pathlib import Path
 
 from agent.config.model import Config
 from agent.config.schema.fencing import AgentLevel, ClusterLabsTarget, FencingLevel
+from agent.system.text import shell_word
 
 
 def find_exposed_secrets(target: ClusterLabsTarget) -> Iterator[tuple[str, str]]:
@@ -27,11 +28,14 @@ def find_exposed_secrets(target: ClusterLabsTarget) -> Iterator[tuple[str, str]]
         except OSError:  # The error is reported when the file is read.
             continue
         if (mode := status.st_mode & 0o777) & 0o077:
-            yield f"{key}: {path} has mode {mode:04o}, so other users can access it", f"chmod 0400 {path}"
+            yield (
+                f"{key}: {path} has mode {mode:04o}, so other users can access it",
+                f"chmod 0400 {shell_word(path)}",
+            )
         if status.st_uid not in {0, os.geteuid()}:
             yield (
                 f"{key}: {path} is owned by uid {status.st_uid}, so that user can read it",
-                f"chown root {path}",
+                f"chown root {shell_word(path)}",
             )
 
 

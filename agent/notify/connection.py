@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from agent.system.blocking import BlockingRunner
+from agent.system.pem import openssl_path
 
 T = TypeVar("T")
 
@@ -83,7 +84,10 @@ def tls_context(ca_file: Path | None) -> ssl.SSLContext:
 
     The function performs blocking disk I/O and raises OSError on failure.
     """
-    return ssl.create_default_context(cafile=ca_file)
+    if ca_file is None:
+        return ssl.create_default_context()
+    with openssl_path(ca_file) as path:
+        return ssl.create_default_context(cafile=path)
 
 
 def describe_connection_error(error: OSError) -> str:

@@ -9,6 +9,7 @@ from agent.config.schema.notify import ScriptParameters
 from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage, one_line
 from agent.system.command import run
+from agent.system.text import shell_word
 
 MAX_OUTPUT_LENGTH = 200  # the number of trailing output characters that are included in an error
 
@@ -34,7 +35,8 @@ class ScriptDestination:
             raise NotSentError(f"cannot start {name}: {error.strerror or error}") from error
         if result.missing:
             raise NotSentError(
-                f"{name} does not exist or is not executable", f"install the program and run chmod +x {name}"
+                f"{name} does not exist or is not executable",
+                f"install the program and run chmod +x {shell_word(name)}",
             )
         if result.code is None:
             raise NotSentError(

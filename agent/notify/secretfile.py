@@ -9,7 +9,7 @@ import stat
 from pathlib import Path
 
 from agent.notify.contract import NotSentError
-from agent.system.text import UNREADABLE, first_line
+from agent.system.text import UNREADABLE, first_line, shell_word
 
 MAX_SECRET_BYTES = 4_096
 _ALLOWED_MODES = (0o400, 0o600)
@@ -54,5 +54,6 @@ def _check(path: Path, status: os.stat_result) -> None:
         )
     if (mode := stat.S_IMODE(status.st_mode)) not in _ALLOWED_MODES:
         raise NotSentError(
-            f"{path} has mode {mode:04o}, but a secret file must have mode 0400 or 0600", f"chmod 0400 {path}"
+            f"{path} has mode {mode:04o}, but a secret file must have mode 0400 or 0600",
+            f"chmod 0400 {shell_word(path)}",
         )

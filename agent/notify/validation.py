@@ -11,6 +11,7 @@ from agent.notify.connection import tls_context
 from agent.notify.contract import NotSentError
 from agent.notify.secretfile import read_secret
 from agent.system.blocking import BlockingRunner
+from agent.system.text import shell_word
 from recovery_kits.contract import Finding
 
 DISK_TIMEOUT_S = 5.0
@@ -40,7 +41,7 @@ def _check_destination(setup: NotifySetup) -> Iterator[Finding]:
                 program = script.command[0]
                 yield Finding(
                     f"{program} does not exist or is not executable",
-                    f"install the program and run chmod +x {program}",
+                    f"install the program and run chmod +x {shell_word(program)}",
                 )
 
 

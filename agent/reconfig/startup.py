@@ -40,6 +40,7 @@ from agent.reconfig.active import (
 from agent.reconfig.history import read_pending_restart
 from agent.storage.state import LoadedState, Store
 from agent.system.addresses import is_local
+from agent.system.text import shell_word
 from recovery_kits.registry import kits
 
 # The number of heartbeat intervals to listen for peers. It is small because the node of a crashed agent
@@ -146,7 +147,7 @@ def _voter_conflicts(before: Config, new: Config, state_dir: Path) -> Iterator[s
     ):
         yield (
             f"the file's set of voters differs from the one in use on {others}. "
-            f"Run kage config apply {new.source} to change it on "
+            f"Run kage config apply {shell_word(new.source)} to change it on "
             "all nodes, or stop the agents on all nodes before you start one with the new file."
         )
 

@@ -46,6 +46,7 @@ from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifie
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.system.clock import boottime_ms
+from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Kit, Part, Run, Same, VerifiesTakeover
 
 CHECK_INTERVAL_S = 300.0
@@ -444,7 +445,10 @@ def _remedy(fact: _Fingerprint, local_value: str, owner: NodeId) -> str:
     number = fact.value.rpartition(" ")[2]
     match fact.kind:
         case "file" if fact.value != ABSENT:
-            return f"copy the file from the owner: scp -p {owner}:{fact.name} {fact.name}"
+            return (
+                f"copy the file from the owner: scp -p {owner}:{shell_word(fact.name)} "
+                f"{shell_word(fact.name)}"
+            )
         case "program":
             return f"install the same version on both nodes: {fact.value}"
         case "user" | "group":

@@ -30,6 +30,7 @@ from agent.core.ids import Instant
 from agent.decoding import decode_json
 from agent.system.blocking import DiskRunner
 from agent.system.realtime import raise_thread_priority
+from agent.system.text import shell_word
 
 T = TypeVar("T")
 FORMAT = 1  # The format of the stored row. This version must not read a row in any other format.
@@ -156,7 +157,8 @@ class Store:
 def _damaged_message(path: Path, reason: str) -> str:
     return (
         f"{path} is damaged ({reason}). The file was not modified. If the other nodes are running, they have "
-        f"the ownership records, so move the file away (mv {path} {path}.damaged) and start the agent again."
+        f"the ownership records, so move the file away (mv {shell_word(path)} "
+        f"{shell_word(path)}.damaged) and start the agent again."
     )
 
 

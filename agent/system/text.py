@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import codecs
+import shlex
 
 UNREADABLE = "\N{REPLACEMENT CHARACTER}"  # Replaces undecodable bytes and control characters.
 _LINE_SEPARATORS = (0x2028, 0x2029)  # The Unicode line and paragraph separators.
@@ -20,17 +21,22 @@ _ONE_LINE = _PLAIN | dict.fromkeys((ord("\n"), ord("\t"), *_LINE_SEPARATORS), " 
 _IN_JSON = {code: f"\\u{code:04x}" for code in _UNPRINTABLE if code >= 127}
 
 
-def decode_text(content: bytes, errors: str = "replace") -> str:
-    """Decode the contents of a text file, and remove any byte order mark.
+def detect_encoding(content: bytes) -> str:
+    """Return the codec for text that starts with `content`. The codec removes any byte order mark.
 
     The encoding is UTF-8, or UTF-16 as saved by Windows. UTF-16 is recognized by its byte order mark, or by
     the zero byte of an initial ASCII character.
     """
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content.decode("utf-16", errors)
+        return "utf-16"
     if 0 in content[:2]:
-        return content.decode("utf-16-be" if content[0] == 0 else "utf-16-le", errors)
-    return content.decode("utf-8-sig", errors)
+        return "utf-16-be" if content[0] == 0 else "utf-16-le"
+    return "utf-8-sig" if content.startswith(codecs.BOM_UTF8) else "utf-8"
+
+
+def decode_text(content: bytes, errors: str = "replace") -> str:
+    """Decode the contents of a UTF-8 or UTF-16 text file, and remove any byte order mark."""
+    return content.decode(detect_encoding(content), errors)
 
 
 def first_line(content: bytes) -> str:
@@ -48,6 +54,14 @@ def sanitize(text: str) -> str:
 def one_line(text: str) -> str:
     """Return `text` as a single line that is safe to print. Newlines and tabs become spaces."""
     return text.translate(_ONE_LINE).encode(errors="replace").decode()
+
+
+def shell_word(value: object) -> str:
+    """Return a path or another free-form value as one shell word, for a command that an operator copies.
+
+    The names of nodes, hierarchies, pools and resources never need quoting.
+    """
+    return shlex.quote(str(value))
 
 
 def log_entry(text: str) -> str:

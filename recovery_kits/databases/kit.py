@@ -24,6 +24,7 @@ from typing import Annotated, ClassVar, Generic, TypeVar
 from msgspec import Meta
 
 from agent.core.model import Thing
+from agent.system.text import shell_word
 from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, Same, Tools, WorksInPart
 from recovery_kits.databases.listeners import Address, tcp_listeners
 from recovery_kits.databases.server import DatabaseServer, waits_for_disk, work_done
@@ -257,7 +258,7 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
             Finding(
                 f"{unit} starts a database server at boot that may use this resource's data, port or socket",
                 "unless the database server that starts at boot has its own data, port "
-                f"and socket, run: systemctl disable --now {unit}",
+                f"and socket, run: systemctl disable --now {shell_word(unit)}",
                 note=True,
             )
             for unit in sorted(units)

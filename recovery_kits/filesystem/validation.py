@@ -9,6 +9,7 @@ from posixpath import normpath
 
 from agent.system.blocking import BlockingRunner
 from agent.system.programs import find_program
+from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.filesystem.device import Device, FilesystemParameters
 from recovery_kits.filesystem.mounts import read_mounts, top_mount, unescape
@@ -53,7 +54,10 @@ async def _device_findings(parameters: FilesystemParameters, run: Run) -> list[F
         type_ = (await run("blkid", "-o", "value", "-s", "TYPE", "--", device.path)).strip()
     except CommandFailed:
         return [
-            Finding(f"there is no filesystem on {device.path}", f"mkfs -t {parameters.type} {device.path}")
+            Finding(
+                f"there is no filesystem on {device.path}",
+                f"mkfs -t {shell_word(parameters.type)} {shell_word(device.path)}",
+            )
         ]
     if type_ != parameters.type:
         problem = f"the filesystem on {device.path} has the type {type_}, not {parameters.type}"
@@ -98,7 +102,9 @@ def _mount_point_findings(point: Path) -> list[Finding]:
     if top is not None:
         return []
     if not point.is_dir():
-        return [Finding(f"{point} is not a directory", f"mkdir -p {point}, or correct `mount_point`")]
+        return [
+            Finding(f"{point} is not a directory", f"mkdir -p {shell_word(point)}, or correct `mount_point`")
+        ]
     if point.resolve() != point:
         problem = f"{point} contains a symbolic link and resolves to {point.resolve()}"
         return [Finding(problem, f'set mount_point = "{point.resolve()}"')]

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from agent.aws import AwsError
 from agent.pools.drain import DrainLimits, Stage
+from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Permission, Tools
 from recovery_kits.haproxy import discovery
 from recovery_kits.haproxy.discovery import TERMINATING_WAIT, DiscoveredBackend
@@ -128,8 +129,9 @@ class LifecycleHook:
         else:
             return []
         remedy = (
-            f"aws autoscaling put-lifecycle-hook --auto-scaling-group-name {group} --lifecycle-hook-name "
-            f"{self._name} --lifecycle-transition {_TERMINATING} "
+            "aws autoscaling put-lifecycle-hook --auto-scaling-group-name "
+            f"{shell_word(group)} --lifecycle-hook-name "
+            f"{shell_word(self._name)} --lifecycle-transition {_TERMINATING} "
             f"--heartbeat-timeout {min(max(1_800, min_timeout_s), 7_200)} --default-result CONTINUE"
         )
         return [Finding(problem, remedy, note=True)]

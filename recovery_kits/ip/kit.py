@@ -24,6 +24,7 @@ from msgspec import Meta
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
 from agent.system.blocking import BlockingRunner
+from agent.system.text import shell_word
 from recovery_kits.contract import Check, Finding, Kit, Tools, address_on_node
 from recovery_kits.ip.announce import announce
 from recovery_kits.ip.links import AddressAssignment, AddressView, Links, LinkState, find_remover
@@ -241,12 +242,12 @@ class IpKit(Kit[IpParameters]):
         findings = [
             Finding(
                 self._conflict_message(holder),
-                f"ip address del {address}/{holder.prefix_length} dev {holder.device}",
+                f"ip address del {address}/{holder.prefix_length} dev {shell_word(holder.device)}",
             )
             for holder in self._conflicts(view)
         ]
         if not view.links[device].up:
-            findings.append(Finding(f"{device} is down", f"ip link set {device} up"))
+            findings.append(Finding(f"{device} is down", f"ip link set {shell_word(device)} up"))
         return findings
 
     async def _add(self, action: str) -> None:

@@ -9,6 +9,7 @@ import os
 import stat
 from pathlib import Path
 
+from agent.system.text import shell_word
 from recovery_kits.contract import Finding
 
 
@@ -38,7 +39,7 @@ def script_findings(script: Path, key: str = "") -> list[Finding]:
         ]
     findings = _write_access_findings(script)
     if not os.access(script, os.X_OK):
-        findings.append(Finding(f"{script} is not executable", f"chmod +x {script}"))
+        findings.append(Finding(f"{script} is not executable", f"chmod +x {shell_word(script)}"))
     return findings + interpreter_findings(script)
 
 
@@ -48,7 +49,7 @@ def interpreter_findings(script: Path) -> list[Finding]:
         with script.open("rb") as file:
             first_line = file.readline(256)
     except OSError as error:
-        return [Finding(f"cannot read {script}: {error.strerror}", f"chmod u+r {script}")]
+        return [Finding(f"cannot read {script}: {error.strerror}", f"chmod u+r {shell_word(script)}")]
     if first_line.startswith(b"\x7fELF"):
         return []
     if first_line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
@@ -61,7 +62,7 @@ def interpreter_findings(script: Path) -> list[Finding]:
             )
         ]
     if first_line.endswith(b"\r\n"):
-        return [Finding(f"{script} has DOS line endings", f"sed -i 's/\\r$//' {script}")]
+        return [Finding(f"{script} has DOS line endings", f"sed -i 's/\\r$//' {shell_word(script)}")]
     arguments = first_line[2:].split()
     if not arguments or not Path(os.fsdecode(arguments[0])).exists():
         interpreter = os.fsdecode(b" ".join(arguments))
@@ -86,7 +87,7 @@ def _write_access_findings(script: Path) -> list[Finding]:
                 Finding(
                     f"{path} is owned by uid {status.st_uid}, so that user could "
                     "change the script that the agent runs",
-                    f"chown root {path}",
+                    f"chown root {shell_word(path)}",
                 )
             )
         # In a sticky directory such as /tmp, users cannot replace each other's files.
@@ -95,7 +96,7 @@ def _write_access_findings(script: Path) -> list[Finding]:
             findings.append(
                 Finding(
                     f"{path} is writable by other users, who could change the script that the agent runs",
-                    f"chmod go-w {path}",
+                    f"chmod go-w {shell_word(path)}",
                 )
             )
     return findings

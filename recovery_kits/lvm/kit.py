@@ -19,6 +19,7 @@ from msgspec import Meta
 from agent.core.model import Thing
 from agent.decoding import decode_json
 from agent.system.programs import find_program
+from agent.system.text import shell_word
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit
 from recovery_kits.linux.exhaustion import is_resource_exhaustion, list_matching
 
@@ -109,7 +110,7 @@ class LvmKit(Kit[LvmParameters]):
             return [
                 Finding(
                     f"volume group {group} is activated automatically at boot",
-                    f"vgchange --setautoactivation n {group}",
+                    f"vgchange --setautoactivation n {shell_word(group)}",
                 ),
             ]
         return []

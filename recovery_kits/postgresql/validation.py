@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
+from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.linux.users import as_user
 from recovery_kits.postgresql.installation import PostgresqlInstallation, debian_config
@@ -54,7 +55,9 @@ async def read_setting(run: Run, data: Path, installed: PostgresqlInstallation, 
 
 def _permission_findings(data: Path) -> Iterator[Finding]:
     if data.stat().st_mode & 0o027:
-        yield Finding(f"other users can access {data}, so PostgreSQL refuses to start", f"chmod 0700 {data}")
+        yield Finding(
+            f"other users can access {data}, so PostgreSQL refuses to start", f"chmod 0700 {shell_word(data)}"
+        )
 
 
 def _autostart_findings(data: Path, version: str) -> Iterator[Finding]:

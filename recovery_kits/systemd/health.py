@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from agent.system.text import shell_word
 from recovery_kits.contract import Check, Health
 from recovery_kits.systemd.unit import UnitStatus
 
@@ -49,7 +50,7 @@ class RestartHistory:
         why = f"{unit.name} keeps exiting: systemd has restarted it {CRASH_LOOP_RESTARTS} times within"
         if now_s - self._times[0] <= CRASH_LOOP_S:
             return Check.failed(f"{why} {CRASH_LOOP_S} s")
-        return Degraded(f"{why} {UNSTABLE_S} s; for details, run `journalctl -u {unit.name}`")
+        return Degraded(f"{why} {UNSTABLE_S} s; for details, run `journalctl -u {shell_word(unit.name)}`")
 
 
 def check_state(unit: UnitStatus) -> Check:
@@ -75,12 +76,13 @@ def check_without_process(unit: UnitStatus, daemon_seen_in: str) -> Check | Degr
     if unit.type == "forking":  # An init script may start nothing, or start its daemon in a login session.
         return Degraded(
             f"{unit.name} is {unit} and has no process. If it starts no daemon, set Type=oneshot with "
-            f"`systemctl edit {unit.name}`. If its daemon runs outside the unit, use the generic kit"
+            f"`systemctl edit {shell_word(unit.name)}`. If its daemon runs "
+            "outside the unit, use the generic kit"
         )
     if daemon_seen_in and daemon_seen_in == unit.invocation:  # The process may have completed its work.
         return Degraded(
             f"{unit.name} is {unit}, but the processes that it started have exited. If they are a daemon, "
-            f"run `systemctl restart {unit.name}`, and give the unit Type=forking"
+            f"run `systemctl restart {shell_word(unit.name)}`, and give the unit Type=forking"
         )
     return Check.ok()
 

@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from agent.core.model import Thing
 from agent.system.programs import find_program
+from agent.system.text import shell_word
 from recovery_kits.contract import (
     Check,
     CommandFailed,
@@ -150,15 +151,21 @@ class SystemdKit(Kit[SystemdParameters]):
                 )
             ]
         if unit.load == "masked":
-            return [Finding(f"{name} is masked", f"systemctl unmask {name}")]
+            return [Finding(f"{name} is masked", f"systemctl unmask {shell_word(name)}")]
         if unit.load != "loaded":
-            return [Finding(f"systemd cannot load {name}: {unit.load}", f"systemctl status {name}")]
+            return [
+                Finding(f"systemd cannot load {name}: {unit.load}", f"systemctl status {shell_word(name)}")
+            ]
         notes = _monitoring_notes(unit)
         if unit.file in _ENABLED:
-            return [Finding(f"{name} starts automatically at boot", f"systemctl disable {name}"), *notes]
+            return [
+                Finding(f"{name} starts automatically at boot", f"systemctl disable {shell_word(name)}"),
+                *notes,
+            ]
         return notes + [
             Finding(
-                f"{trigger} is enabled and can start {name} on any node", f"systemctl disable --now {trigger}"
+                f"{trigger} is enabled and can start {name} on any node",
+                f"systemctl disable --now {shell_word(trigger)}",
             )
             for trigger in unit.triggers
             if (await self._status_or_raise("validate", trigger)).file in _ENABLED
@@ -282,6 +289,6 @@ def _monitoring_notes(unit: UnitStatus) -> list[Finding]:
     if unit.type == "forking" and unit.remains:
         origin = f" from the init script {unit.source}" if unit.source else ""
         problem = f"systemd does not track the daemon of {unit.name}{origin}"
-        remedy = f"set RemainAfterExit=no and PIDFile= with `systemctl edit {unit.name}`"
+        remedy = f"set RemainAfterExit=no and PIDFile= with `systemctl edit {shell_word(unit.name)}`"
         return [Finding(problem, f"if the unit starts a daemon, {remedy}", note=True)]
     return []

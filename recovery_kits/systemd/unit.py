@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.cgroups import pids_in
 from recovery_kits.sdk.results import LAST_LINES, last_lines
@@ -115,7 +116,7 @@ async def describe_output(run: Run, unit: UnitStatus) -> str:
             async with asyncio.timeout(JOURNAL_TIMEOUT_S):
                 lines = await run("journalctl", *options, f"_SYSTEMD_INVOCATION_ID={unit.invocation}")
     output = f": {last_lines(lines)}" if lines.strip() else ""
-    return f"{output}; for details, run `journalctl -u {unit.name}`"
+    return f"{output}; for details, run `journalctl -u {shell_word(unit.name)}`"
 
 
 def _runs_nothing(values: Mapping[str, str]) -> bool:

@@ -27,6 +27,7 @@ from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
 from agent.core.protocol_version import OVERRIDE_SYNC_VERSION
 from agent.decoding import decode_json
+from agent.system.text import shell_word
 
 MAX_DURATION_S = 366 * 86_400.0
 
@@ -175,7 +176,7 @@ def _empty_pool_warnings(pool_reports: Sequence[PoolReport], member: str) -> lis
     }
     return [
         f"no other backend of {name} is up, so new clients receive an error. To undo the drain, run: "
-        f"kage drain {member} --end"
+        f"kage drain {shell_word(member)} --end"
         for name in sorted(empty)
     ]
 

@@ -10,6 +10,7 @@ from agent.api.errors import ApiError
 from agent.config.errors import ConfigError
 from agent.config.load import load, parse, read_text
 from agent.config.model import Config
+from agent.system.text import shell_word
 from recovery_kits.registry import kits
 
 AGENT_TIMEOUT_S = 2.0
@@ -27,7 +28,7 @@ def load_error_hint(source: Path, fallback_hint: str) -> str:
         return "use sudo"
     except OSError:
         return fallback_hint
-    return f"kage check {source}"
+    return f"kage check {shell_word(source)}"
 
 
 def load_file(path: Path, socket: Path) -> Config:

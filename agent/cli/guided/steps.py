@@ -19,7 +19,7 @@ from textwrap import indent
 from typing import Literal
 
 from agent.cli import exits
-from agent.cli.ui.terminal import print_error, print_json_line, print_line
+from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
 from agent.system.text import sanitize
 
 _REPEAT_HINT = "fix the cause and run the same command again; it skips the steps that are done"
@@ -97,7 +97,7 @@ def _confirm() -> None:
     """Ask whether to apply the plan. Raise StepError unless the answer is yes."""
     sys.stderr.write("Continue? [y/N] ")
     sys.stderr.flush()
-    answer = sys.stdin.readline()
+    answer = read_line()
     if not sys.stdin.isatty():
         sys.stderr.write(f"{sanitize(answer.strip())}\n")
     if not answer:

@@ -27,6 +27,7 @@ from agent.core.ids import NodeId
 from agent.reconfig.startup import LISTEN_INTERVALS
 from agent.system.atomic_file import create_file
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
+from agent.system.text import shell_word
 
 
 def create(options: Namespace) -> int:
@@ -68,7 +69,7 @@ def restore(options: Namespace) -> int:
     except ConfigError as error:
         print_error(
             str(error),
-            f"extract the configuration from the backup and correct it: tar -xf {options.file} "
+            f"extract the configuration from the backup and correct it: tar -xf {shell_word(options.file)} "
             f"{CONFIGURATION}",
         )
         return exits.USAGE
@@ -109,7 +110,8 @@ def _running_agent_refusal(backup: Bundle, file: Path) -> str:
     if backup.config.source in backup.changed_files:
         messages.append(
             "the agent on this node is running with a different configuration. To return all nodes to "
-            f"the configuration in the backup, run: tar -xf {file} {CONFIGURATION}; kage config apply "
+            f"the configuration in the backup, run: tar -xf {shell_word(file)} "
+            f"{CONFIGURATION}; kage config apply "
             f"{CONFIGURATION}"
         )
     if (key_file := backup.config.key_file) in backup.changed_files:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from agent.cli import exits
 from agent.cli.common.archive import pack, unpack
-from agent.cli.ui.terminal import print_error
+from agent.cli.ui.terminal import print_error, read_line
 from agent.comm import keys
 from agent.comm.keys import KeyFileError, Keyring
 from agent.config.errors import ConfigError
@@ -111,7 +111,7 @@ class Bundle:
             return exits.USAGE
         sys.stderr.write("Type yes to replace the existing files: ")
         sys.stderr.flush()
-        if sys.stdin.readline().strip() == "yes":
+        if read_line().strip() == "yes":
             return exits.OK
         print_error(
             "cancelled; no files were replaced",

@@ -32,7 +32,7 @@ from agent.cli.setup.join_protocol import (
     receive,
     send,
 )
-from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, read_line
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
 from agent.config.local_node import local_node
@@ -115,7 +115,7 @@ def prompt_for_invitation() -> Invitation:
         if sys.stdin.isatty():
             sys.stderr.write(prompt)
             sys.stderr.flush()
-        text += (line := sys.stdin.readline())
+        text += (line := read_line())
         count = len(invitation_characters(text))
         if not line or count >= INVITATION_LENGTH or (count and not line.strip()):
             break

@@ -21,7 +21,7 @@ from agent.notify.cloudwatch import CloudWatch
 from agent.notify.contract import NotSentError
 from agent.notify.factory import RegionalSessions, open_destination
 from agent.notify.message import sample_message
-from agent.system.text import one_line
+from agent.system.text import one_line, shell_word
 from recovery_kits.registry import kits
 
 SEND_TIMEOUT_S = 60.0  # The timeout for each destination.
@@ -32,7 +32,7 @@ def send_tests(options: Namespace) -> int:
     try:
         config = load(options.config, kits())
     except ConfigError as exc:
-        print_error(str(exc), f"kage check {options.config}")
+        print_error(str(exc), f"kage check {shell_word(options.config)}")
         return exits.USAGE
     chosen = [setup for setup in config.notify if options.name in (None, setup.name)]
     if not chosen:

@@ -10,8 +10,9 @@ from getpass import getpass
 from agent.api.client import AgentClient
 from agent.api.transport.caller import local_user
 from agent.cli import exits
-from agent.cli.ui.terminal import print_error, print_json, print_line
+from agent.cli.ui.terminal import print_error, print_json, print_line, read_line
 from agent.console.ports import CONSOLE_USER, HOST, console_port
+from agent.system.text import UNREADABLE, sanitize
 from recovery_kits.linux.sockets import foreign_port_holders, port_holders
 
 MIN_PASSWORD_LENGTH = 12
@@ -69,12 +70,18 @@ def show_password(options: Namespace) -> int:
     from agent.api.transport.passwords import hash_password  # noqa: PLC0415
 
     if sys.stdin.isatty():
-        password = getpass("Password: ")
-        if password != getpass("Repeat the password: "):
+        password = _prompt_for_password("Password: ")
+        if password != _prompt_for_password("Repeat the password: "):
             print_error("the passwords do not match")
             return exits.REFUSED
     else:
-        password = sys.stdin.readline().rstrip("\n")
+        password = read_line().rstrip("\n")
+    if UNREADABLE in sanitize(password):
+        print_error(
+            "the password is not UTF-8 text or contains control characters, so a browser could not send it",
+            "set the terminal's or the file's encoding to UTF-8, and enter the password again",
+        )
+        return exits.REFUSED
     if len(password) < MIN_PASSWORD_LENGTH:
         print_error(f"the password must have at least {MIN_PASSWORD_LENGTH} characters")
         return exits.REFUSED
@@ -83,6 +90,15 @@ def show_password(options: Namespace) -> int:
     else:
         print_line(f'password = "{hash_password(password)}"')
     return exits.OK
+
+
+def _prompt_for_password(prompt: str) -> str:
+    try:
+        password = getpass(prompt)
+        password.encode()  # Depending on the locale, undecodable bytes arrive as surrogates.
+    except UnicodeError:
+        return UNREADABLE
+    return password
 
 
 def serve(options: Namespace) -> int:

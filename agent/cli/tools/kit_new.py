@@ -11,6 +11,7 @@ from agent.api.reports import AnswerReport
 from agent.cli import exits
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.toml.values import show
+from agent.system.text import shell_word
 from recovery_kits.registry import kits
 
 TEMPLATES = Path(__file__).with_name("kit_template")
@@ -52,7 +53,8 @@ def make_kit(options: Namespace) -> int:
         file.write_text(Template((TEMPLATES / f"{template}.in").read_text()).substitute(substitutions))
     text = (
         f"Created a kit with tests in {folder.absolute()}. Start with {module}/__init__.py and README.md.\n"
-        f"Install it on every node: pip --python {AGENTS_PYTHON} install --no-deps {folder.absolute()}"
+        f"Install it on every node: pip --python {shell_word(AGENTS_PYTHON)} "
+        f"install --no-deps {shell_word(folder.absolute())}"
     )
     if options.json:
         print_json(AnswerReport(accepted=True, text=text))

@@ -33,7 +33,7 @@ from agent.executor.factory import KitFactory
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.probe import build_probes
 from agent.system.clock import boottime_ms
-from agent.system.text import one_line
+from agent.system.text import one_line, shell_word
 from recovery_kits.registry import kits
 
 STATE = Path("/var/lib/kagemusha/state.db")  # Exists once an agent has run on this host.
@@ -50,7 +50,7 @@ def try_action(options: Namespace) -> int:
     try:
         config = load(options.file, kits())
     except ConfigError as error:
-        print_error(str(error), f"kage check {options.file}")
+        print_error(str(error), f"kage check {shell_word(options.file)}")
         return exits.USAGE
     tag, requested = Tag(options.tag), options.node
     if tag not in config.resources:
@@ -73,7 +73,7 @@ def try_action(options: Namespace) -> int:
     if result.outcome is Outcome.CANCELLED:
         print_error(
             "the action was cancelled and may have been partly executed",
-            f"to clean up, run: kage kit try {options.file} {tag} remove",
+            f"to clean up, run: kage kit try {shell_word(options.file)} {tag} remove",
         )
         return exits.INTERRUPTED
     return exits.OK if result.outcome is Outcome.OK else exits.REFUSED

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 import time
+from functools import cache
+from io import BufferedReader, TextIOWrapper
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.cli import exits
-from agent.system.text import escape_json, one_line, sanitize
+from agent.system.text import detect_encoding, escape_json, one_line, sanitize
 
 if TYPE_CHECKING:
     from agent.api.reports import AnswerReport
@@ -100,4 +102,24 @@ def confirm_by_typing(expected: str, warning: str) -> bool:
     """Print `warning` to stderr, prompt for confirmation, and return whether the user typed `expected`."""
     sys.stderr.write(f"{sanitize(warning)}\nType {expected} to continue: ")
     sys.stderr.flush()
-    return sys.stdin.readline().strip() == expected
+    return read_line().strip() == expected
+
+
+def read_line() -> str:
+    """Read one line from stdin, with its line ending as a newline. Return "" at the end of the input.
+
+    A pipe or a file may have a byte order mark, CRLF line endings or the encoding UTF-16. Undecodable bytes
+    become `UNREADABLE`.
+    """
+    if isinstance(sys.stdin, TextIOWrapper):
+        _configure_decoding(sys.stdin)
+    return sys.stdin.readline()
+
+
+@cache  # A stream's encoding can be set only before the first read.
+def _configure_decoding(stream: TextIOWrapper) -> None:
+    encoding = "utf-8"
+    if isinstance(stream.buffer, BufferedReader) and not stream.isatty():
+        encoding = detect_encoding(stream.buffer.peek())
+    # Without a sign of another encoding, the locale's encoding remains.
+    stream.reconfigure(encoding=None if encoding == "utf-8" else encoding, errors="replace", newline=None)

@@ -8,7 +8,7 @@ const DEFAULT_HOURS = 4;
 const MAX_REASON_LENGTH = 200;
 
 /** Quote one argument for a POSIX shell, as Python's `shlex.quote` does. */
-const shellQuote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\"'\"'")}'`);
+export const shellQuote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\"'\"'")}'`);
 
 function StartMaintenance({ model, name, isNode }) {
   const [hours, setHours] = useState(DEFAULT_HOURS);

@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from agent.system import syscalls
+from agent.system.pem import normalize_pem
 
 EXTRA_SUFFIXES = (".issuer", ".ocsp", ".sctl")  # Files that HAProxy loads together with a certificate.
 KEY_SUFFIX = ".key"
@@ -71,12 +72,14 @@ def is_certificate_file(file: Path) -> bool:
 def read_certificate(file: Path) -> Certificate:
     """Read and validate a certificate with its key and extra files. Raise InvalidCertificateError."""
     try:
-        content = _read(file)
+        content = normalize_pem(_read(file))
         if b"PRIVATE KEY-----" not in content and (key := Path(f"{file}{KEY_SUFFIX}")).exists():
-            content += b"\n" + _read(key)
+            content += b"\n" + normalize_pem(_read(key))
         paths = {suffix: Path(f"{file}{suffix}") for suffix in EXTRA_SUFFIXES}
-        extras = tuple((suffix, _read(path)) for suffix, path in paths.items() if path.is_file())
-        return parse_certificate(file.name, content, extras)
+        extras = {suffix: _read(path) for suffix, path in paths.items() if path.is_file()}
+        if ".issuer" in extras:  # The other extra files are binary.
+            extras[".issuer"] = normalize_pem(extras[".issuer"])
+        return parse_certificate(file.name, content, tuple(extras.items()))
     except OSError as error:
         raise InvalidCertificateError(f"cannot be read ({error.strerror})") from error
 

@@ -12,6 +12,7 @@ from agent.config.model import Address
 from agent.doctor.cloud import PathInterface, SecurityGroup, VpcRouteTable
 from agent.doctor.collect import parse_blocks, parse_groups, parse_interfaces, parse_tables
 from agent.doctor.topology import Network
+from agent.system.text import shell_word
 
 _ADDRESS_FILTERS = {4: "addresses.private-ip-address", 6: "ipv6-addresses.ipv6-address"}
 
@@ -160,7 +161,8 @@ def _find_role(account: Account, address: Address, item: Mapping[str, Any]) -> s
     if not roles:
         raise StepError(
             f"the instance profile {name} of {instance} ({address}) contains no IAM role",
-            f"run `aws iam add-role-to-instance-profile --instance-profile-name {name} --role-name ROLE`",
+            "run `aws iam add-role-to-instance-profile --instance-profile-name "
+            f"{shell_word(name)} --role-name ROLE`",
         )
     return str(roles[0]["RoleName"])
 

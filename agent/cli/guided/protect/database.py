@@ -24,6 +24,7 @@ from agent.cli.guided.protect.move import Move, load_record
 from agent.cli.guided.protect.tree_copy import total_bytes
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.terminal import ProgressLine, print_line
+from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Health, KitError, VerifiesTakeover
 
 ASSUMED_BYTES_PER_S = 50e6  # The default throughput of an EBS volume, shared with the mirror's first resync.
@@ -42,7 +43,8 @@ def plan(cluster: Cluster, engine: Engine) -> Plan:
         raise StepError(
             f"the data of {engine.title} is not replicated, so a failover would serve the other node's stale "
             "or empty copy; nothing was changed",
-            f"attach a blank disk to every node, and run `kage protect {options.service} --mirror DISK`; for "
+            "attach a blank disk to every node, and run `kage protect "
+            f"{shell_word(options.service)} --mirror DISK`; for "
             f"shared storage, see recovery_kits/{engine.kit}/README.md",
         )
     cluster.require_standbys()
@@ -54,7 +56,7 @@ def plan(cluster: Cluster, engine: Engine) -> Plan:
     standby = f"kage protect {engine.kit} --standby" + (f" --hierarchy {name}" if options.hierarchy else "")
     cluster.validate(
         tables.append(cluster.text, ("" if disks.is_configured else disks.tables) + table + address.tables),
-        fixable=["AUTO -all", f"mkdir -p {storage.mount_point(name)},"],
+        fixable=["AUTO -all", f"mkdir -p {shell_word(storage.mount_point(name))},"],
         standby_command=standby,
     )
     data_bytes = total_bytes(Path(server.data))

@@ -16,6 +16,7 @@ from agent.cli import exits
 from agent.cli.guided import host
 from agent.cli.guided.steps import StepError
 from agent.system.atomic_file import replace_file
+from agent.system.text import shell_word
 from recovery_kits.databases.kit import MissingPrerequisiteError
 from recovery_kits.databases.listeners import tcp_listeners
 from recovery_kits.linux.processes import Process
@@ -117,7 +118,7 @@ def find_server(engine: Engine, service: str) -> Server | None:
     if len(running) > 1:
         raise StepError(
             f"several {engine.title} servers run on this node: {', '.join(running)}",
-            f"name one of them, as in: kage protect {running[0]} --mirror DISK",
+            f"name one of them, as in: kage protect {shell_word(running[0])} --mirror DISK",
             exits.USAGE,
         )
     return _inspect(engine, running[0], pids[running[0]]) if running else None
@@ -169,7 +170,7 @@ def _inspect(engine: Engine, unit: str, pid: int) -> Server:
         actual = "mariadb" if (data / MARIADB.marker).exists() else "mysql"
         raise StepError(
             f"{unit} does not run {engine.title} in {data}",
-            "" if engine.kit == "postgresql" else f"try: kage protect {actual} --mirror DISK",
+            "" if engine.kit == "postgresql" else f"try: kage protect {shell_word(actual)} --mirror DISK",
         )
     config: str | None
     if engine.kit == "postgresql":

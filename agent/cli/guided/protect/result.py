@@ -18,6 +18,7 @@ from agent.config.model import Address
 from agent.core.phrases import message
 from agent.i18n import in_english
 from agent.runtime.readiness import DELAY
+from agent.system.text import shell_word
 from recovery_kits.systemd.kit import SystemdKit
 
 POLL_INTERVAL_S = 2.0
@@ -100,7 +101,7 @@ def _with_strays(cluster: Cluster, name: str, standby: StandbyView) -> StandbyVi
         ShortfallView(
             about=tag,
             problem=_STRAY,
-            remedy=f"on {standby.node}, run `sudo kage protect {resource.get('unit')} --standby`",
+            remedy=f"on {standby.node}, run `sudo kage protect {shell_word(resource.get('unit'))} --standby`",
         )
         for _, tag, resource in cluster.resources("systemd", of=name)
         if in_english(message("stray-suspected", tag=tag, node=standby.node, hierarchy=name)) in warnings

@@ -19,6 +19,7 @@ from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.engines import ENGINES
 from agent.cli.guided.steps import Step, StepError
 from agent.config.edit import with_nodes
+from agent.system.text import shell_word
 from recovery_kits.contract import Health
 
 _UNIT_TYPES = ("service", "socket", "target", "timer", "mount", "path")
@@ -45,8 +46,8 @@ def plan(cluster: Cluster) -> Plan:
         cluster.require_standbys()
         cluster.validate(
             with_nodes(tables.append(cluster.text, new_tables + address.tables), name, all_nodes),
-            fixable=[f"(systemctl disable {unit})"],
-            standby_command=f"kage protect {unit} --standby",
+            fixable=[f"(systemctl disable {shell_word(unit)})"],
+            standby_command=f"kage protect {shell_word(unit)} --standby",
         )
     effect = "is adopted without a restart" if host.is_running(unit) else "is started"
     steps = [

@@ -1,0 +1,38 @@
+"""PEM files as editors on Windows save them, converted to the form that OpenSSL reads."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from agent.system import syscalls
+from agent.system.text import decode_text
+
+_MAX_CONVERTED_BYTES = 4 << 20  # The bundle of all public CAs needs about a tenth of this size in UTF-16.
+
+
+def normalize_pem(content: bytes) -> bytes:
+    """Return PEM data as UTF-8 with LF line endings and without byte order marks.
+
+    A chain that was concatenated from several files can have a byte order mark before each certificate.
+    """
+    return decode_text(content).replace("\N{BYTE ORDER MARK}", "").replace("\r\n", "\n").encode()
+
+
+@contextmanager
+def openssl_path(path: Path | str) -> Iterator[str]:
+    """Yield a path from which OpenSSL can load the PEM file `path`. Blocks, and can raise OSError.
+
+    A file that needs conversion is copied to memory, so that no private key is written to a disk.
+    """
+    with Path(path).open("rb") as file:
+        content = file.read(_MAX_CONVERTED_BYTES + 1)
+    if len(content) > _MAX_CONVERTED_BYTES or (pem := normalize_pem(content)) == content:
+        yield str(path)
+        return
+    with os.fdopen(syscalls.memfd_create("pem"), "wb") as copy:
+        copy.write(pem)
+        copy.flush()
+        yield f"/proc/self/fd/{copy.fileno()}"
