@@ -3,6 +3,7 @@
 Invariants:
 - The only errors that `kage check` reports in the result are the values marked "fill in".
 - A LifeKeeper object that has no equivalent in Kagemusha appears as a comment that gives the reason.
+- A line, node or dependency that is not imported causes a warning, which is also a comment in the result.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import re
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 from ipaddress import ip_address
 from pathlib import Path
@@ -25,6 +26,7 @@ from agent.system.text import decode_text, one_line
 
 MAX_INPUT_BYTES = 1 << 22
 MAX_NAME_LENGTH = 63
+MAX_PRINTED_WARNINGS = 20
 FILL_IN = '""  # fill in: '
 DISK_TYPES = {"device", "disk", "scsidisk", "partition", "terminator"}
 HEADER_TEMPLATE = """\
@@ -55,15 +57,26 @@ def convert(options: Namespace) -> int:
         )
         return exits.USAGE
     if file is None:
-        data = sys.stdin.buffer.read(MAX_INPUT_BYTES)
+        data = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
     else:
         with file.open("rb") as stream:
-            data = stream.read(MAX_INPUT_BYTES)
+            data = stream.read(MAX_INPUT_BYTES + 1)
     try:
-        text = translate(lcdstatus.read(decode_text(data), options.node or ""))
+        if len(data) > MAX_INPUT_BYTES:
+            raise LcdstatusParseError(
+                f"the input exceeds the limit of {MAX_INPUT_BYTES >> 20} MiB. Provide only the output of one "
+                "run of `lcdstatus`."
+            )
+        status = lcdstatus.read(decode_text(data), options.node or "")
+        text = translate(status)
     except LcdstatusParseError as error:
         print_error(f"{file or 'standard input'}: {error}")
         return exits.USAGE
+    warnings = find_warnings(status)
+    for warning in warnings[:MAX_PRINTED_WARNINGS]:
+        print_error(f"warning: {file or 'standard input'}: {warning}")
+    if len(warnings) > MAX_PRINTED_WARNINGS:
+        print_error(f"warning: the comments at the top of the result list all {len(warnings)} warnings")
     return print_text(text, json=options.json)
 
 
@@ -84,7 +97,40 @@ def translate(status: LifekeeperStatus) -> str:
     head = HEADER_TEMPLATE.format(
         here=one_line(status.local_host), what_next=next_step, name=_quoted(next(iter(nodes.values())))
     )
-    return head + "\n".join(body) + "\n"
+    warnings = "".join(f"# Warning: {one_line(warning)}\n" for warning in find_warnings(status))
+    return warnings + head + "\n".join(body) + "\n"
+
+
+def find_warnings(status: LifekeeperStatus) -> list[str]:
+    """Return one sentence for each line, dependency, node and priority that the result does not reflect."""
+    warnings = status.warnings + [
+        f"{resource.tag} depends on {tag}, which the input does not list, so the dependency was not imported"
+        for resource in status.resources.values()
+        for tag in dict.fromkeys(resource.depends_on)
+        if tag not in status.resources
+    ]
+    for group in _group_into_hierarchies(status.resources):
+        if not (protected := [resource for resource in group if resource.type not in DISK_TYPES]):
+            continue
+        root, order = protected[0], _hosts_by_priority(protected[0])
+        if missing := [host for host in status.hosts if host not in order]:
+            warnings.append(
+                f"the hierarchy of {root.tag} cannot fail over to {', '.join(missing)}, because the input "
+                "shows no priority there. Add each standby to `nodes`, or import the output of `lcdstatus` "
+                "without options."
+            )
+        for resource in protected[1:]:
+            hosts = [host for host in _hosts_by_priority(resource) if host in order]
+            if hosts != [host for host in order if host in hosts]:
+                warnings.append(
+                    f"{resource.tag} prefers the nodes in another order ({', '.join(hosts)}) than "
+                    f"{root.tag}, whose order was imported. Check `nodes`."
+                )
+    return warnings
+
+
+def _hosts_by_priority(resource: LifekeeperResource) -> list[str]:
+    return sorted(resource.priorities, key=lambda host: resource.priorities[host])
 
 
 class _NameMapper:
@@ -114,8 +160,9 @@ def _group_into_hierarchies(
     """Group the resources into hierarchies: the connected components of the dependency graph.
 
     Each group lists parents before their dependencies. Two trees that share a resource form one group.
-    Duplicate, unknown and self-referencing dependencies are removed from `resources` in place.
+    Duplicate, unknown and self-referencing dependencies are left out.
     """
+    resources = {tag: replace(resource) for tag, resource in resources.items()}
     parents: dict[str, set[str]] = {tag: set() for tag in resources}
     for resource in resources.values():
         resource.depends_on = [
@@ -199,9 +246,8 @@ def _hierarchy(
             )
     if not protected:
         return
-    root, priorities = protected[0], protected[0].priorities
-    order = sorted(priorities, key=lambda host: priorities[host])
-    runs_on = [nodes[host] for host in order]
+    root = protected[0]
+    runs_on = [nodes[host] for host in _hosts_by_priority(root)]
     name = names.name_for(root.tag)
     yield from (
         "",

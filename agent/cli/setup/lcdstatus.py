@@ -12,7 +12,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
-MAX_LINE_LENGTH = 1_000
+from agent.system.text import UNREADABLE
+
+MAX_LINE_LENGTH = 1_000  # Bounds the backtracking of the patterns. Only a list of dependencies may be longer.
 _STATES = r"(?:ISP|ISU|OSU|OSF|ILLSTATE|UNKNOWN)"
 # Matches a resource row of the short format: BACKUP  TAG  ID  STATE  PRIO  PRIMARY. The indentation of the
 # tag gives the resource's depth in the dependency tree. Some versions draw tree lines before the tag.
@@ -20,18 +22,27 @@ _RESOURCE_ROW = re.compile(
     rf"(?P<first>\S+)\s+(?:\|[-\u2013\u2014]*\s*)*(?P<tag>\S+)\s+(?:(?P<id>\S.*?)\s+)?{_STATES}"
     r"\s+(?P<priority>\d+|-+)\s+(?P<primary>\S+)\s*\Z"
 )
-_PATH_ROW = re.compile(r"(?P<machine>\S+)\s+(?P<type>TCP|TTY)\s+(?P<addresses>\S+)\s+(?:ALIVE|DEAD)\s")
+_PATH_ROW = re.compile(r"(?P<machine>\S+)\s+(?P<type>TCP|TTY)\s+(?P<addresses>\S+)\s+(?:ALIVE|DEAD)\b")
 _RESOURCE = re.compile(
     rf"(?P<tag>\S+):\s+id=(?P<id>.*?)\s+app=(?P<app>\S*)\s+type=(?P<type>\S*)\s+state={_STATES}\b"
 )
 _CHILDREN = re.compile(r"Depends on resources:(?P<tags>.*)", re.IGNORECASE)
 _LOCAL_PRIORITY = re.compile(r"Local priority\s*=\s*(?P<priority>\d+)")
 _REMOTE_PRIORITY = re.compile(
-    r"SHARED equivalency with resource .* on machine (?P<machine>[^\s,]+),\s*priority\s*=\s*(?P<priority>\d+)"
+    r'SHARED equivalency with .* on (?:machine )?"?(?P<machine>[^\s,"]+)"?,'
+    r"\s*priority\s*=\s*(?P<priority>\d+)"
 )
 _MACHINE = re.compile(r"machine=(?P<machine>\S+)\s+state=")
 _PATH = re.compile(r"to machine=(?P<machine>\S+)\s+type=(?P<type>\S+)\s+addresses=(?P<addresses>\S+)")
 _STRATEGY = re.compile(r"shutdown strategy is set to:\s*(?P<strategy>.*?)\.?\Z")
+_LOCAL_HOST = re.compile(r'Resource hierarchies for machine "?(?P<machine>[^\s":]+)')
+# Matches headings, and lines that report only a current state or repeat a dependency in the other direction.
+_NO_SETTING = re.compile(
+    r"(?:initialize|info|reason|state)=|These resources are dependent:|ROOT of RESOURCE HIERARCHY\Z"
+    r"|(?:Resource Hierarchy|Communication Status) Information\Z|The following LifeKeeper .*:\Z"
+    r"|FAILOVER ALLOWED\Z|MACHINE\s+NETWORK\s|[-=\s]*\Z",
+    re.IGNORECASE,
+)
 
 
 class LcdstatusParseError(ValueError):
@@ -72,6 +83,13 @@ class LifekeeperStatus:
     resources: dict[str, LifekeeperResource] = field(default_factory=dict)
     paths: list[LifekeeperCommPath] = field(default_factory=list)
     shutdown_strategy: str = ""  # LifeKeeper's shutdown strategy; empty if it is not reported.
+    warnings: list[str] = field(default_factory=list)  # One sentence for each line that was not imported.
+
+    def skip_line(self, number: int, line: str) -> None:
+        """Record a warning for a line that was not understood, unless it is known to contain no setting."""
+        if not _NO_SETTING.match(line := line.strip()):
+            shown = line if len(line) <= 200 else f"{line[:200]}…"
+            self.warnings.append(f"line {number} is not recognized and was not imported: {shown}")
 
 
 def read(text: str, local_host: str = "") -> LifekeeperStatus:
@@ -80,10 +98,15 @@ def read(text: str, local_host: str = "") -> LifekeeperStatus:
     Raise LcdstatusParseError if the output has no resources, does not identify the local host, or names fewer
     than two hosts.
     """
-    lines = [line[:MAX_LINE_LENGTH] for line in text.splitlines()]
-    status = (
-        _read_detailed(lines) if any(_RESOURCE.match(line.strip()) for line in lines) else _read_short(lines)
-    )
+    # Text that was copied from a web page or an e-mail can contain no-break spaces.
+    lines = [re.sub(r"\s", " ", line.expandtabs()).rstrip() for line in text.splitlines()]
+    is_detailed = any(_RESOURCE.match(line.strip()[:MAX_LINE_LENGTH]) for line in lines)
+    status = _read_detailed(lines) if is_detailed else _read_short(lines)
+    status.warnings += [
+        f"line {number} is not UTF-8 text, so a name in it may be wrong"
+        for number, line in enumerate(lines, 1)
+        if UNREADABLE in line
+    ]
     if not status.resources:
         raise LcdstatusParseError(
             "the input lists no LifeKeeper resources. Provide the complete output of `lcdstatus` or "
@@ -95,46 +118,75 @@ def read(text: str, local_host: str = "") -> LifekeeperStatus:
 
 def _read_detailed(lines: Iterable[str]) -> LifekeeperStatus:
     status, resource = LifekeeperStatus(), LifekeeperResource("", "", "")
-    for line in map(str.strip, lines):
-        if match := _RESOURCE.match(line):
-            new = LifekeeperResource(match["tag"], match["id"], match["type"])
-            # A shared dependency can be listed once under each of its parents.
-            resource = status.resources.setdefault(new.tag, new)
-        elif match := _CHILDREN.match(line):
+    for number, line in enumerate(map(str.strip, lines), 1):
+        if resource.tag and (match := _CHILDREN.match(line)):
             resource.depends_on += [tag for tag in re.split(r"[\s,]+", match["tags"]) if tag]
-        elif match := _LOCAL_PRIORITY.match(line):
+        elif len(line) <= MAX_LINE_LENGTH and (match := _RESOURCE.match(line)):
+            new = LifekeeperResource(match["tag"], match["id"], match["type"])
+            resource = _add_resource(status, new, number)
+        elif re.match(r"\S+:\s+id=", line):
+            status.skip_line(number, line)
+            resource = LifekeeperResource("", "", "")  # The next lines do not describe the previous resource.
+        elif len(line) > MAX_LINE_LENGTH:
+            status.skip_line(number, line)
+        elif resource.tag and (match := _LOCAL_PRIORITY.match(line)):
             resource.priorities[""] = int(match["priority"])
-        elif match := _REMOTE_PRIORITY.match(line):
+        elif resource.tag and (match := _REMOTE_PRIORITY.match(line)):
             resource.priorities[match["machine"]] = int(match["priority"])
-        elif match := _PATH.match(line):
-            status.paths.append(_path(match))
-        elif match := _MACHINE.match(line):
-            status.hosts.append(match["machine"])
-        elif match := _STRATEGY.search(line):
-            status.shutdown_strategy = match["strategy"]
+        else:
+            _read_cluster_line(status, line, number)
     return status
+
+
+def _read_cluster_line(status: LifekeeperStatus, line: str, number: int) -> None:
+    """Read a line of the detailed format that does not describe a resource."""
+    if match := _PATH.match(line):
+        status.paths.append(_path(match))
+    elif match := _MACHINE.match(line):
+        status.hosts.append(match["machine"])
+    elif match := _STRATEGY.search(line):
+        status.shutdown_strategy = match["strategy"]
+    elif match := _LOCAL_HOST.match(line):
+        status.local_host = match["machine"]
+    else:
+        status.skip_line(number, line)
+
+
+def _add_resource(status: LifekeeperStatus, new: LifekeeperResource, number: int) -> LifekeeperResource:
+    """Return the resource with the tag of `new`. A shared dependency is listed under each of its parents."""
+    resource = status.resources.setdefault(new.tag, new)
+    if resource.id != new.id:
+        status.warnings.append(
+            f"line {number} gives {new.tag} the ID {new.id}, but its first ID {resource.id} was imported"
+        )
+    return resource
 
 
 def _read_short(lines: Iterable[str]) -> LifekeeperStatus:
     # `ancestors` is a stack of (column, tag) for the resources above the current row in the dependency tree.
     status, local, ancestors = LifekeeperStatus(), False, list[tuple[int, str]]()
-    for line in lines:
-        if line.split()[:2] in (["LOCAL", "TAG"], ["BACKUP", "TAG"]):
+    for number, row in enumerate(lines, 1):
+        line = row.lstrip()
+        if len(line) > MAX_LINE_LENGTH:
+            status.skip_line(number, line)
+        elif line.split()[:2] in (["LOCAL", "TAG"], ["BACKUP", "TAG"]):
             local, ancestors = line.startswith("LOCAL"), []
         elif match := _PATH_ROW.match(line):
             status.paths.append(_path(match))
         elif match := _RESOURCE_ROW.match(line):
-            tag, column = match["tag"], match.start("tag")
+            tag, column = match["tag"], match.start("tag") + len(row) - len(line)
             while ancestors and ancestors[-1][0] >= column:
                 ancestors.pop()
             if ancestors:
                 status.resources[ancestors[-1][1]].depends_on.append(tag)
             ancestors.append((column, tag))
-            resource = status.resources.setdefault(tag, LifekeeperResource(tag, match["id"] or tag, ""))
+            resource = _add_resource(status, LifekeeperResource(tag, match["id"] or tag, ""), number)
             resource.type = _guess_type(resource)
             if local:
                 status.local_host = match["first"]
             _record_priorities(resource, match, local=local)
+        else:
+            status.skip_line(number, line)
     return status
 
 

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.cli.main import main
-from agent.cli.setup.import_lifekeeper import FILL_IN, translate
+from agent.cli.setup.import_lifekeeper import FILL_IN, MAX_INPUT_BYTES, find_warnings, translate
 from agent.cli.setup.lcdstatus import LcdstatusParseError, read
 from agent.config.errors import ConfigError
 from agent.config.load import parse
@@ -247,3 +247,57 @@ def test_import_accepts_windows_encodings_and_line_endings(
     (tmp_path / "status").write_bytes(SHORT.replace("\n", "\r\n").encode(encoding))
     assert main(["import-lifekeeper", str(tmp_path / "status")]) == 0
     assert capsys.readouterr().out == translate(read(SHORT))
+
+
+@pytest.mark.parametrize("text", [SHORT, DETAILED])
+def test_complete_output_causes_no_warning(text: str) -> None:
+    assert find_warnings(read(text)) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("on machine", "on\xa0machine"), ("resource app on machine db-02", '"app" on "db-02"'), (" ", "\u3000")],
+)
+def test_other_spelling_gives_same_configuration(old: str, new: str) -> None:
+    assert translate(read(DETAILED.replace(old, new))) == translate(read(DETAILED))
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        (SHORT.replace("BACKUP", "LOCAL ").replace("db-02 ", "db-01 ", 5), "cannot fail over to db-02"),
+        (SHORT + "db-03    TCP     10.0.3.4/10.0.9.4  ALIVE  1\n", "cannot fail over to db-03"),
+        (SHORT.replace("cyss            ISP", "cyss            NEW"), "line 4 is not recognized"),
+        (SHORT.replace("cyss", "c" * 2_000), "line 4 is not recognized"),
+        (SHORT.replace("cyss", "\N{REPLACEMENT CHARACTER}"), "line 4 is not UTF-8"),
+        (SHORT + "db-02    groupware  other  ISP  1  db-01\n", "gives groupware the ID other"),
+        (SHORT.replace("0f3c            ISP          1  db-01", "0f3c  ISP  9  db-02"), "another order"),
+        (DETAILED.replace("db-03, priority", "db-03 at rank"), "line 10 is not recognized"),
+        (DETAILED.replace("10 /data", "10 /data " + "/data " * 300 + "/logs"), "app depends on /logs"),
+    ],
+    ids=lambda value: value if len(value) < 40 else "",
+)
+def test_anything_not_imported_is_reported_on_stderr_and_in_result(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str, warning: str
+) -> None:
+    (tmp_path / "status").write_text(text)
+    assert main(["import-lifekeeper", str(tmp_path / "status")]) == 0
+    printed = capsys.readouterr()
+    assert warning in printed.err
+    assert any(line.startswith("# Warning: ") and warning in line for line in printed.out.splitlines())
+    placeholder_keys(printed.out)
+
+
+def test_lines_of_unrecognized_resource_do_not_change_previous_resource() -> None:
+    status = read(DETAILED.replace("type=ip state=ISP", "type=ip state=NEW").replace("= 10\n/", "= 99\n/"))
+    assert status.resources["app"].priorities["db-01"] == 10
+
+
+def test_oversized_input_is_rejected_instead_of_truncated(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "status").write_text(SHORT.ljust(MAX_INPUT_BYTES + 1))
+    assert main(["import-lifekeeper", str(tmp_path / "status")]) == 2
+    printed = capsys.readouterr()
+    assert "exceeds the limit of 4 MiB" in printed.err
+    assert not printed.out
