@@ -18,7 +18,8 @@ def normalize_pem(content: bytes) -> bytes:
 
     A chain that was concatenated from several files can have a byte order mark before each certificate.
     """
-    return decode_text(content).replace("\N{BYTE ORDER MARK}", "").replace("\r\n", "\n").encode()
+    text = decode_text(content).replace("\N{BYTE ORDER MARK}", "")
+    return text.replace("\r\n", "\n").replace("\r", "\n").encode()
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import ssl
 import tomllib
@@ -100,7 +101,6 @@ def test_pem_files_give_same_certificate(save: Save, tmp_path: Path) -> None:
         ["maintenance", "on", "b", "--why", SHIFT_JIS],
         ["status", SHIFT_JIS],
         ["kit", "show", SHIFT_JIS],
-        ["check", f"{SHIFT_JIS}.toml", "--offline", "--json"],
     ],
     ids=lambda argv: argv[0],
 )
@@ -109,6 +109,17 @@ def test_undecodable_argument_is_reported(argv: list[str], capsys: pytest.Captur
     assert "\\x95" in capsys.readouterr().err
 
 
-def test_file_with_undecodable_name_is_usable(tmp_path: Path) -> None:
-    assert main(["keygen", str(tmp_path / SHIFT_JIS)]) == 0
+def test_file_with_undecodable_name_is_usable(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["keygen", str(tmp_path / SHIFT_JIS), "--json"]) == 0
+    assert str(tmp_path / SHIFT_JIS) in json.loads(capsys.readouterr().out).values()
     assert len(keys._read(tmp_path / SHIFT_JIS)) == 1
+
+
+def test_undecodable_file_name_is_not_sent_to_agent(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (file := tmp_path / SHIFT_JIS).write_bytes(
+        (Path(__file__).parents[1] / "released/files/alone.toml").read_bytes()
+    )
+    assert main(["config", "apply", str(file), "--socket", str(tmp_path / "socket")]) == 2
+    assert "is not valid UTF-8" in capsys.readouterr().err

@@ -15,6 +15,7 @@ from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
+from io import TextIOWrapper
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -77,6 +78,8 @@ def convert(options: Namespace) -> int:
         print_error(f"warning: {file or 'standard input'}: {warning}")
     if len(warnings) > MAX_PRINTED_WARNINGS:
         print_error(f"warning: the comments at the top of the result list all {len(warnings)} warnings")
+    if isinstance(sys.stdout, TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")  # TOML is UTF-8 in every locale.
     return print_text(text, json=options.json)
 
 

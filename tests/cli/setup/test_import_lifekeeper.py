@@ -301,3 +301,11 @@ def test_oversized_input_is_rejected_instead_of_truncated(
     printed = capsys.readouterr()
     assert "exceeds the limit of 4 MiB" in printed.err
     assert not printed.out
+
+
+def test_result_is_utf8_in_ascii_locale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "status").write_bytes(SHORT.replace("/mnt/DIR1", "/共有").encode())
+    written = io.BytesIO()
+    monkeypatch.setattr("sys.stdout", io.TextIOWrapper(written, encoding="ascii"))
+    assert main(["import-lifekeeper", str(tmp_path / "status")]) == 0
+    assert 'mount_point = "/共有"' in written.getvalue().decode()
