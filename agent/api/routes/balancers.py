@@ -30,6 +30,8 @@ from agent.decoding import decode_json
 from agent.system.text import shell_word
 
 MAX_DURATION_S = 366 * 86_400.0
+# Covers the query and the command, which both wait for a silent node. Shorter than the API's request timeout.
+COMMAND_TIMEOUT_S = 9.0
 
 
 class DrainBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -91,12 +93,13 @@ class BalancerEndpoints:
         Standby nodes are included, because any of them may be the next to serve clients.
         """
         body = decode(await read_body(request), DrainBody, 'send {"member": "10.0.3.21:8080"}')
+        deadline = asyncio.get_running_loop().time() + COMMAND_TIMEOUT_S
         all_pools = await query_pools(self._core, self._reports.status())
         member = _find_backend(all_pools, body.member)
         arguments = {"name": member, "now": "yes" if body.now else "no"}
         affected = [pool for pool in all_pools if member in _backend_names(pool)]
         answer = await self._run_on_all_nodes(
-            affected, "end-drain" if body.end else "drain", arguments, body.for_s
+            affected, "end-drain" if body.end else "drain", arguments, body.for_s, deadline=deadline
         )
         if answer.accepted and not body.end:
             text = "\n".join([answer.text, *_empty_pool_warnings(affected, member)])
@@ -106,6 +109,7 @@ class BalancerEndpoints:
     async def switch_rule(self, request: Request) -> Response:
         """Enable or disable a load balancer rule on all nodes."""
         body = decode(await read_body(request), RuleBody, 'send {"on": true}')
+        deadline = asyncio.get_running_loop().time() + COMMAND_TIMEOUT_S
         all_pools, name = await query_pools(self._core, self._reports.status()), request.path_params["name"]
         affected = [
             pool for pool in all_pools if any(name in details.rules for details in pool.nodes.values())
@@ -120,10 +124,18 @@ class BalancerEndpoints:
                 f"available rules: {', '.join(rules) or 'none'}",
             )
         arguments = {"name": name, "on": "yes" if body.on else "no"}
-        return command_response(await self._run_on_all_nodes(affected, "rule", arguments, body.for_s))
+        return command_response(
+            await self._run_on_all_nodes(affected, "rule", arguments, body.for_s, deadline=deadline)
+        )
 
     async def _run_on_all_nodes(
-        self, pool_reports: Sequence[PoolReport], verb: str, arguments: dict[str, str], for_s: float | None
+        self,
+        pool_reports: Sequence[PoolReport],
+        verb: str,
+        arguments: dict[str, str],
+        for_s: float | None,
+        *,
+        deadline: float,
     ) -> AnswerReport:
         """Run a kit subcommand once on every node of each load balancer that serves one of the given pools.
 
@@ -149,7 +161,7 @@ class BalancerEndpoints:
             for pool in {report.tag: report for report in reversed(pool_reports)}.values()
             for node in (*pool.nodes, *pool.troubles)
         ]
-        answers = await asyncio.gather(*map(self._core.command, commands))
+        answers = await asyncio.gather(*(self._run_until(deadline, command) for command in commands))
         results = list(zip(commands, answers, strict=True))
         missed = {command.node: answer.text for command, answer in results if not answer.accepted}
         if not missed:
@@ -164,6 +176,14 @@ class BalancerEndpoints:
             return AnswerReport(accepted=False, text=text)
         note = f"some nodes missed the command ({failures}). They will receive it from a peer."
         return AnswerReport(accepted=True, text=f"{next(iter(stored.values())).text}\n{note}")
+
+    async def _run_until(self, deadline: float, command: AskKit) -> AnswerReport:
+        """Run a kit subcommand, and report it as failed if there is no response by `deadline` (loop time)."""
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await self._core.command(command)
+        except TimeoutError:
+            return AnswerReport(accepted=False, text="the node did not respond in time")
 
 
 def _empty_pool_warnings(pool_reports: Sequence[PoolReport], member: str) -> list[str]:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from msgspec import structs
 
 from agent.api.client import AgentClient
+from agent.api.errors import AgentTimeoutError, Unreachable
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import ClassView, PoolMemberView, PoolReport, has_address
 from agent.cli import exits
@@ -21,6 +22,7 @@ from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_r
 from agent.pools.reports import PoolShown
 
 DRAIN_POLL_INTERVAL_S = 1.0  # The interval at which a load balancer advances its drains.
+AGENT_RESTART_TIMEOUT_S = 60.0  # How long `--wait` tolerates an agent that does not respond.
 STATE_STYLES = {"up": "green", "down": "bold red"}
 
 
@@ -93,8 +95,7 @@ def _wait_until_drained(client: AgentClient, options: Namespace) -> int:
     """Poll until the drain is done on every active load balancer. The pool's settings limit the time."""
     with ProgressLine(enabled=not options.json, interrupt_hint="the drain continues") as progress:
         while True:
-            time.sleep(DRAIN_POLL_INTERVAL_S)
-            pools = client.pools()
+            pools = _poll_pools(client)
             stages = {
                 backend.drain
                 for pool in pools
@@ -114,6 +115,22 @@ def _wait_until_drained(client: AgentClient, options: Namespace) -> int:
         "the drain has ended, or an agent is too old; `kage pools` shows the current state",
     )
     return exits.REFUSED
+
+
+def _poll_pools(client: AgentClient) -> Sequence[PoolReport]:
+    """Fetch the pools after one polling interval. Retry while the agent restarts, which a drain survives."""
+    deadline = time.monotonic() + AGENT_RESTART_TIMEOUT_S
+    while True:
+        time.sleep(DRAIN_POLL_INTERVAL_S)
+        try:
+            pools = client.pools()
+        except (Unreachable, AgentTimeoutError):
+            if time.monotonic() >= deadline:
+                raise
+        else:
+            # An agent that has just started cannot query any load balancer yet.
+            if any(pool.nodes for pool in pools) or time.monotonic() >= deadline:
+                return pools
 
 
 def switch_rule(options: Namespace) -> int:

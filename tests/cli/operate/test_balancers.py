@@ -4,6 +4,7 @@ pools in `kage status`.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 from unittest.mock import patch
 
@@ -11,6 +12,8 @@ import msgspec
 import pytest
 from msgspec import structs
 
+from agent.api.client import AgentClient
+from agent.api.errors import Unreachable
 from agent.api.reports import AnswerReport, TaskView, WholeStatus
 from agent.cli.operate.balancers import PoolEntry, pools_page
 from agent.cli.ui.screen import Screen
@@ -183,6 +186,37 @@ def test_drain_wait_ends_when_owner_reports_done(agent: FakeAgent, kage: Kage, s
         agent.details[node] = kit_details(pool="shop", members=[{"name": FIRST, "drain": drain}])
     assert kage("drain", FIRST, "--wait") == code
     assert kage("drain", FIRST, "--wait", "--end") == 2
+
+
+def test_drain_wait_survives_agent_restart(agent: FakeAgent, kage: Kage) -> None:
+    agent.details["db-01"] = kit_details(pool="shop", members=[{"name": FIRST, "drain": "done"}])
+    original, errors = AgentClient.pools, [Unreachable("no agent is listening")]
+
+    def pools(client: AgentClient) -> Any:
+        if errors:
+            raise errors.pop()
+        return original(client)
+
+    with (
+        patch.object(AgentClient, "pools", pools),
+        patch("agent.cli.operate.balancers.DRAIN_POLL_INTERVAL_S", 0),
+    ):
+        assert kage("drain", FIRST, "--wait") == 0
+    assert not errors
+
+
+def test_drain_succeeds_while_standby_is_silent(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def command(asked: Any) -> AnswerReport:
+        if asked.node == "db-02" and asked.verb == "drain":
+            await asyncio.Event().wait()
+        return await original(asked)
+
+    original, agent.lowest_protocol_version = agent.command, 3
+    with patch.object(agent, "command", command), patch("agent.api.routes.balancers.COMMAND_TIMEOUT_S", 0.5):
+        assert kage("drain", SECOND) == 0
+    assert "db-02: the node did not respond in time" in capsys.readouterr().out
 
 
 def test_drain_reports_failed_node_and_unknown_backend(
