@@ -23,11 +23,18 @@ _CommandResult = tuple[PoolState | None, Text]
 
 
 def apply_command(
-    spec: PoolSpec, state: PoolState, order: Order, at_ms: int, *, lost: Sequence[NodeId] = ()
+    spec: PoolSpec,
+    state: PoolState,
+    order: Order,
+    at_ms: int,
+    *,
+    lost: Sequence[NodeId] = (),
+    unhealthy: Collection[NodeId] = (),
 ) -> _CommandResult:
     """Apply an operator's command to a pool, and return the new state (None if rejected) and a message.
 
     `lost` lists the nodes that should run an instance but whose instance has failed or is unreachable.
+    `unhealthy` lists those whose instance fails the health check of a load balancer.
     """
     node = NodeId(order.node) if order.node is not None else None
     match order.do:
@@ -42,7 +49,7 @@ def apply_command(
         case "maintenance":
             return _maintain(spec, state, order, at_ms)
         case "roll":
-            return _start_roll(spec, state, order, at_ms)
+            return _start_roll(spec, state, order, at_ms, unhealthy=unhealthy)
         case "end-roll" if state.roll is None:
             return None, message("roll-absent", pool=spec.name)
         case "end-roll":
@@ -129,7 +136,9 @@ def _maintain(spec: PoolSpec, state: PoolState, order: Order, at_ms: int) -> _Co
     return replace(state, maintenance=maintenance), text
 
 
-def _start_roll(spec: PoolSpec, state: PoolState, order: Order, at_ms: int) -> _CommandResult:
+def _start_roll(
+    spec: PoolSpec, state: PoolState, order: Order, at_ms: int, *, unhealthy: Collection[NodeId]
+) -> _CommandResult:
     if state.is_rolling:
         return None, message("roll-in-progress", pool=spec.name)
     if not state.runs:
@@ -143,7 +152,8 @@ def _start_roll(spec: PoolSpec, state: PoolState, order: Order, at_ms: int) -> _
     spares = [node for node in spec.nodes if order.program and node not in state.runs]
     remaining, settle_ms = (*state.runs, *spares), round(order.settle_s * 1_000)
     roll = Roll(number=at_ms, left=remaining, program=order.program, settle_ms=settle_ms)
-    text = message("roll-begun", pool=spec.name, turns=list(state.runs))
+    turns = sorted(state.runs, key=lambda node: node not in unhealthy)  # The order of `rolling.advance`.
+    text = message("roll-begun", pool=spec.name, turns=turns)
     if spares:
         text = message("roll-spares", first=text, nodes=spares)
     return replace(state, roll=roll), text

@@ -458,7 +458,10 @@ class Coordinator:
             lost_nodes = lost_instances(
                 spec, current, PlannerInput(at_ms=at_ms, workers=self._registry.workers())
             )
-            updated, description = apply_command(spec, current, order, at_ms, lost=lost_nodes)
+            unhealthy = self._balancers.unhealthy_nodes(spec.name, current.runs)
+            updated, description = apply_command(
+                spec, current, order, at_ms, lost=lost_nodes, unhealthy=unhealthy
+            )
             if updated is None:
                 return Result.rejected(description)
             if not (result := await self._replicator.propose({**pool_states, spec.name: updated})).accepted:

@@ -104,3 +104,10 @@ def test_only_one_rolling_change_runs_at_a_time() -> None:
     halted = replace(page, roll=replace(page.roll, halted="it failed on app-01"))
     assert progress(halted) == "halted: it failed on app-01"
     assert run_command(halted, "roll")[0] is not None
+
+
+def test_roll_announces_unhealthy_instance_first() -> None:
+    _, text = apply_command(
+        SPEC, PoolState(runs=NODES), Order(pool="shop", do="roll"), 1_000, unhealthy=[THREE]
+    )
+    assert text == message("roll-begun", pool="shop", turns=[THREE, ONE, TWO])
