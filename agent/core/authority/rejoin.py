@@ -69,7 +69,8 @@ def advance(shared: ElectionContext, elections: Iterable[Election], at: Instant)
         if election.state.claim is None:
             election.state.ended = max(election.state.ended, _highest_term(election))
     if awaited := awaited_voters(shared, elections):
-        if progress.told or not deadlines.passed(progress.tell_at, at):
+        # Without a hierarchy, the missing vote blocks nothing. `kage init` starts every cluster in this way.
+        if progress.told or not elections or not deadlines.passed(progress.tell_at, at):
             return []
         progress.told = True
         return [notify(at, Kind.STORE_FAILED, Severity.ALARM, _alarm_text(shared, awaited))]

@@ -51,6 +51,13 @@ def test_node_with_lost_state_withholds_vote_until_all_voters_report() -> None:
     assert fields(alarm, "if-majority-is-lost")["command"] == "kage quorum force --nodes-are-off b"
 
 
+def test_new_node_without_hierarchies_waits_for_all_voters_without_alarm() -> None:
+    host = Host(replace(MAJORITY, hierarchies=()), machine="i-1")
+    host.advance_time(60_000)
+    assert not host.with_message("votes-forgotten")
+    assert host.node.state.quorum.learning is not None
+
+
 @pytest.mark.parametrize("machine", ["i-1", UNKNOWN_MACHINE])
 def test_host_listed_as_replaced_rejoins_exactly_once(
     machine: str,
