@@ -14,7 +14,7 @@ from typing import Literal, TypeVar
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.cli.demo import cleanup, layout, service
-from agent.cli.demo.host import POWER_SWITCH
+from agent.cli.demo.host import LOG_FILE, POWER_SWITCH
 from agent.cli.demo.layout import NODES, DemoError
 from agent.console.ports import HOST, PORT_VARIABLE
 
@@ -44,7 +44,7 @@ class Cluster:
         stack.callback(os.close, self._switches[node])
         lock = cleanup.lock_directory(self.directory)
         console = ["console"] if self.console_port else []
-        with (home / "agent.log").open("ab") as log, ExitStack() as held:
+        with (home / LOG_FILE).open("ab") as log, ExitStack() as held:
             held.callback(os.close, lock)
             self._hosts[node] = subprocess.Popen(
                 (*cleanup.PYTHON_MODULE, "agent.cli.demo.host", str(home), str(lock), *console),
@@ -105,7 +105,7 @@ class Cluster:
         return self.directory / node / "run/agent.sock"
 
     def _log_tail(self, node: str) -> str:
-        lines = (self.directory / node / "agent.log").read_text(errors="replace").splitlines()
+        lines = (self.directory / node / LOG_FILE).read_text(errors="replace").splitlines()
         return "\n  ".join([f"\nThe log of {node} ends with:", *lines[-_LOG_LINES:]])
 
 

@@ -1,12 +1,17 @@
-"""`kage logs`: show the log of this node's Kagemusha units from the systemd journal. It needs no agent."""
+"""`kage logs`: show the log of this node's Kagemusha units from the systemd journal. It needs no agent.
+
+A node of `kage demo` has no unit, so its log file is shown instead.
+"""
 
 from __future__ import annotations
 
 import os
 import shutil
 from argparse import Namespace
+from pathlib import Path
 
 from agent.cli import exits
+from agent.cli.demo.host import LOG_FILE, POWER_SWITCH
 from agent.cli.ui.terminal import print_error
 from agent.cli.ui.times import time_range
 
@@ -15,6 +20,9 @@ DEFAULT_LINES = 100
 
 def show_logs(options: Namespace) -> int:
     """Run `kage logs`: replace this process with `journalctl`, which then handles signals and the output."""
+    home: Path = options.socket.absolute().parent.parent
+    if (home / POWER_SWITCH).is_fifo():
+        return _show_demo_log(home / LOG_FILE, options)
     program = shutil.which("journalctl")
     if program is None:
         print_error(
@@ -23,6 +31,21 @@ def show_logs(options: Namespace) -> int:
         )
         return exits.REFUSED
     return os.execv(program, [program, *_journalctl_arguments(options)])  # noqa: S606 (no shell is wanted)
+
+
+def _show_demo_log(file: Path, options: Namespace) -> int:
+    """Replace this process with `tail` on the log file of a demo node."""
+    if options.json or options.since is not None or options.until is not None:
+        print_error(
+            "--json, --since and --until need the systemd journal, which the demo does not use",
+            f"omit them, or read {file}",
+        )
+        return exits.USAGE
+    if (program := shutil.which("tail")) is None:
+        print_error("cannot show the agent's log, because tail is not installed on this host", f"read {file}")
+        return exits.REFUSED
+    follow = ["-f"] if options.follow else []
+    return os.execv(program, [program, "-n", str(options.limit or DEFAULT_LINES), *follow, str(file)])  # noqa: S606
 
 
 def _journalctl_arguments(options: Namespace) -> list[str]:

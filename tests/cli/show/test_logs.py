@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -33,6 +34,16 @@ def test_logs_passes_options_to_journalctl(tmp_path: Path, arguments: list[str],
         timeout=60,
     )
     assert output == f"--unit=kagemusha.service --unit=kagemusha* --no-pager {expected}\n"
+
+
+def test_logs_of_a_demo_node_come_from_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    os.mkfifo(tmp_path / "power")
+    (tmp_path / "agent.log").write_text("first\nsecond\nthird\n")
+    arguments = ["logs", "--socket", str(tmp_path / "run/agent.sock")]
+    command = [sys.executable, "-m", "agent.cli.main", *arguments, "-n", "2"]
+    assert subprocess.check_output(command, text=True, timeout=60) == "second\nthird\n"
+    assert main([*arguments, "--since", "2026-01-01"]) == 2
+    assert str(tmp_path / "agent.log") in capsys.readouterr().err
 
 
 def test_logs_without_journalctl_names_alternative(
