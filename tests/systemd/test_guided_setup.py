@@ -90,7 +90,10 @@ def test_init_and_join_start_a_cluster_that_runs_a_hierarchy(hosts: dict[str, Sy
     assert "--no-watchdog" in kage(first, INIT, "y\n", code=1), "softdog cannot be loaded"
     assert not first.path(CONFIG).exists()
     assert first.unit_property("kagemusha-softdog", "UnitFileState") == "disabled"
-    (invitation,) = re.findall(r"Invitation: (.*)", kage(first, f"{INIT} --no-watchdog", "y\n"))
+    kage(first, f"{INIT.replace('10.0.2.4', '10.0.2.44')} --no-watchdog --yes")
+    redone = kage(first, f"{INIT} --no-watchdog", "y\n")
+    assert "earlier set-up of the cluster shop, discarded" in redone
+    (invitation,) = re.findall(r"Invitation: (.*)", redone)
     assert KAGE in first.unit_property("kagemusha", "ExecStart")
 
     kage(second, "join --dry-run", f"{invitation}\n")
@@ -101,6 +104,7 @@ def test_init_and_join_start_a_cluster_that_runs_a_hierarchy(hosts: dict[str, Sy
     kage(second, "join", f"{invitation}\ny\n")
     assert "Nothing needs to be changed" in kage(second, "join", f"{invitation}\n")
     assert invitation in kage(first, f"{INIT} --no-watchdog")
+    assert "another node has joined" in kage(first, f"{INIT} --port 7401 --yes", code=1)
 
     witness.run("sh", "-ec", f"mkdir -p /etc/kagemusha; {KAGE} keygen")
     assert "belongs to a different cluster" in kage(witness, "join --yes", f"{invitation}\n", code=1)
@@ -120,4 +124,7 @@ def test_init_and_join_start_a_cluster_that_runs_a_hierarchy(hosts: dict[str, Sy
     kage(first, "in-service app --node db-02")
     assert "10.1.0.10" in second.run("ip", "address")
     kage(first, "status")
+    log = kage(first, "logs -n 9999")
+    assert "agent-started" in log
+    assert "store-failed" not in log
     assert json.loads(kage(first, f"{INIT} --json").splitlines()[1])["invitation"] is None

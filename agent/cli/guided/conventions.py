@@ -14,11 +14,14 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 
 from agent.config.model import Address
+from agent.config.tables import PRESETS
 from agent.config.toml.positions import quoted, show_key
 
 CLUSTER_PORT = 7400  # UDP for heartbeats, and TCP for messages and for `kage join`.
 COMM_PATH = "main"
 WATCHDOG_DEVICE = Path("/dev/watchdog")
+# The watchdog resets a host that stalls for about `dead_after`, and a busy host can stall for seconds.
+DEFAULT_PRESET = "conservative"
 
 # The virtual IP belongs to no resource until a service is protected, so a comment records it.
 _VIP_COMMENT = "# Virtual IP for `kage protect`:"
@@ -57,7 +60,8 @@ class NewCluster:
     nodes: Mapping[str, Address]  # The nodes that can run services, highest priority first.
     vip: Address | None = None
     witnesses: Mapping[str, Address] | None = None
-    on_aws: bool = True  # Selects the `conservative` preset and, without witnesses, the DynamoDB arbiter.
+    on_aws: bool = True  # Selects the DynamoDB arbiter if the number of votes is even.
+    preset: str = DEFAULT_PRESET
     key_file: Path = Path("/etc/kagemusha/cluster.key")
     watchdog: Path | None = WATCHDOG_DEVICE
     port: int = CLUSTER_PORT
@@ -71,14 +75,14 @@ class NewCluster:
 def render_config(cluster: NewCluster) -> str:
     """Return the commented `cluster.toml` of a new cluster. It has no hierarchy yet."""
     witnesses = cluster.witnesses or {}
-    preset, detection = ("conservative", "10 s, as AWS needs") if cluster.on_aws else ("balanced", "2 s")
+    dead_after = f"{PRESETS[cluster.preset].dead_after_ms / 1_000:g} s"
     lines = [
         "# Created by `kage init`. This file is identical on every node.",
         "# To change it, edit a copy and run `kage config apply FILE`.",
         "",
         "[cluster]",
         f"name = {quoted(cluster.name)}",
-        f'preset = "{preset}"  # A node is declared lost after {detection}.',
+        f'preset = "{cluster.preset}"  # A node is declared lost after {dead_after}.',
         'quorum = "majority"  # A node needs more than half of all votes to run a service.',
         f"key_file = {quoted(str(cluster.key_file))}  # Anyone who has this key can act as a node.",
         f"port = {cluster.port}  # The nodes must reach each other on this UDP and TCP port.",
@@ -98,7 +102,8 @@ def render_config(cluster: NewCluster) -> str:
     if cluster.watchdog is not None:
         lines += [
             "",
-            "# The watchdog resets a host whose agent hangs while it runs a service.",
+            f"# The watchdog resets a host whose agent hangs, stalls or stays dead for about {dead_after}.",
+            "# It is armed whenever the agent runs, also on a standby, on a witness, and without services.",
             "[watchdog]",
             f"device = {quoted(str(cluster.watchdog))}",
         ]

@@ -1,7 +1,8 @@
 """`kage init`: create a cluster on its first node, start the agent, and invite the other nodes.
 
 Invariants:
-- An existing configuration or key is never replaced. A repeated command continues only the same cluster.
+- A repeated command continues the same cluster. With other arguments, it replaces the configuration and the
+  key only if the cluster is certainly unused (see `redo`).
 """
 
 from __future__ import annotations
@@ -9,20 +10,23 @@ from __future__ import annotations
 import time
 from argparse import Namespace
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from agent.cli import exits
 from agent.cli.common.config_file import load_file
-from agent.cli.guided import inviter, units
+from agent.cli.guided import inviter, redo, units
 from agent.cli.guided.conventions import CLUSTER_PORT, NewCluster, recorded_vip, render_config
 from agent.cli.guided.init_discovery import describe_cluster
 from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
+from agent.cli.setup import unshared_key
 from agent.cli.ui.terminal import print_json_line, print_line
 from agent.comm import keys
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
+from agent.config.tables import PRESETS
 from agent.reconfig.history import HISTORY_FILE
 from agent.system.atomic_file import replace_file
 from recovery_kits.registry import kits
@@ -32,9 +36,11 @@ def init(options: Namespace) -> int:
     """Run `kage init`: show the plan, apply it, and print the invitation and the next steps."""
     try:
         cluster = describe_cluster(options)
-        config = _existing_config(cluster, options) or _new_config(cluster, options)
+        existing = _existing_config(options)
+        discard = _discard_step(existing, cluster, options) if existing else None
+        config = existing if existing and not discard else _new_config(cluster, options)
         title = f"Cluster {cluster.name}, with the nodes {', '.join(config.cluster.nodes)}:"
-        if run_plan(title, _steps(config, options), options) is not Outcome.DRY_RUN:
+        if run_plan(title, _steps(config, discard, options), options) is not Outcome.DRY_RUN:
             _print_next_steps(cluster, config, options)
     except StepError as error:
         return error.report()
@@ -51,8 +57,8 @@ def start_over_hint(options: Namespace) -> str:
     )
 
 
-def _existing_config(cluster: NewCluster, options: Namespace) -> Config | None:
-    """Return the installed configuration, or None. Raise StepError if it is that of another cluster."""
+def _existing_config(options: Namespace) -> Config | None:
+    """Return the installed configuration, or None. Raise StepError if it is invalid or was lost."""
     if not options.config.exists():
         if (options.state_dir / HISTORY_FILE).exists():
             raise StepError(
@@ -60,16 +66,27 @@ def _existing_config(cluster: NewCluster, options: Namespace) -> Config | None:
             )
         return None
     try:
-        config = load_file(options.config, options.socket)
+        return load_file(options.config, options.socket)
     except ConfigError as error:
         raise StepError(
             f"{options.config} already exists, and is invalid:\n{error}", start_over_hint(options)
         ) from error
-    if difference := next(_differences(config, cluster, options), None):
+
+
+def _discard_step(config: Config, cluster: NewCluster, options: Namespace) -> Step | None:
+    """Return the step that discards the installed cluster, or None if the arguments describe that cluster.
+
+    Raise StepError if they describe another cluster, and the installed one may be in use.
+    """
+    if (difference := next(_differences(config, cluster, options), None)) is None:
+        return None
+    if reason := redo.blocker(config, options):
         raise StepError(
-            f"{options.config} already describes a different cluster: {difference}", start_over_hint(options)
+            f"{options.config} already describes a different cluster: {difference}. "
+            f"It is not replaced, because {reason}",
+            start_over_hint(options),
         )
-    return config
+    return redo.discard_step(config, difference, options)
 
 
 def _differences(config: Config, cluster: NewCluster, options: Namespace) -> Iterator[str]:
@@ -91,6 +108,8 @@ def _differences(config: Config, cluster: NewCluster, options: Namespace) -> Ite
         yield f"its port is {path.port}"
     if config.watchdog is not None and cluster.watchdog is None:
         yield "it has a watchdog"
+    if options.preset and config.cluster.heartbeat != PRESETS[options.preset]:
+        yield f"its timing is not that of the preset {options.preset}"
 
 
 def _new_config(cluster: NewCluster, options: Namespace) -> Config:
@@ -103,10 +122,10 @@ def _new_config(cluster: NewCluster, options: Namespace) -> Config:
         ) from error
 
 
-def _steps(config: Config, options: Namespace) -> list[Step]:
-    has_config, with_systemd = options.config.exists(), units.uses_systemd(options)
+def _steps(config: Config, discard: Step | None, options: Namespace) -> list[Step]:
+    has_config, with_systemd = options.config.exists() and not discard, units.uses_systemd(options)
     missing = inviter.missing_nodes(config, options)
-    has_key = _has_key(config.key_file)
+    has_key = not discard and _has_key(config.key_file)
     if has_config and not has_key:  # This command writes the key first, so the key has been lost since.
         raise StepError(
             f"the cluster key {config.key_file} is missing", "copy it from another node or a backup"
@@ -114,12 +133,14 @@ def _steps(config: Config, options: Namespace) -> list[Step]:
     # The host is prepared first, so that the command can still be repeated with --no-watchdog if that fails.
     steps = units.host_steps(config, "run the command again with --no-watchdog") if with_systemd else []
     write_config = partial(replace_file, options.config, config.text.encode())
+    create_key = partial(_create_key, config.key_file, options.state_dir)
     steps += [
-        Step(f"cluster key {config.key_file}", partial(_create_key, config.key_file), done=has_key),
+        *([discard] if discard else []),
+        Step(f"cluster key {config.key_file}", create_key, done=has_key),
         Step(f"configuration {options.config}", write_config, done=has_config, detail=config.text),
     ]
     if with_systemd:
-        steps.append(units.agent_step())
+        steps.append(replace(units.agent_step(), done=False) if discard else units.agent_step())
     if missing:
         start_offer = partial(inviter.start_offer, options, config.paths[0].port)
         is_offered = has_config and inviter.current_offer(options) is not None
@@ -138,12 +159,13 @@ def _has_key(path: Path) -> bool:
     return True
 
 
-def _create_key(path: Path) -> None:
+def _create_key(path: Path, state_dir: Path) -> None:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
         keys.generate(path)
     except keys.KeyFileError as error:
         raise StepError(str(error)) from error
+    unshared_key.record(path, state_dir)
 
 
 def _print_next_steps(cluster: NewCluster, config: Config, options: Namespace) -> None:

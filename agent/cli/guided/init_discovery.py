@@ -12,7 +12,13 @@ from agent.aws import AwsError
 from agent.aws.metadata import read_machine, read_metadata
 from agent.aws.session import METADATA_TIMEOUT_S
 from agent.cli import exits
-from agent.cli.guided.conventions import WATCHDOG_DEVICE, NewCluster, default_node_name, is_usable_host_name
+from agent.cli.guided.conventions import (
+    DEFAULT_PRESET,
+    WATCHDOG_DEVICE,
+    NewCluster,
+    default_node_name,
+    is_usable_host_name,
+)
 from agent.cli.guided.steps import StepError
 from agent.config.model import Address
 from agent.doctor.contract import FactUnavailableError
@@ -22,6 +28,12 @@ from agent.system.addresses import is_local
 
 def describe_cluster(options: Namespace) -> NewCluster:
     """Return the cluster that the arguments describe. Raise StepError if they contradict each other."""
+    if options.preset == "fast" and options.watchdog:
+        raise StepError(
+            "the preset fast is too fast for a watchdog, which counts whole seconds",
+            "choose another preset, or add --no-watchdog and configure peer fencing afterwards",
+            exits.USAGE,
+        )
     others: list[tuple[str, Address]] = [*options.peers, *options.witnesses]
     for _, address in others:
         if is_local(address):
@@ -41,6 +53,7 @@ def describe_cluster(options: Namespace) -> NewCluster:
         witnesses=dict(members[node_count:]),
         vip=options.vip,
         on_aws=_is_on_aws(options.vip, needs_arbiter=len(members) == 2),
+        preset=options.preset or DEFAULT_PRESET,
         key_file=options.config.absolute().with_name("cluster.key"),
         watchdog=WATCHDOG_DEVICE if options.watchdog else None,
         port=options.port,

@@ -24,6 +24,7 @@ import subprocess
 import sys
 import time
 from argparse import Namespace
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -49,6 +50,7 @@ from agent.system.instance_lock import DirectoryInUseError, lock_directories
 from recovery_kits.registry import kits
 
 VALID_S = 3_600
+WITHDRAW_TIMEOUT_S = 60.0
 OFFER_FILE, LOG_FILE = "invitation", "invitation.log"  # In the runtime directory.
 JOINED_FILE = "invited-nodes"  # In the state directory: the addresses that have received the files.
 
@@ -97,6 +99,25 @@ def start_offer(options: Namespace, port: int) -> None:
         subprocess.Popen(argv, stdin=file, stdout=log, stderr=log, cwd="/", start_new_session=True)
 
 
+def withdraw_offer(options: Namespace) -> None:
+    """Delete the invitation, and wait until its process has exited. Raise StepError on a timeout."""
+    path: Path = options.socket.parent / OFFER_FILE
+    deadline = time.monotonic() + WITHDRAW_TIMEOUT_S
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        path.unlink()
+        while time.monotonic() < deadline:
+            with suppress(BlockingIOError):
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                return
+            time.sleep(0.1)
+        raise StepError("the earlier invitation is still in use", "end `kage join` on the other hosts")
+
+
+def has_other_members(options: Namespace) -> bool:
+    """Return whether another host has joined, or has sent a heartbeat to the running agent."""
+    return bool(_joined_addresses(options) or _seen_peers(options))
+
+
 def missing_nodes(config: Config, options: Namespace) -> dict[str, str]:
     """Return the addresses, by name, of the other nodes that have neither joined nor sent a heartbeat."""
     joined, seen = _joined_addresses(options), _seen_peers(options)
@@ -127,7 +148,7 @@ def _seen_peers(options: Namespace) -> set[str]:
 
 def _rename(config: Config, node: str, name: str, options: Namespace) -> str:
     """Give `node` the name `name` if that is safe, and return the node's name afterwards."""
-    is_in_use = config.resources or config.pools or _joined_addresses(options) or _seen_peers(options)
+    is_in_use = config.resources or config.pools or has_other_members(options)
     if is_in_use or not is_usable_host_name(name) or name in config.cluster.nodes:
         return node
     text = re.sub(rf"(?<![\w./-]){re.escape(node)}(?![\w./-])", name, config.text)

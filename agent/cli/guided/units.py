@@ -81,6 +81,11 @@ def agent_step() -> Step:
     return Step(f"agent ({AGENT_UNIT}), enabled and started", start, done=_is_running(AGENT_UNIT))
 
 
+def is_agent_active() -> bool:
+    """Return whether the agent's unit is running, starting or stopping."""
+    return host.is_running(AGENT_UNIT)
+
+
 def kage_command() -> list[str]:
     """Return the command that runs this installation of `kage`."""
     program = Path(sys.argv[0])

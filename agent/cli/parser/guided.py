@@ -61,6 +61,12 @@ def _init(commands: CommandGroup) -> None:
         help="the UDP and TCP port between the nodes (default: %(default)s)",
     )
     parser.add_argument(
+        "--preset",
+        choices=("conservative", "balanced", "fast"),
+        help="the timing: a node is declared lost after 10 s, 2 s or 0.3 s, and the watchdog resets a host "
+        "that stalls for about as long (default: conservative)",
+    )
+    parser.add_argument(
         "--no-watchdog",
         dest="watchdog",
         action="store_false",

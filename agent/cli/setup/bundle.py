@@ -19,6 +19,7 @@ from pathlib import Path
 
 from agent.cli import exits
 from agent.cli.common.archive import pack, unpack
+from agent.cli.setup import unshared_key
 from agent.cli.ui.terminal import print_error, read_line
 from agent.comm import keys
 from agent.comm.keys import KeyFileError, Keyring
@@ -43,6 +44,7 @@ def create_bundle(config: Config, state_dir: Path) -> bytes:
     """
     # Validate the key now, so that damage is not first discovered during a restore.
     keys.load(config.key_file)
+    unshared_key.revoke(state_dir)
     contents = {CONFIGURATION: config.text.encode(), KEY: config.key_file.read_bytes()}
     with suppress(FileNotFoundError):  # There is no history if no agent has ever run on this host.
         contents[HISTORY_FILE] = (state_dir / HISTORY_FILE).read_bytes()

@@ -17,9 +17,10 @@ from hypothesis import strategies as st
 
 from agent.api.reports import AnswerReport
 from agent.aws.metadata import ENDPOINT_VARIABLE
-from agent.cli.guided import init_discovery, inviter
+from agent.cli.guided import init_discovery, inviter, steps
 from agent.cli.guided.conventions import NewCluster, default_node_name, recorded_vip, render_config
 from agent.cli.main import main
+from agent.cli.setup.bundle import create_bundle
 from agent.cli.setup.join_protocol import Invitation
 from agent.config.load import load, parse
 from agent.config.model import Address
@@ -101,6 +102,16 @@ def test_init_without_aws_needs_a_witness(
     assert host.init(*SHOP, "--witness", "third=127.0.0.3", "--yes") == 0
     config = load(host.file, kits())
     assert (config.arbiter, set(config.cluster.witnesses), config.cluster.voters) == (None, {"third"}, 3)
+    assert config.cluster.heartbeat.dead_after_ms == 10_000
+
+
+def test_init_writes_the_chosen_preset_and_describes_the_watchdog_accordingly(host: Host) -> None:
+    assert host.init(*SHOP, "--preset", "balanced", "--yes") == 0
+    text = host.file.read_text()
+    assert load(host.file, kits()).cluster.heartbeat.dead_after_ms == 2_000
+    assert "for about 2 s.\n# It is armed whenever the agent runs, also on a standby" in text
+    assert host.init(*SHOP, "--yes") == 0
+    assert host.file.read_text() == text
 
 
 def test_init_dry_run_shows_the_file_and_creates_nothing(
@@ -128,16 +139,73 @@ def test_interrupted_init_continues_with_the_same_key(host: Host) -> None:
         ((*SHOP, "--vip", "10.1.0.11"), "its virtual IP is 10.1.0.10"),
         ((*SHOP, "--port", "7401"), "its port is 7400"),
         ((*SHOP, "--no-watchdog"), "it has a watchdog"),
+        ((*SHOP, "--preset", "balanced"), "its timing is not that of the preset balanced"),
     ],
 )
-def test_init_never_replaces_a_different_cluster(
+def test_init_never_replaces_a_cluster_whose_key_was_exported(
     host: Host, arguments: tuple[str, ...], reason: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert host.init(*SHOP, "--yes") == 0
     text = host.file.read_text()
+    create_bundle(load(host.file, kits()), host.state)
     assert host.init(*arguments, "--yes") == 1
     assert reason in capsys.readouterr().err
     assert host.file.read_text() == text
+
+
+def test_init_redoes_an_unused_cluster_with_a_new_key(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+    assert host.init("shop", "--peer", "127.0.0.22", "--yes") == 0
+    key, text = host.key.read_bytes(), host.file.read_text()
+    (host.state / HISTORY_FILE).write_text("[]")
+    assert host.init(*SHOP, "--dry-run") == 0
+    assert "~ earlier set-up of the cluster shop, discarded" in capsys.readouterr().out
+    assert host.init("shop", "--peer", f"a b={PEER}", "--yes") == 2
+    assert (host.key.read_bytes(), host.file.read_text()) == (key, text)
+    assert host.init(*SHOP, "--yes") == 0
+    assert load(host.file, kits()).cluster.nodes == ("db-01", PROVISIONAL)
+    assert host.key.read_bytes() != key
+    assert not (host.state / HISTORY_FILE).exists()
+    assert [path.read_text() for path in host.state.glob("discarded-*/cluster.toml")] == [text]
+    assert host.init(*SHOP, "--port", "7401", "--yes") == 0
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "reason"),
+    [
+        ("resource", "it protects a service"),
+        ("ownership-taken", "it protects a service"),
+        ("peer-alive", "another node has joined"),
+        ("joined", "another node has joined"),
+        ("foreign key", "another host may have its key"),
+        ("export during the prompt", "another host may have its key"),
+        ("agent", "stop the agent"),
+    ],
+)
+def test_init_does_not_redo_a_cluster_that_may_be_in_use(
+    host: Host,
+    obstacle: str,
+    reason: str,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert host.init(*SHOP, "--yes") == 0
+    monkeypatch.setattr(steps, "_confirm", lambda: None)
+    match obstacle:
+        case "resource":
+            host.file.write_text(host.file.read_text() + HIERARCHY)
+        case "ownership-taken" | "peer-alive":
+            (host.state / "events.jsonl").write_text(f'{{"notice":{{"kind":"{obstacle}"}}}}\n')
+        case "joined":
+            (host.state / inviter.JOINED_FILE).write_text(PEER)
+        case "foreign key":
+            replace_file(host.key, b"ab" * 32 + b"\n", mode=0o400)
+        case "export during the prompt":
+            monkeypatch.setattr(steps, "_confirm", lambda: create_bundle(load(host.file, kits()), host.state))
+    key, text = host.key.read_bytes(), host.file.read_text()
+    with lock_directories([host.state] if obstacle == "agent" else []):
+        assert host.init("shop", "--peer", "127.0.0.12") == 1
+    assert reason in capsys.readouterr().err
+    assert (host.key.read_bytes(), host.file.read_text()) == (key, text)
 
 
 def test_init_refuses_leftover_state_and_a_lost_key(host: Host) -> None:
@@ -145,7 +213,6 @@ def test_init_refuses_leftover_state_and_a_lost_key(host: Host) -> None:
     host.key.unlink()
     assert host.init(*SHOP, "--yes") == 1
     host.file.unlink()
-    host.state.mkdir()
     (host.state / HISTORY_FILE).write_text("[]")
     assert host.init(*SHOP, "--yes") == 1
     assert not host.key.exists()
@@ -154,6 +221,7 @@ def test_init_refuses_leftover_state_and_a_lost_key(host: Host) -> None:
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
+        ((*SHOP, "--preset", "fast"), "too fast for a watchdog"),
         (("shop", "--peer", OWN), "is an address of this host"),
         ((*SHOP, "--witness", PEER), "127.0.0.2 is used twice"),
         (("shop", "--peer", f"db-01={PEER}"), "db-01 is used twice"),
@@ -197,7 +265,6 @@ def test_node_gets_its_host_name_only_while_the_cluster_is_unused(
     host: Host, obstacle: str, name: str, expected: str
 ) -> None:
     assert host.init(*SHOP, "--yes") == 0
-    host.state.mkdir()
     if obstacle == "resource":
         host.file.write_text(host.file.read_text() + HIERARCHY)
     if obstacle == "joined":
