@@ -21,7 +21,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     An empty or invalid command line raises `SystemExit(2)`.
     """
     arguments = sys.argv[1:] if argv is None else argv
-    options = parse_arguments(arguments)
+    try:
+        options = parse_arguments(arguments)
+    except KeyboardInterrupt:
+        return exits.INTERRUPTED
     if isinstance(sys.stdout, TextIOWrapper):
         # Do not fail on an icon that the terminal's encoding cannot represent.
         sys.stdout.reconfigure(errors="replace")

@@ -322,3 +322,11 @@ def test_check_for_unknown_node_exits_2(good: Path, capsys: pytest.CaptureFixtur
     assert capsys.readouterr().err == (
         'kage: unknown node "db-03"\n  hint: the configured nodes are db-01, db-02\n'
     )
+
+
+def test_ctrl_c_while_the_parser_loads_exits_without_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(_arguments: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("agent.cli.main.parse_arguments", interrupt)
+    assert main(["status"]) == 130

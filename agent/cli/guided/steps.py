@@ -113,6 +113,9 @@ def _confirm() -> None:
 def _apply(step: Step) -> None:
     try:
         step.apply()
+    except KeyboardInterrupt as error:
+        hint = "run the same command again to continue"
+        raise StepError(f"{step.summary}: interrupted", hint, exits.INTERRUPTED) from error
     except StepError as error:
         raise StepError(f"{step.summary}: {error.text}", error.hint or _REPEAT_HINT, error.code) from error
     except OSError as error:

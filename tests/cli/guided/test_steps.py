@@ -49,3 +49,13 @@ def test_failed_step_is_named_and_stops_the_plan() -> None:
     with pytest.raises(StepError, match=r"^key: /etc/file: No space left on device$"):
         run_plan("Plan:", [Step("key", fail), *plan(applied := list[str]())], options(yes=True))
     assert applied == []
+
+
+def test_interrupted_step_is_named_with_the_way_to_continue() -> None:
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(StepError, match=r"^key: interrupted$") as raised:
+        run_plan("Plan:", [Step("key", interrupt), *plan(applied := list[str]())], options(yes=True))
+    assert (raised.value.code, applied) == (130, [])
+    assert "same command again" in raised.value.hint

@@ -156,7 +156,7 @@ class Cluster:
 
     def await_goal(self, name: str, goal: Goal) -> None:
         """Wait until a hierarchy reaches a goal. Raise StepError if it cannot."""
-        hint, polled_at_s = "run the same command again to continue", time.monotonic()
+        hint, polled_at_s = "`kage status` shows its progress", time.monotonic()
 
         def pause(text: str) -> None:
             """Poll less often on a busy host, where the agent has priority over the starting service."""
