@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_interface
@@ -26,6 +27,9 @@ DEFAULT_PRESET = "conservative"
 # The virtual IP belongs to no resource until a service is protected, so a comment records it.
 _VIP_COMMENT = "# Virtual IP for `kage protect`:"
 _VIP_LINE = re.compile(rf"^{re.escape(_VIP_COMMENT)} *(\S+)", re.MULTILINE)
+# No key says whether the nodes are on AWS, where the virtual IP needs a route instead of an ARP announcement.
+_PLATFORM_COMMENT = "# Platform for `kage protect` (aws or other):"
+_PLATFORM_LINE = re.compile(rf"^{re.escape(_PLATFORM_COMMENT)} *(aws|other)\b", re.MULTILINE)
 
 
 def arbiter_table(cluster: str) -> str:
@@ -89,6 +93,7 @@ def render_config(cluster: NewCluster) -> str:
     ]
     if witnesses:
         lines.append(f"witnesses = {json.dumps(list(witnesses))}  # These nodes vote but run no service.")
+    lines.append(f"{_PLATFORM_COMMENT} {'aws' if cluster.on_aws else 'other'}")
     if cluster.vip is not None:
         lines.append(f"{_VIP_COMMENT} {cluster.vip}")
     if cluster.has_arbiter:
@@ -124,6 +129,14 @@ def recorded_vip(config_text: str) -> Address | None:
         return ip_address(match[1]) if match else None
     except ValueError:
         return None
+
+
+def is_on_aws(config_text: str) -> bool:
+    """Return whether `kage init` ran on AWS, or else whether a hand-written configuration suggests AWS."""
+    if match := _PLATFORM_LINE.search(config_text):
+        return match[1] == "aws"
+    values = tomllib.loads(config_text)
+    return "arbiter" in values or "aws" in values or values["cluster"].get("preset") == "conservative"
 
 
 def route_parameters(cluster: str, vip: Address) -> dict[str, str]:

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from agent.api.reports import AnswerReport
 from agent.aws.metadata import ENDPOINT_VARIABLE
 from agent.cli.guided import init_discovery, inviter, steps
-from agent.cli.guided.conventions import NewCluster, default_node_name, recorded_vip, render_config
+from agent.cli.guided.conventions import NewCluster, default_node_name, is_on_aws, recorded_vip, render_config
 from agent.cli.main import main
 from agent.cli.setup.bundle import create_bundle
 from agent.cli.setup.join_protocol import Invitation
@@ -103,6 +103,14 @@ def test_init_without_aws_needs_a_witness(
     config = load(host.file, kits())
     assert (config.arbiter, set(config.cluster.witnesses), config.cluster.voters) == (None, {"third"}, 3)
     assert config.cluster.heartbeat.dead_after_ms == 10_000
+    assert not is_on_aws(config.text)
+
+
+def test_platform_is_recorded_independently_of_preset_and_arbiter(host: Host) -> None:
+    assert host.init(*SHOP, "--witness", "127.0.0.3", "--preset", "balanced", "--yes") == 0
+    assert is_on_aws(host.file.read_text())
+    assert is_on_aws('[cluster]\npreset = "conservative"')
+    assert not is_on_aws("[cluster]")
 
 
 def test_init_writes_the_chosen_preset_and_describes_the_watchdog_accordingly(host: Host) -> None:

@@ -58,7 +58,7 @@ def plan_address(cluster: Cluster, name: str, service_tag: str, *, may_join: boo
             "or add --no-vip if clients do not connect to it",
             exits.USAGE,
         )
-    has_route = _runs_on_aws(cluster) if options.route is None else options.route
+    has_route = conventions.is_on_aws(cluster.text) if options.route is None else options.route
     new_tables = _render(cluster, name, service_tag, vip, has_route=has_route)
 
     def add() -> None:
@@ -84,12 +84,6 @@ def _render(cluster: Cluster, name: str, service_tag: str, vip: Address, *, has_
         )
         text += tables.resource_table(name, f"{name}-route", comment, route)
     return text
-
-
-def _runs_on_aws(cluster: Cluster) -> bool:
-    """Return whether the configuration uses AWS, or has the preset that `kage init` chooses on AWS."""
-    values = cluster.values
-    return "arbiter" in values or "aws" in values or values["cluster"].get("preset") == "conservative"
 
 
 def _comm_device(cluster: Cluster) -> str:
