@@ -63,8 +63,9 @@ def _init(commands: CommandGroup) -> None:
     parser.add_argument(
         "--preset",
         choices=("conservative", "balanced", "fast"),
-        help="the timing: a node is declared lost after 10 s, 2 s or 0.3 s, and the watchdog resets a host "
-        "that stalls for about as long (default: conservative)",
+        metavar="PRESET",
+        help="conservative (the default), balanced or fast: a node is declared lost after 10 s, 2 s or "
+        "0.3 s, and the watchdog resets a host that stalls for about as long",
     )
     parser.add_argument(
         "--no-watchdog",
