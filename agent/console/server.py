@@ -232,7 +232,7 @@ class Console:
 
     async def sign_out(self, request: Request) -> Response:
         """End the caller's session on all nodes."""
-        token = await self._authorize(request, "session")
+        token = await self._authorize(request)
         text = request.headers["authorization"].partition(" ")[2]
         response = await self._forward("POST", "/v1/console/sign-out", b"", user=token.user, bearer=text)
         if response.status_code == 200:
@@ -269,7 +269,7 @@ class Console:
 
     async def stream(self, request: Request) -> Response:
         """Stream the agent's status and events to a signed-in browser as server-sent events."""
-        token = await self._authorize(request, "session")
+        token = await self._authorize(request)
 
         def is_allowed() -> bool:
             self._request_refresh()
@@ -286,15 +286,13 @@ class Console:
 
     async def charts(self, request: Request) -> Response:
         """Respond with the last hour of the charted metrics, which needs no request to the agent."""
-        await self._authorize(request, "session")
+        await self._authorize(request)
         return to_json(self._sampler.report())
 
     async def drill(self, request: Request) -> Response:
         """Run a `node-lost` drill (reset a node) for an administrator, and respond when it has finished."""
-        token = await self._authorize(request, "session", "administrator")
-        drill_request = decode(
-            await read_body(request), PlanWanted, 'send {"event": "node-lost", "name": "NODE"}'
-        )
+        token, body = await self._read_authorized(request, "administrator")
+        drill_request = decode(body, PlanWanted, 'send {"event": "node-lost", "name": "NODE"}')
         if drill_request.event != "node-lost":
             raise HttpError(
                 400, f"the console cannot run the drill {drill_request.event}", "run `kage drill` on a node"
@@ -312,8 +310,8 @@ class Console:
         """
 
         async def passed(request: Request) -> Response:
-            token = await self._authorize(request, "session", role)
-            body = await read_body(request, MAX_CONFIG_BODY_BYTES if with_admin_token else MAX_BODY_BYTES)
+            max_bytes = MAX_CONFIG_BODY_BYTES if with_admin_token else MAX_BODY_BYTES
+            token, body = await self._read_authorized(request, role, max_bytes)
             return await self._proxy(request, body, token, token.right if with_admin_token else "")
 
         return passed
@@ -323,11 +321,10 @@ class Console:
 
         Stopping all instances of a pool requires the administrator role, as stopping a hierarchy does.
         """
-        token = await self._authorize(request, "session", "operator")
-        body = await read_body(request)
+        token, body = await self._read_authorized(request, "operator")
         command = decode(body, _PoolCommand, 'send {"do": "start"}')
         if command.do == "stop" and command.node is None:
-            token = await self._authorize(request, "session", "administrator")
+            token = await self._authorize(request, "administrator")
         return await self._proxy(request, body, token)
 
     async def _proxy(self, request: Request, body: bytes, token: Token, admin_token: str = "") -> Response:
@@ -347,9 +344,22 @@ class Console:
             ) from error
         return Response(response.body, response.status, media_type="application/json")
 
-    async def _authorize(self, request: Request, kind: tokens.Kind, role: tokens.Role = "guest") -> Token:
+    async def _read_authorized(
+        self, request: Request, role: tokens.Role, max_bytes: int = MAX_BODY_BYTES
+    ) -> tuple[Token, bytes]:
+        """Return the session and the body of a request that requires `role`.
+
+        The body may arrive hours after the headers, so the session is verified before and after it is read.
+        """
+        token = await self._authorize(request, role)
+        if request.method != "POST":
+            return token, b""
+        body = await read_body(request, max_bytes)
+        return await self._authorize(request, role), body
+
+    async def _authorize(self, request: Request, role: tokens.Role = "guest") -> Token:
         await self._await_recent_settings()
-        token = self._verify(request, kind)
+        token = self._verify(request, "session")
         if tokens.ROLES.index(token.role) < tokens.ROLES.index(role):
             raise HttpError(
                 403,

@@ -44,7 +44,8 @@ class SignOuts:
     def __init__(self, context: ServiceContext) -> None:
         self._context, self._path = context, context.state_dir / FILE
         self._disk = DiskRunner(DISK_TIMEOUT_S)
-        self._entries, self._is_loaded = _Entries(), False
+        self._entries = _Entries()
+        self._stored: _Entries | None = None  # The contents of the file, or None until it has been read.
         self._informed = set[NodeId]()  # The peers that are known to have all entries.
         self._retry: asyncio.Task[list[NodeId]] | None = None
         context.rpc.register(EXCHANGE, self._handle_exchange)
@@ -87,27 +88,30 @@ class SignOuts:
 
     async def _merge(self, entries: Mapping[str, float]) -> None:
         """Add entries, drop the expired ones, and store the list if it has grown."""
-        stored = _Entries() if self._is_loaded else await self._load()
-        now, known = time.time(), stored | self._entries
+        if self._stored is None and (stored := await self._load()) is not None:
+            self._stored, entries = stored, {**stored, **entries}
+        now, known = time.time(), self._entries
         self._entries = {id_: until for id_, until in {**known, **entries}.items() if until > now}
-        if self._entries.keys() <= known.keys():
+        if not self._entries.keys() <= known.keys():
+            self._informed.clear()
+        # A file that has not been read must not be replaced, because its tokens would become valid again.
+        if self._stored is None or self._entries.keys() <= self._stored.keys():
             return
-        self._informed.clear()
+        self._stored = self._entries
         content = msgspec.json.encode(self._entries)
         try:
             await self._disk.run(lambda: replace_file(self._path, content))
         except OSError as error:
             _log.warning("Cannot store a console sign-out in %s: %s", self._path, error)
 
-    async def _load(self) -> _Entries:
-        stored = _Entries()
+    async def _load(self) -> _Entries | None:
+        """Return the stored entries, or None if the disk is slow and the next call must try again."""
         try:
-            stored = decode_json(await self._disk.run(self._path.read_bytes), type=_Entries)
+            return decode_json(await self._disk.run(self._path.read_bytes), type=_Entries)
         except FileNotFoundError:
             pass
         except TimeoutError:
-            return stored  # The next call tries again.
+            return None
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             _log.warning("Cannot read the console sign-outs in %s: %s", self._path, error)
-        self._is_loaded = True
-        return stored
+        return {}

@@ -59,6 +59,23 @@ def test_revocation_ends_requests_stream_and_admin_token(secured: TlsNode, revoc
     assert secured.post(MOVE, {"node": "db-02"}, bystander)[0] == 200
 
 
+@pytest.mark.parametrize("target", [MOVE, "/v1/instances/shop"])
+def test_request_whose_body_arrives_after_sign_out_is_rejected(secured: TlsNode, target: str) -> None:
+    token = secured.post("/v1/session", {"user": OPERATOR.name, "password": PASSWORD})[1]["token"]
+    body = b'{"node": "db-02"}'
+    with closing(secured.connect()) as connection:
+        connection.putrequest("POST", target)
+        connection.putheader("Authorization", f"Bearer {token}")
+        connection.putheader("Content-Length", str(len(body)))
+        connection.putheader("Expect", "100-continue")
+        connection.endheaders()
+        assert connection.sock.recv(1_024).startswith(b"HTTP/1.1 100")  # The console now waits for the body.
+        assert secured.post("/v1/session/end", {}, token)[0] == 200
+        connection.send(body)
+        assert connection.getresponse().status == 401
+    assert not secured.agent.commands
+
+
 def test_sign_out_button_revokes_session(node: Node, browser: Any) -> None:
     page = open_page(browser, f"{node.url}/#token={node.link('guest')}")
     page.get_by_text("Live from db-01").wait_for()
@@ -67,6 +84,20 @@ def test_sign_out_button_revokes_session(node: Node, browser: Any) -> None:
     page.get_by_role("heading", name="Sign in").wait_for()
     assert page.get_by_role("alert").count() == 0
     assert console_request(node, "GET", "/v1/tasks", token).status == 401
+    page.close()
+
+
+def test_page_of_revoked_session_stops_reconnecting(node: Node, browser: Any) -> None:
+    page = open_page(browser, node.url)
+    page.wait_for_selector("h1")
+    follow = """async () => {
+        const { Live } = await import("./live.js");
+        const kinds = [];
+        const session = { token: "revoked", node: "a", consoles: { a: "" } };
+        await new Live(session, (kind) => kinds.push(kind)).run();
+        return kinds;
+    }"""
+    assert page.evaluate(follow) == ["signed-out", "silence"]
     page.close()
 
 

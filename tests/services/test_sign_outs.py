@@ -45,3 +45,25 @@ def test_full_list_rejects_sign_out_and_keeps_earlier_ones(monkeypatch: pytest.M
         assert await revoked(cluster, "b") == {"first"}
 
     simulate(scenario)
+
+
+def test_sign_out_while_file_cannot_be_read_keeps_stored_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    def time_out(*_arguments: object, **_options: object) -> None:
+        raise TimeoutError
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        a, until = cluster["a"], time.time() + 2_000
+        await cluster["b"].stop_agent()
+        await a.call(a.services.sign_outs.revoke({"first": until}))
+        with monkeypatch.context() as slow_disk:
+            slow_disk.setattr(sign_outs, "decode_json", time_out)
+            await a.restart_agent()
+            await asyncio.sleep(5)
+            await a.call(a.services.sign_outs.revoke({"second": until}))
+        assert await revoked(cluster, "a") == {"first", "second"}
+        await a.restart_agent()
+        await asyncio.sleep(5)
+        assert await revoked(cluster, "a") == {"first", "second"}
+
+    simulate(scenario)

@@ -21,8 +21,9 @@ const MAX_EVENTS = 1000;
 let clearResultTimer;
 const model = {
   live: null, screen: "overview", service: null, events: [], timelines: [], drills: [], mirrors: null, pools: null, instances: null, tasks: [],
-  onlyProblems: false, zoom: null, dialog: null, result: "", done: null, signedOut: false,
+  onlyProblems: false, zoom: null, dialog: null, result: "", done: null,
   get status() { return this.live?.status; },
+  get signedOut() { return this.live?.signedOut ?? false; },
   get stale() { return this.live?.stale ?? false; },
   get canOperate() { return this.live.session.role !== "guest"; },
   get isAdmin() { return this.live.session.role === "administrator"; },
@@ -99,7 +100,7 @@ function refreshHistory() {
   }, DEBOUNCE_MS);
 }
 function refreshReports() {
-  if (!model.status || model.stale) return;
+  if (!model.status || model.stale || model.signedOut) return;
   for (const name of SCREEN_REPORTS[model.screen] ?? []) {
     fetchReport(`/v1/${name}`).then((report) => model.set({ [name]: report.tasks ?? report }), () => { /* The next poll retries. */ });
   }
@@ -108,7 +109,7 @@ function refreshReports() {
 function connect(session) {
   let source = null;
   model.live = new Live(session, (kind) => {
-    if (kind === "signed-out") { sessionStorage.removeItem("session"); model.signedOut = true; }
+    if (kind === "signed-out") sessionStorage.removeItem("session");
     if (kind === "event" || (model.live.source && model.live.source !== source)) refreshHistory();
     if (model.live.source !== source) refreshReports();
     source = model.live.source;

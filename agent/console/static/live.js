@@ -37,6 +37,7 @@ export class Live {
     this.status = null;
     this.lastMessageAt = performance.now(); // The arrival time of the last message.
     this.source = null; // The node whose stream is being followed.
+    this.signedOut = false; // Set when a console has rejected the session.
     this.events = []; // The events received since the page was opened.
   }
 
@@ -61,7 +62,7 @@ export class Live {
   address(node) { return node === this.session.node ? "" : this.session.consoles[node]; }
 
   async run() {
-    for (;;) {
+    while (!this.signedOut) {
       const connection = await this.#connectToAny();
       if (connection) await this.#follow(connection);
       else await sleep(RETRY_DELAY_MS);
@@ -87,7 +88,7 @@ export class Live {
     if (!this.status && attempt.node !== this.session.node) await sleep(SILENCE_TIMEOUT_MS); // Prefer the node that served this page.
     attempt.abort.signal.throwIfAborted();
     const response = await fetch(`${this.address(attempt.node)}/v1/stream`, { headers: this.headers(), signal: attempt.abort.signal });
-    if (response.status === 401) this.onChange("signed-out");
+    if (response.status === 401) { this.signedOut = true; this.onChange("signed-out"); }
     if (!response.ok) throw new Error(response.statusText);
     const timer = setTimeout(() => attempt.abort.abort(), 2 * SILENCE_TIMEOUT_MS);
     attempt.messages = messages(response.body.getReader());
