@@ -126,22 +126,15 @@ _MAX_SUFFIXES = 4
 
 
 def resource_parameters(setup: ResourceSetup, node: NodeId, role: str) -> dict[str, str]:
-    """Return the kit parameters of a resource on `node` in TOML syntax, by key, as `role` may see them.
+    """Return a resource's kit parameters and health check on `node` in TOML syntax, as `role` may see them.
 
     Only the role "administrator", which may read the whole configuration, sees values that are not declared
     safe. The caller must have verified the role. Unset and empty parameters are omitted.
     """
-    parameters, shown = setup.parameters[node], {}
-    for key, parameter in parameters_of(type(parameters)).items():
-        value = getattr(parameters, parameter.name)
-        if value is None or value in ("", (), {}):
-            continue
-        if isinstance(value, Pool):
-            value = value.name
-        elif unwrap(parameter.hint)[0] == (Duration,):
-            value = format_duration(value)
-        text = _format(value, (type(parameters),), (key,), reveal=role == "administrator")
-        shown[kit_aliases(setup.kit).get(key, key)] = text
+    reveal, aliases = role == "administrator", kit_aliases(setup.kit)
+    shown = {aliases.get(key, key): text for key, text in _format_keys(setup.parameters[node], reveal=reveal)}
+    if (check := setup.health_checks.get(node)) is not None:
+        shown |= {f"{health_check.KEY}.{key}": text for key, text in _format_keys(check, reveal=reveal)}
     return shown
 
 
@@ -174,7 +167,10 @@ def find_secrets(document: Table, kits: Kits) -> tuple[str, ...]:
             public.add(str(value))
         else:
             parts.update(_parts(str(value).removeprefix(shown.removesuffix(HIDDEN))))
-    return encodings(part for part in parts - public if not _ORDINARY.fullmatch(part))
+    # A word within a public name is not masked: the user "postgres" would garble "/var/lib/postgresql".
+    names = "\n".join(public)
+    unknown = (part for part in parts - public if not (_WORD.fullmatch(part) and part in names))
+    return encodings(part for part in unknown if not _ORDINARY.fullmatch(part))
 
 
 def encodings(secrets: Iterable[str]) -> tuple[str, ...]:
@@ -185,7 +181,12 @@ def encodings(secrets: Iterable[str]) -> tuple[str, ...]:
             forms |= {secret, *(quote(secret, safe, errors="replace") for safe in ("/", ""))}
             for once in _json_escaped(secret):
                 forms |= {once, once[:_QUOTED_LENGTH], *_json_escaped(once)}
-    return tuple(sorted(forms, key=lambda form: (-len(form), form)))
+    return longest_first(forms)
+
+
+def longest_first(secrets: Iterable[str]) -> tuple[str, ...]:
+    """Sort secrets for `redact`, so that a part of a secret is not replaced before the whole."""
+    return tuple(sorted(secrets, key=lambda secret: (-len(secret), secret)))
 
 
 def redact(text: str, secrets: Iterable[str]) -> str:
@@ -216,11 +217,14 @@ def _json_escaped(text: str) -> set[str]:
 def _parts(value: str) -> Iterator[str]:
     """Yield a masked value and the parts of it that a program may print alone, such as B of `--env=A=B`."""
     yield value
+    yield from (line.strip() for line in value.splitlines())  # Script output is logged line by line.
     for separator in "=:":
         pieces = value.split(separator, _MAX_SUFFIXES)
         yield from (separator.join(pieces[start:]) for start in range(1, len(pieces)))
-    for token, is_name in _TOKEN.findall(value):
-        if not is_name and not _WORD.fullmatch(token):
+    for index, (token, is_name) in enumerate(_TOKEN.findall(value)):
+        # A leading or short word is taken for a keyword, as in "frontend: option httplog" or "SELECT 1".
+        is_keyword = _WORD.fullmatch(token) and (index == 0 or len(token) < MIN_SUBSTRING_LENGTH)
+        if not is_name and not is_keyword:
             yield token
     if url := re.fullmatch(r"\w+://[^/]*(/[^?]{8,}).*", value):  # The path of a webhook authorizes a sender.
         yield url[1]
@@ -325,13 +329,33 @@ def _is_closed(hint: Any) -> bool:
     )
 
 
+def _format_keys(table: Any, *, reveal: bool) -> Iterator[tuple[str, str]]:
+    """Yield each key of a parsed table that is set and not empty, with its formatted value."""
+    for key, value in _values_by_key(table).items():
+        if value is not None and value not in ("", (), {}):
+            yield key, _format(value, (type(table),), (key,), reveal=reveal)
+
+
+def _values_by_key(table: Any) -> dict[str, Any]:
+    """Return the values of a parsed table by TOML key, with durations and pools as a file writes them."""
+    values = {}
+    for key, parameter in parameters_of(type(table)).items():
+        value = getattr(table, parameter.name)
+        if isinstance(value, Pool):
+            value = value.name
+        elif value is not None and unwrap(parameter.hint)[0] == (Duration,):
+            value = format_duration(value)
+        values[key] = value
+    return values
+
+
 def _format(value: Any, classes: tuple[type[Any], ...], where: KeyPath, *, reveal: bool) -> str:
     """Format the parsed value of a parameter in TOML syntax, with unsafe scalars masked unless `reveal`."""
     if isinstance(value, tuple) and not isinstance(value, HostPort):
         items = (_format(item, classes, (*where, index), reveal=reveal) for index, item in enumerate(value))
         return f"[{', '.join(items)}]"
     if hasattr(value, "__dataclass_fields__") and not isinstance(value, HostPort):
-        value = {key: getattr(value, field.name) for key, field in parameters_of(type(value)).items()}
+        value = _values_by_key(value)
     if isinstance(value, Mapping):
         pairs = (
             f"{show_key((key,))} = {_format(item, classes, (*where, key), reveal=reveal)}"

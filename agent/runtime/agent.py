@@ -23,7 +23,7 @@ from agent.comm.comm import Comm
 from agent.comm.keys import Keyring
 from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
-from agent.config.redaction import redact
+from agent.config.redaction import longest_first, redact
 from agent.core.context import NodeContext
 from agent.core.effects import (
     Answer,
@@ -146,6 +146,7 @@ class Agent:
         platform: Platform,
     ) -> None:
         self.me, self.config, self.version = me, config, version
+        self._secrets = config.secrets
         self.keyring, self._platform = keyring, platform
         self.state_dir = state_dir
         self._store, self.notices, self._previous_run_end = (
@@ -432,6 +433,8 @@ class Agent:
         self._kits.use(kits if kits is not None else self.build_kits(config))
         if self._executor is not None:
             self._executor.use(self._kits.kits, build_probes(config, self._kits.kits))
+        # An action in progress, or a process that was started earlier, may still print a replaced secret.
+        self._secrets = longest_first({*self.config.secrets, *config.secrets})
         self.config = config
         self.comm.config_digest, self.comm.text_digest = config.digest, config.text_digest
         self.external.update_config(config)
@@ -472,8 +475,8 @@ class Agent:
         self.history.on_local_notice()
 
     def redact(self, text: str) -> str:
-        """Replace the secrets of the active configuration in text that a kit or a program has produced."""
-        return redact(text, self.config.secrets)
+        """Replace the secrets of the active and the previous configuration in a kit's or program's text."""
+        return redact(text, self._secrets)
 
     def log_line(self, tag: str, line: str) -> None:
         """Log a line of output from the kit or script of the resource `tag`."""

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import tomllib
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from random import Random
+from typing import Annotated, Any
 from urllib.parse import quote
 
 import pytest
@@ -14,11 +17,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Meta
 
+from agent.config import redaction
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import ResourceSetup
 from agent.config.redaction import find_secrets, redact, redact_toml, resource_parameters
+from agent.config.schema import arbiter, notify
+from agent.config.schema.fencing import ClusterLabsTarget, Ec2Target
+from agent.config.schema.health_check import HealthCheckTable
+from agent.config.tables import ClusterTable, ResourceTable
+from agent.config.toml.reader import parameters_of
 from agent.core.ids import NodeId, Tag
+from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.registry import kits
 
 A = NodeId("a")
@@ -60,6 +70,15 @@ def test_only_administrator_sees_free_form_parameters(role: str) -> None:
     assert shown["options"] == (revealed if role == "administrator" else '["(hidden)", "(hidden)"]')
 
 
+def test_parameters_include_health_check_with_masked_query() -> None:
+    shown = resource_parameters(parse(CONFIG, Path("c.toml"), kits()).resources[Tag("db")], A, "guest")
+    assert [shown[f"health-check.{key}"] for key in ("port", "path", "interval")] == [
+        "80",
+        '"/health?(hidden)"',
+        '"2s"',
+    ]
+
+
 def test_third_party_parameter_is_masked_unless_declared_safe() -> None:
     setup = ResourceSetup(tag=Tag("db"), kit="oracle", parameters={A: ThirdPartyParameters()})
     assert resource_parameters(setup, A, "guest") == {
@@ -83,6 +102,66 @@ def test_message_keeps_ordinary_words_of_masked_values() -> None:
     secrets = parse(CONFIG, Path("c.toml"), kits()).secrets
     message = "host db rejected a&Tail2xyz at /health?key=Query4xyz"
     assert redact(message, secrets) == "host db rejected (hidden) at /health?(hidden)"
+
+
+@pytest.mark.parametrize(
+    ("value", "printed", "expected"),
+    [
+        ("frontend: stats auht correcthorse", "frontend: got 'correcthorse'", "frontend: got '(hidden)'"),
+        ("first line\nmy pet is a dog", "read my pet is a dog", "read (hidden)"),
+        ("localhost", "cannot pull localhost/db:1", "cannot pull localhost/db:1"),
+    ],
+)
+def test_line_or_long_word_of_value_is_masked_unless_public(value: str, printed: str, expected: str) -> None:
+    document = tomllib.loads(f"{CONFIG}command = [{json.dumps(value)}]")
+    assert redact(printed, find_secrets(document, kits())) == expected
+
+
+def declared_tables() -> Iterator[tuple[str, type[Any]]]:
+    """Yield the opening lines and the class of every table that a configuration can have."""
+    for name, kit in kits().items():
+        yield f'[hierarchy.web.resource.new]\nkit = "{name}"\n', kit.Parameters
+    yield '[hierarchy.web.resource.new]\nkit = "track"\nhealth-check.', HealthCheckTable
+    kinds = {cls: f'kind = "{kind}"\n' for kind, cls in (*notify.KINDS.items(), *arbiter.KINDS.items())}
+    kinds |= {ClusterLabsTarget: 'kind = "agent"\n', Ec2Target: 'kind = "ec2"\n'}
+    for pattern, classes in redaction._TABLES:
+        if pattern != ["cluster"]:  # CONFIG has this table.
+            yield from (
+                (f"[{'.'.join(pattern).replace('*', 'a')}]\n{kinds.get(cls, '')}", cls) for cls in classes
+            )
+
+
+def safe_text_keys(cls: type[Any]) -> set[str]:
+    return {key for base in cls.__mro__ for key in redaction._SAFE_TEXT.get(base.__name__, "").split()}
+
+
+def test_keys_declared_safe_exist() -> None:
+    classes = {ClusterTable, ResourceTable, *(cls for _, cls in declared_tables())}
+    declared = {(base.__name__, key) for cls in classes for base in cls.__mro__ for key in parameters_of(cls)}
+    listed = {(name, key) for name, keys in redaction._SAFE_TEXT.items() for key in keys.split()}
+    assert listed - declared == set()
+
+
+@pytest.mark.slow
+def test_marker_in_every_free_text_key_reaches_no_message_or_masked_file() -> None:
+    random, leaks, planted = Random(0), [], set()
+    for opening, cls in declared_tables():
+        for key, parameter in parameters_of(cls).items():
+            if key in safe_text_keys(cls) or not re.search(r"\bstr\b|Path", repr(parameter.hint)):
+                continue
+            if cls is HaproxyParameters and key == "pool":  # It is the name of a table.
+                continue
+            planted.add(key)
+            for shape in ("{}", "[{}]", "{{ name = {} }}"):
+                middle = "".join(random.choices("abXY09 &,;(=:'\"\\/%é", k=random.choice([2, 12, 70])))
+                text = f"{CONFIG}{opening}{key} = {shape.format(json.dumps(f'Zq7x{middle}Zq7x'))}\n"
+                try:
+                    message = "\n".join(parse(text, Path("c.toml"), kits()).notes)
+                except ConfigError as error:
+                    message = redact(str(error), error.secrets)
+                leaks += re.findall(".*Zq7x.*", f"{message}\n{redact_toml(text, kits())}")
+    assert {"raw", "options", "parameters", "secrets", "url", "password", "body", "cookies"} <= planted
+    assert leaks == []
 
 
 @given(

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.slow
 
 MARKER = "Zq7x"  # Each secret has this at its start and its end, so that a partly masked secret is found.
 # Each @ becomes a secret. The agent runs these tables, and their programs print every argument and fail.
+# The hierarchy "idle" is only reported, because its node never starts.
 ACTIVE = """
 [hierarchy.leaky]
 nodes = ["a"]
@@ -41,6 +42,14 @@ nodes = ["a"]
 [hierarchy.probed.resource.tracked]
 kit = "track"
 health-check = { interval = "1s", command = ["HOME/leak", "--user", "ops:@", "--env=PW=@"] }
+[hierarchy.idle]
+nodes = ["b"]
+[hierarchy.idle.resource]
+idle-box = { kit = "container", name = "b", image = "localhost/i:1", options = ["--env=A=@"] }
+idle-ocf = { kit = "ocf", agent = "heartbeat:pgsql", parameters = { pw = "@" } }
+idle-lb = { kit = "haproxy", pool = "idle-web", listen = ["127.0.0.1:80"], raw = ["frontend: stats auth @"] }
+[pool.idle-web]
+members = ["127.0.0.1:8081"]
 [notify.script]
 kind = "script"
 command = ["HOME/leak", "@"]
@@ -77,7 +86,11 @@ password_file = "@"
 role = "administrator"
 password = "@"
 """
-GUEST_REPORTS = ("history/events", "history/timelines", "mirrors", "ready", "pools", "instances", "drills")
+GUEST_REPORTS = (
+    *("history/events", "history/timelines", "mirrors", "ready", "pools", "instances", "drills", "tasks"),
+    *("topology", "charts"),
+    *(f"resources/{tag}/details" for tag in ("tracked", "idle-box", "idle-ocf", "idle-lb")),
+)
 
 
 def plant(template: str, random: Random, home: Path) -> str:

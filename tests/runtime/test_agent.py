@@ -192,6 +192,16 @@ async def test_failed_kit_construction_keeps_previous_kits_and_configuration(
 
 
 @on_loop
+async def test_replaced_secret_stays_masked_after_configuration_change(tmp_path: Path) -> None:
+    old, new = (read_config(write_config(tmp_path, more=f'info = "{age}-Pass1"\n')) for age in ("old", "new"))
+    agent = await make_agent(tmp_path, old)
+    async with running(agent):
+        agent.activate_config(new)
+        agent.log_line("db", "tried old-Pass1 and new-Pass1")
+        assert agent.activity.output(Tag("db"))[-1].text == "tried (hidden) and (hidden)"
+
+
+@on_loop
 async def test_response_to_unknown_or_cancelled_command_is_ignored(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):

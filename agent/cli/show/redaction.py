@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.config.redaction import encodings, find_secrets, leaves, redact, redact_toml
+from agent.config.redaction import encodings, find_secrets, leaves, longest_first, redact, redact_toml
 from agent.config.toml.reader import Table
 from agent.decoding import decode_json
 from agent.reconfig.history import HISTORY_FILE, Version
@@ -43,7 +43,7 @@ def make_redactor(configurations: Iterable[str], state_dir: Path | None = None) 
         with suppress(ValueError, RecursionError):  # An agent cannot have used a file that is not TOML.
             document = tomllib.loads(text.removeprefix("\ufeff"))
             secrets.update(find_secrets(document, kits()), encodings(_file_secrets(document)))
-    return partial(redact, secrets=sorted(secrets, key=len, reverse=True))
+    return partial(redact, secrets=longest_first(secrets))
 
 
 def redact_file(name: str, text: str, redact_text: Callable[[str], str]) -> str:
