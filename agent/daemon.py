@@ -55,6 +55,8 @@ from recovery_kits.linux.sockets import port_holders
 if TYPE_CHECKING:
     from agent.api.routes.backend import Backend
     from agent.api.views.services import Services
+    from agent.services.pools.coordinator import Coordinator
+    from agent.services.pools.worker import PoolWorker
 
 # This long after SIGTERM or SIGINT, or the last extension, the process dumps its stack traces and exits.
 SHUTDOWN_TIMEOUT_S = 8.4
@@ -166,9 +168,6 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.services.health_policies import HierarchyHealth
     from agent.services.inspection import Inspector
     from agent.services.name_collision import NameCollisionDetector
-    from agent.services.pools.coordinator import Coordinator
-    from agent.services.pools.cpu_usage import CpuSampler
-    from agent.services.pools.worker import PoolWorker
     from agent.services.scheduled_events import ScheduledEventMonitor
     from agent.services.sign_outs import SignOuts
     from agent.services.topology import TopologyCollector
@@ -179,17 +178,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         ScheduledEventMonitor(context),
         HierarchyHealth(context, agent.consumption, agent.feed),
     )
-    pools = (
-        PoolWorker(
-            context,
-            activate=reloader.apply_and_wait,
-            run_program=agent.run_program,
-            usage_meter=agent.consumption,
-            cpu_sampler=CpuSampler(),
-        )
-        if is_worker(agent.me, agent.config)
-        else Coordinator(context)
-    )
+    pools = _build_pools(agent, reloader)
     faults = Faults(
         fence_this_node=agent.fence_this_node,
         drop_path=agent.comm.simulate_path_failure,
@@ -213,6 +202,23 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         topology=TopologyCollector(context, lambda: agent.node.state, agent.machine, lambda: agent.kits),
         planner=IncidentSimulator(context, agent.history.notices_by_node, agent.comm.incarnation),
         drills=Drills(context, DrillRunner(context, faults), DrillStore(context), agent.notices.add),
+    )
+
+
+def _build_pools(agent: Agent, reloader: Reloader) -> Coordinator | PoolWorker:
+    """Construct the service that runs pool instances on a worker, or coordinates them on a voter."""
+    from agent.services.pools.coordinator import Coordinator
+    from agent.services.pools.cpu_usage import CpuSampler
+    from agent.services.pools.worker import PoolWorker
+
+    if not is_worker(agent.me, agent.config):
+        return Coordinator(agent.context)
+    return PoolWorker(
+        agent.context,
+        activate=reloader.apply_and_wait,
+        run_program=agent.run_program,
+        usage_meter=agent.consumption,
+        cpu_sampler=CpuSampler(),
     )
 
 
