@@ -64,6 +64,14 @@ def test_events_lead_with_facts_collapse_and_follow_the_zoom(node: Node, browser
     assert window.errors == []
 
 
+def test_strip_claims_no_uptime_without_events(node: Node, browser: Any) -> None:
+    node.agent.stored_events = []
+    window = ConsolePage(browser, node, locale="en-GB")
+    assert english("page.unbroken") not in window.page.inner_text(".ran")
+    assert window.page.locator(".ran .on").count() == 0
+    window.page.close()
+
+
 def test_outage_shows_start_and_errors_under_their_nodes_with_one_retry_button(
     node: Node, browser: Any
 ) -> None:

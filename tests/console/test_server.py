@@ -7,6 +7,7 @@ from __future__ import annotations
 import hashlib
 import http.client
 import json
+import re
 import time
 from pathlib import Path
 
@@ -257,3 +258,9 @@ def test_vendored_library_matches_published_checksum() -> None:
     known = "72284e8e9079c87817145df1110f74e8a2aa040b2fc384922e18dfcb46fc1fd7"
     assert hashlib.sha256(library.read_bytes()).hexdigest() == known
     assert known in (STATIC / "vendor/NOTICE.txt").read_text()
+
+
+def test_scripts_quote_every_value_in_commands() -> None:
+    scripts = "".join(script.read_text() for script in STATIC.glob("*.js"))
+    assert "sh`kage " in scripts
+    assert re.findall(r"(?<!sh)`kage [^`\n]*\$\{.*", scripts) == []

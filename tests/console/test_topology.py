@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -16,9 +17,10 @@ from agent.api.transport.tokens import Role
 from agent.decoding import convert
 from tests.api.verdict_cases import CASES
 from tests.console import topology_scenes as scenes
-from tests.console.browser_pages import THEMES_AND_LANGUAGES, ConsolePage, open_page, page_problems
+from tests.console.browser_pages import LANGUAGES, THEMES_AND_LANGUAGES, ConsolePage, open_page, page_problems
 from tests.console.conftest import Node
 from tests.console.topology_scenes import TABLES, Scene, build_scene
+from tests.support.messages import english
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.slow]
 
@@ -99,6 +101,20 @@ def test_model_reports_no_fault_from_reports_that_predate_status(model: Model) -
     assert states(model(moved))[f"route:route-vip:{TABLES[1]}"] == "unknown"
 
 
+def test_model_calls_no_node_standby_while_service_has_no_owner(model: Model) -> None:
+    scene = build_scene(2)
+    assert model(scene)["nodes"][1]["text"] == english("page.role-fit")
+    scene["status"]["hierarchies"][0]["owner"] = None
+    assert model(scene)["nodes"][1]["text"] == english("page.role-idle")
+
+
+def test_model_quotes_names_in_commands(model: Model) -> None:
+    tag = "Sato's $(data)"
+    scene = json.loads(json.dumps(build_scene(2)).replace('"data"', json.dumps(tag)))
+    command = model(scene)["mirrors"][0]["actions"][-1]["text"]
+    assert command == shlex.join(["kage", "mirror", "status", tag])
+
+
 def test_model_accepts_every_verdict(model: Model) -> None:
     for name, case in CASES.items():
         topology = model({"status": msgspec.to_builtins(with_verdicts(case.report))})
@@ -120,6 +136,22 @@ def test_large_broken_cluster_fits_and_is_accessible(
     problems += page_problems(window, "details", check_accessibility=True)
     window.page.close()
     assert problems + window.errors == []
+
+
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_header_shows_every_screen_and_sign_out_beside_language(
+    node: Node, browser: Any, language: str
+) -> None:
+    show(node, build_scene(2))
+    window = ConsolePage(browser, node, "administrator", locale=language)
+    for width in (320, 390, 570, 870, 1190):
+        window.page.set_viewport_size({"width": width, "height": 800})
+        boxes = [link.bounding_box() for link in window.page.locator(".top nav a").all()]
+        assert max(box["x"] + box["width"] for box in boxes) <= width
+        switch, sign_out = (button.bounding_box() for button in window.page.locator(".top button").all())
+        assert abs(switch["y"] - sign_out["y"]) < switch["height"] / 2, width
+        assert not window.too_wide, width
+    window.page.close()
 
 
 @pytest.mark.parametrize("role", ["guest", "operator"])

@@ -1,4 +1,5 @@
 // Presentation of the health state, which the agent computes and sends with each status.
+import { sh } from "./shell.js";
 import { t, verdictText } from "./words.js";
 
 const STATE_TONES = { healthy: "ok", degraded: "warning", unknown: "unknown", down: "down" };
@@ -40,7 +41,7 @@ function startTime(status, { id, values }) {
  * The problem in the headline of `shown` is left out. So is an approval that is among `tasks`, which are shown with buttons. */
 export const alarms = (status, shown, tasks) => [
   ...status.hierarchies.filter((other) => other !== shown && other.verdict.tone !== "ok" && status.health?.services[other.name] !== "healthy")
-    .map((other) => ({ tone: other.verdict.tone, text: t("sentence", { text: verdictTitle(other) }), command: `kage status ${other.name}` })),
+    .map((other) => ({ tone: other.verdict.tone, text: t("sentence", { text: verdictTitle(other) }), command: sh`kage status ${other.name}` })),
   ...problems(status).filter((problem) => !shown || problem !== outageProblem(status, shown))
     .filter(({ id, values }) => id !== "approval" || !tasks.some(({ number }) => String(number) === values.number))
     .map((problem) => ({ tone: STATE_TONES[problem.state], text: verdictText("problem", problem), since: startTime(status, problem), command: problem.advice ? "" : problem.command })),

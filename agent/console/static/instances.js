@@ -3,6 +3,7 @@ import { html } from "./vendor/htm-preact-3.1.1.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
 import { poolTone } from "./health.js";
 import { TONE_SHAPES, shape } from "./shapes.js";
+import { sh } from "./shell.js";
 import { Scrollable, tableHead } from "./table.js";
 import { t } from "./words.js";
 
@@ -25,7 +26,7 @@ function ConfirmCommand({ model, pool, textId, command, body, values }) {
 }
 
 function Button({ model, pool, textId, command, body, values = {}, disabled, target = "" }) {
-  const openDialog = () => model.set({ dialog: { Box: ConfirmCommand, pool: pool.name, textId, command: `kage pool ${command}`, body, values } });
+  const openDialog = () => model.set({ dialog: { Box: ConfirmCommand, pool: pool.name, textId, command, body, values } });
   return html`<button type="button" class="btn" disabled=${disabled} onClick=${openDialog}>${t(textId, values)}…<span class="vh"> ${pool.name} ${target}</span></button>`;
 }
 
@@ -35,18 +36,18 @@ function Instance({ model, pool, instance }) {
   const isUnassigned = !belongs && state === "down";
   return html`<tr><th scope="row">${noBreak(node)}</th><td>${shape(STATES[state] ?? "unknown")} ${t(isUnassigned ? (instance.stopped ? "instance-stopped-by-operator" : "instance-none") : `instance-${state}`)}${instance.why && html`<br /><span lang="en">${instance.why}</span>`}</td>
     <td>${percent(instance.cpu)}</td><td>${instance.memory_free_mib === null ? "–" : `${instance.memory_free_mib} MiB`}</td>
-    ${model.canOperate && html`<td><div class="row"><${Button} ...${nodeProps} textId="start-there" command=${`start ${pool.name} --node ${node}`} body=${{ do: "start", node }} disabled=${belongs} />
-      <${Button} ...${nodeProps} textId="stop-there" command=${`stop ${pool.name} --node ${node}`} body=${{ do: "stop", node }} disabled=${isUnassigned} /></div></td>`}</tr>`;
+    ${model.canOperate && html`<td><div class="row"><${Button} ...${nodeProps} textId="start-there" command=${sh`kage pool start ${pool.name} --node ${node}`} body=${{ do: "start", node }} disabled=${belongs} />
+      <${Button} ...${nodeProps} textId="stop-there" command=${sh`kage pool stop ${pool.name} --node ${node}`} body=${{ do: "stop", node }} disabled=${isUnassigned} /></div></td>`}</tr>`;
 }
 
 function PoolActions({ model, pool }) {
   const poolProps = { model, pool };
   const { name } = pool;
-  return html`<div class="leg">${MODES.map((mode) => html`<${Button} key=${mode} ...${poolProps} textId=${`mode-${mode}`} command=${`mode ${name} ${mode}`} body=${{ do: "mode", mode }} disabled=${pool.mode === mode} />`)}</div>
-    <div class="leg"><${Button} key="roll" ...${poolProps} textId="roll" command=${`roll ${name}`} body=${{ do: "roll" }} disabled=${pool.stopped || pool.rolling !== ""} />
-    <${Button} key="end-roll" ...${poolProps} textId="end-roll" command=${`end-roll ${name}`} body=${{ do: "end-roll" }} disabled=${pool.rolling === ""} />
-    <${Button} key="start" ...${poolProps} textId="start-pool" command=${`start ${name}`} body=${{ do: "start" }} disabled=${!pool.stopped} />
-    ${model.isAdmin && html`<${Button} key="stop" ...${poolProps} textId="stop-pool" command=${`stop ${name}`} body=${{ do: "stop" }} disabled=${pool.stopped} />`}</div>`;
+  return html`<div class="leg">${MODES.map((mode) => html`<${Button} key=${mode} ...${poolProps} textId=${`mode-${mode}`} command=${sh`kage pool mode ${name} ${mode}`} body=${{ do: "mode", mode }} disabled=${pool.mode === mode} />`)}</div>
+    <div class="leg"><${Button} key="roll" ...${poolProps} textId="roll" command=${sh`kage pool roll ${name}`} body=${{ do: "roll" }} disabled=${pool.stopped || pool.rolling !== ""} />
+    <${Button} key="end-roll" ...${poolProps} textId="end-roll" command=${sh`kage pool end-roll ${name}`} body=${{ do: "end-roll" }} disabled=${pool.rolling === ""} />
+    <${Button} key="start" ...${poolProps} textId="start-pool" command=${sh`kage pool start ${name}`} body=${{ do: "start" }} disabled=${!pool.stopped} />
+    ${model.isAdmin && html`<${Button} key="stop" ...${poolProps} textId="stop-pool" command=${sh`kage pool stop ${name}`} body=${{ do: "stop" }} disabled=${pool.stopped} />`}</div>`;
 }
 
 export const ManagedPool = ({ model, pool }) => html`<section><h2>${pool.name}</h2><p>${shape(TONE_SHAPES[poolTone(model.status, pool)])} ${sentence(pool)}</p>

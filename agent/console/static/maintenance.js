@@ -1,21 +1,19 @@
 // The button and the dialogs that start and end maintenance mode for a hierarchy or a node.
 import { html, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Command, Dialog } from "./dialog.js";
+import { sh } from "./shell.js";
 import { t } from "./words.js";
 
 const HOURS = [1, 2, 4, 8, 24];
 const DEFAULT_HOURS = 4;
 const MAX_REASON_LENGTH = 200;
 
-/** Quote one argument for a POSIX shell, as Python's `shlex.quote` does. */
-export const shellQuote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\"'\"'")}'`);
-
 function StartMaintenance({ model, name, isNode }) {
   const [hours, setHours] = useState(DEFAULT_HOURS);
   const [reason, setReason] = useState("");
   const why = reason.trim();
   // Without the equals sign, a reason that starts with a hyphen would be parsed as an option.
-  const command = `kage maintenance on ${shellQuote(name)} --for ${hours}h${why && ` --why${why.startsWith("-") ? "=" : " "}${shellQuote(why)}`}`;
+  const command = sh`kage maintenance on ${name} --for ${hours}h` + (why && (why.startsWith("-") ? sh` --why=${why}` : sh` --why ${why}`));
   const submit = () => model.sendCommand("/v1/maintenance", { name, for_ms: hours * 3600000, why });
   return html`<${Dialog} model=${model} heading=${t("maintain-it", { name })} confirm=${{ text: t("maintain"), submit }} cancelLabel=${t("go-on")}>
     <p class="lead">${t(isNode ? "maintain-node-means" : "maintain-means", { name })}</p>
@@ -28,7 +26,7 @@ function EndMaintenance({ model, name, isNode, stops }) {
   const submit = () => model.sendCommand("/v1/maintenance", { name, for_ms: 0 });
   return html`<${Dialog} model=${model} heading=${t("end-maintenance-it", { name })} confirm=${{ text: t("end-maintenance"), submit }} cancelLabel=${t("go-on")}>
     <p class="lead">${t(isNode ? "end-node-maintenance-means" : stops ? "end-stopped-maintenance-means" : "end-maintenance-means", { name })}</p>
-    <h3>${t("as-command")}</h3><${Command} text=${`kage maintenance off ${shellQuote(name)}`} /><//>`;
+    <h3>${t("as-command")}</h3><${Command} text=${sh`kage maintenance off ${name}`} /><//>`;
 }
 
 /** Show whether a hierarchy or a node of the status is in maintenance, and let an operator change that. */

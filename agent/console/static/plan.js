@@ -3,6 +3,7 @@ import { html, useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Bars, stepName } from "./bars.js";
 import { Command, Dialog } from "./dialog.js";
 import { shape } from "./shapes.js";
+import { sh } from "./shell.js";
 import { duration, t } from "./words.js";
 
 const MOVE_TIMEOUT_MS = 75000; // The agent first checks the target's access to AWS.
@@ -50,7 +51,7 @@ export function Switchover({ model, name, node }) {
   const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/in-service`, { node, term: hierarchy.term }, { done, timeoutMs: MOVE_TIMEOUT_MS });
   return html`<${Dialog} model=${model} heading=${t("plan", { name, node })} confirm=${{ text: t("go", { node }), submit, disabled: !plan }} cancelLabel=${t("leave", { owner: hierarchy.owner })}>
     ${plan ? html`<${Prediction} plan=${plan} />` : html`<p class="lead">${t("asking")}</p>`}
-    <p class="soft">${t("back", { owner: hierarchy.owner, node })}</p><h3>${t("as-command")}</h3><${Command} text=${`kage switchover ${name} --node ${node}`} /><//>`;
+    <p class="soft">${t("back", { owner: hierarchy.owner, node })}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage switchover ${name} --node ${node}`} /><//>`;
 }
 
 /** Render the predicted outcome for each hierarchy, followed by the plan's remarks. */
@@ -85,12 +86,12 @@ export function NodeLoss({ model, node }) {
   return html`<${Dialog} model=${model} heading=${t("lose", { node })} confirm=${model.isAdmin && { text: t("reset"), submit, requiredText: node, disabled: !moving.length || moving.some((prediction) => !prediction.after) }} cancelLabel=${t("close")}>
     ${plan ? html`<${Predictions} plan=${plan} />` : html`<p class="lead">${t("asking")}</p>`}
     ${model.isAdmin && html`<p class="lead">${t("reset-means", { node })}</p>${unready.map((prediction) => html`<p key=${prediction.hierarchy}>${shape("isu")} ${t("unready", { node: prediction.after, name: prediction.hierarchy })}</p>`)}`}
-    <h3>${t("as-command")}</h3><${Command} text=${`kage ${model.isAdmin ? "drill" : "plan"} node-lost ${node}`} /><//>`;
+    <h3>${t("as-command")}</h3><${Command} text=${sh`kage ${model.isAdmin ? "drill" : "plan"} node-lost ${node}`} /><//>`;
 }
 
 export function Stop({ model, name }) {
   const isTag = model.status.hierarchies.some(({ resources }) => resources.some(({ tag }) => tag === name));
   const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/out-of-service`, {});
   return html`<${Dialog} model=${model} heading=${t("stop-all", { name })} confirm=${{ text: t("stop-now"), submit }} cancelLabel=${t("go-on-running")}>
-    <p class="lead">${t("stop-means")}</p><h3>${t("as-command")}</h3><${Command} text=${`kage stop ${name}${isTag ? " --hierarchy" : ""}`} /><//>`;
+    <p class="lead">${t("stop-means")}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage stop ${name}` + (isTag ? " --hierarchy" : "")} /><//>`;
 }

@@ -4,9 +4,9 @@ import { Charts } from "./charts.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
 import { ManagedPool } from "./instances.js";
 import { Events } from "./events.js";
-import { shellQuote } from "./maintenance.js";
 import { CommandResult } from "./overview.js";
 import { shape } from "./shapes.js";
+import { sh } from "./shell.js";
 import { Scrollable, tableHead } from "./table.js";
 import { duration, t } from "./words.js";
 
@@ -19,7 +19,7 @@ export const hasPools = ({ status, instances }) => instances?.length > 0 || stat
 export function Drain({ model, member }) {
   const submit = () => model.sendCommand("/v1/pools/drain", { member });
   return html`<${Dialog} model=${model} heading=${t("drain-it", { member })} confirm=${{ text: t("drain"), submit }} cancelLabel=${t("go-on")}>
-    <p class="lead">${t("drain-means")}</p><h3>${t("as-command")}</h3><${Command} text=${`kage drain ${shellQuote(member)}`} /><//>`;
+    <p class="lead">${t("drain-means")}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage drain ${member}`} /><//>`;
 }
 
 function Member({ model, member, others }) {

@@ -6,17 +6,15 @@ import { Dialog, noBreak } from "./dialog.js";
 import { Maintenance } from "./maintenance.js";
 import { useReport } from "./report.js";
 import { STATE_SHAPES, shape } from "./shapes.js";
-import { clock, day, duration, t } from "./words.js";
+import { duration, moment, t } from "./words.js";
 
 const POLL_INTERVAL_MS = 3000;
 const HIDDEN = "(hidden)";
 const OUTCOME_SHAPES = { ok: "isp", failed: "osf", "timed-out": "osf", "not-running": "osu" };
 
-const when = (model, time) => (model.live.now() - time < 86400 ? clock(time) : `${day(time)} ${clock(time)}`);
-
 function Result({ model, result, named }) {
   const ago = duration(Math.max(1000, (model.live.now() - result.time) * 1000));
-  return html`${shape(OUTCOME_SHAPES[result.outcome] ?? "unknown")} ${named && `${result.action}${t("colon")}`}${t(`outcome-${result.outcome}`)}${t("comma")}<span class="soft">${t("result-time", { time: when(model, result.time), ago, length: duration(result.took_ms) })}</span>
+  return html`${shape(OUTCOME_SHAPES[result.outcome] ?? "unknown")} ${named && `${result.action}${t("colon")}`}${t(`outcome-${result.outcome}`)}${t("comma")}<span class="soft">${t("result-time", { time: moment(result.time, model.live.now()), ago, length: duration(result.took_ms) })}</span>
     ${result.why && html`<p lang="en">${result.why}</p>`}`;
 }
 
@@ -27,7 +25,7 @@ function Output({ model, node, lines }) {
   useEffect(() => { if (following.current) box.current.scrollTop = box.current.scrollHeight; }, [lines]);
   const onScroll = ({ currentTarget: pre }) => { following.current = pre.scrollHeight - pre.scrollTop - pre.clientHeight < 8; };
   return html`<pre ref=${box} tabindex="0" role="region" aria-label=${`${t("output")} ${node}`} onScroll=${onScroll}>${lines.map((line) =>
-    html`<span class="soft">${when(model, line.time)} </span>${line.text}${line.count > 1 && html`<span class="soft"> ×${line.count}</span>`}${"\n"}`)}</pre>`;
+    html`<span class="soft">${moment(line.time, model.live.now())} </span>${line.text}${line.count > 1 && html`<span class="soft"> ×${line.count}</span>`}${"\n"}`)}</pre>`;
 }
 
 function OnNode({ model, resource, node, activity }) {

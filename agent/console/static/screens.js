@@ -10,6 +10,7 @@ import { NodeLoss, Upgrade } from "./plan.js";
 import { Workers } from "./instances.js";
 import { NodeMaintenance } from "./maintenance.js";
 import { shape } from "./shapes.js";
+import { sh } from "./shell.js";
 import { Scrollable } from "./table.js";
 import { bytes, clock, day, duration, legText, t } from "./words.js";
 
@@ -29,7 +30,7 @@ const LEGS = { "in-sync": ["sync", "isp"], copying: ["fill", "busy"], queued: ["
 export function Pause({ model, tag, node }) {
   const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(tag)}/pause`, { node });
   return html`<${Dialog} model=${model} heading=${t("pause-it", { tag, node })} confirm=${{ text: t("pause"), submit }} cancelLabel=${t("go-on")}>
-    <p class="lead">${t("pause-means", { node })}</p><h3>${t("as-command")}</h3><${Command} text=${`kage mirror pause ${tag} ${node}`} /><//>`;
+    <p class="lead">${t("pause-means", { node })}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage mirror pause ${tag} ${node}`} /><//>`;
 }
 
 function Leg({ model, tag, leg }) {
@@ -45,7 +46,7 @@ function Leg({ model, tag, leg }) {
 function Wipe({ model, mirror, node }) {
   const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(mirror.tag)}/wipe`, { node });
   return html`<${Dialog} model=${model} heading=${t("wipe-it", { tag: mirror.tag, node })} confirm=${{ text: t("wipe"), submit, requiredText: node }} cancelLabel=${t("close")}>
-    <p class="lead">${t("wipe-means", { node })}</p><h3>${t("as-command")}</h3><${Command} text=${`kage mirror wipe ${mirror.tag} ${node}`} /><//>`;
+    <p class="lead">${t("wipe-means", { node })}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage mirror wipe ${mirror.tag} ${node}`} /><//>`;
 }
 
 function Force({ model, mirror, node }) {
@@ -53,7 +54,7 @@ function Force({ model, mirror, node }) {
   const lose = mirror.in_sync.length ? mirror.in_sync : complete;
   const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(mirror.tag)}/force`, { node, lose_writes_of: lose });
   return html`<${Dialog} model=${model} heading=${t("force-it", { name: mirror.hierarchy, node })} confirm=${{ text: t("force"), submit, requiredText: mirror.hierarchy }} cancelLabel=${t("close")}>
-    <p class="lead">${t("force-means", { node })}${lose.length > 0 && ` ${t("force-loses", { nodes: lose })}`}</p><h3>${t("as-command")}</h3><${Command} text=${`kage mirror force ${mirror.tag} ${node}`} /><//>`;
+    <p class="lead">${t("force-means", { node })}${lose.length > 0 && ` ${t("force-loses", { nodes: lose })}`}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage mirror force ${mirror.tag} ${node}`} /><//>`;
 }
 
 function Mirror({ model, mirror }) {

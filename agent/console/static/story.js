@@ -4,10 +4,10 @@ const INCIDENT_GAP_S = 60; // Outages that are closer together form one incident
 export const START_KINDS = new Set(["in-service", "adopted"]);
 const STOP_KINDS = new Set(["out-of-service", "ownership-lost", "fencing-myself"]);
 
-/** Return the periods in which `hierarchy` was in service between `begin` and `to`, as {node, from, to}.
+/** Return the periods in which `hierarchy` was in service until `to`, as {node, from, to}.
  * If the hierarchy is still running, the last period ends at `to`. */
-export function serviceSpans(events, hierarchy, begin, to) {
-  const from = Math.max(begin, events[0]?.time ?? begin); // Nothing is known about the time before the first event.
+export function serviceSpans(events, hierarchy, to) {
+  const from = events[0]?.time ?? to; // Nothing is known about the time before the first event.
   const spans = [];
   let current = null; // The open period: {node, from, lost, failed}. `lost` is the time of a lost node's last heartbeat.
   const close = (time) => { if (current) spans.push({ node: current.node, from: current.from, to: Math.max(time, current.from) }); current = null; };

@@ -11,7 +11,7 @@ const MAX_ZOOM_BUTTONS = 4;
 /** Return the last 24 hours of `hierarchy`: its periods of service, its outages, and the period that the user zoomed to. */
 export function recentHistory(model, hierarchy) {
   const end = model.stale ? model.status.time : model.live.now();
-  const spans = serviceSpans(model.events, hierarchy, -Infinity, end);
+  const spans = serviceSpans(model.events, hierarchy, end);
   const lacksBackends = outageProblem(model.status, hierarchy) !== undefined;
   const downtimes = [...outages(spans, hierarchy, end), ...backendOutages(model.events, hierarchy, spans, lacksBackends)]
     .filter(({ to }) => to > end - DAY_S).sort((a, b) => a.from - b.from);

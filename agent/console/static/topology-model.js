@@ -4,7 +4,8 @@
 // `state` is a key of SEVERITY, `facts` are [name, value] pairs, and a wire is {node, inbound}: a connection to or from a node.
 // An element without current evidence has the state "unknown".
 import { summary } from "./health.js";
-import { bytes, clock, day, duration, t, verdictText } from "./words.js";
+import { sh } from "./shell.js";
+import { bytes, clock, day, duration, legText, t, verdictText } from "./words.js";
 
 const SEVERITY = { failed: 5, warning: 4, busy: 3, unknown: 2, ok: 1, idle: 0 };
 const TONES = { ok: "ok", warning: "warning", asks: "warning", moving: "busy", down: "failed", unknown: "unknown", off: "idle" };
@@ -47,7 +48,7 @@ function nodeCondition(status, node) {
   if (!hosted.length) return ["idle", t(node.witness ? "topo-witness" : "standing-alive")];
   const views = hosted.map(({ nodes }) => nodes[node.name]);
   if (views.some(({ phase }) => ["unknown", "probing"].includes(phase))) return ["unknown", t("unknown")];
-  return views.every(({ eligible, awaits_check }) => eligible || awaits_check) ? ["idle", t("role-fit")] : ["warning", t("role-unfit")];
+  return views.every(({ eligible, awaits_check }) => eligible || awaits_check) ? ["idle", t(hosted.some(({ owner }) => owner) ? "role-fit" : "role-idle")] : ["warning", t("role-unfit")];
 }
 
 function nodeElement({ status, topology }, node) {
@@ -122,9 +123,10 @@ function arbiterElement({ status, topology }) {
 
 function quorumElement({ status }) {
   const voters = [...status.nodes.map((node) => [node.name, isReachable(node)]), ...(status.arbiter ? [[t("arbiter"), !status.arbiter.trouble]] : [])];
-  const [n, needed] = [voters.filter(([, present]) => present).length, Math.floor(voters.length / 2) + 1];
-  const state = n < needed ? "failed" : n === needed && n < voters.length ? "warning" : "ok";
-  return element("quorum", "", t("topo-quorum"), state, t("topo-votes", { n, all: voters.length, needed }), {
+  const { quorum } = status.health;
+  const { reachable, needed } = quorum;
+  const state = reachable < needed ? "failed" : reachable === needed && reachable < quorum.voters ? "warning" : "ok";
+  return element("quorum", "", t("fact-quorum"), state, t(reachable < needed ? "quorum-lost" : "quorum-held", quorum), {
     facts: voters.map(([name, present]) => [name, t(present ? "answers" : "leg-unreachable")]), actions: [command("kage status")],
   });
 }
@@ -145,7 +147,7 @@ function routeElement({ status, topology }, hierarchy, address, route) {
   return element("route", `${address.tag}:${route.table}`, route.table, state, text, {
     wires: route.node ? [{ node: route.node }] : [],
     facts: [[t("topo-kind-address"), address.address], [t("topo-target"), route.target], [t("topo-read"), address.read_by && t("topo-read-by", { node: address.read_by, ago: duration(address.age_s * 1000) })], [address.tag, resource?.why]],
-    actions: [command(`kage status ${hierarchy.name}`)],
+    actions: [command(sh`kage status ${hierarchy.name}`)],
   });
 }
 
@@ -160,7 +162,7 @@ function addressElement(evidence, hierarchy, views) {
   return element("address", `${hierarchy.name}:${views[0].address}`, views[0].address, state, text, {
     children, wires: state === "ok" && !children.length ? [{ node: owner }] : [],
     facts: resources.map(({ tag, kit, nodes }) => [`${tag} (${kit})`, nodes[owner]?.why || t(owner ? nodes[owner]?.state ?? "unknown" : "topo-not-in-service")]),
-    actions: [command(`kage status ${hierarchy.name}`)],
+    actions: [command(sh`kage status ${hierarchy.name}`)],
   });
 }
 
@@ -175,14 +177,11 @@ function serviceElement(evidence, hierarchy) {
   return element("service", name, name, TONES[tone], text, {
     children, wires: owner && !children.length ? [{ node: owner }] : [],
     facts: [...verdict.why.map((reason) => [t("topo-reason"), verdictText("why", reason)]), ...verdict.advice.map((advice) => [t("todo"), verdictText("advice", advice)])],
-    actions: [...verdict.advice.filter((advice) => advice.command).map((advice) => ({ ...command(advice.command), node: advice.node })), command(`kage explain ${name}`), { type: "maintenance", of: hierarchy }],
+    actions: [...verdict.advice.filter((advice) => advice.command).map((advice) => ({ ...command(advice.command), node: advice.node })), command(sh`kage explain ${name}`), { type: "maintenance", of: hierarchy }],
   });
 }
 
-function legText(leg) {
-  if (leg.state === "copying" && leg.percent !== null) return t("copied-percent", { n: Math.round(leg.percent), left: leg.seconds_left === null ? "?" : duration(leg.seconds_left * 1000) });
-  return leg.lag_s ? t("topo-lag", { state: t(`leg-${leg.state}`), lag: duration(leg.lag_s * 1000) }) : t(`leg-${leg.state}`);
-}
+const legWithLag = (leg) => (leg.lag_s && leg.state !== "copying" ? t("topo-lag", { state: legText(leg), lag: duration(leg.lag_s * 1000) }) : legText(leg));
 
 /** Return one element for each replica of a mirror other than the source. A report from a former or lost source is ignored. */
 function mirrorElements({ status, mirrors }, hierarchy, { tag, nodes }) {
@@ -192,13 +191,13 @@ function mirrorElements({ status, mirrors }, hierarchy, { tag, nodes }) {
   return Object.keys(nodes).filter((node) => node !== owner).map((node) => {
     const isListed = hierarchy.in_sync.includes(node);
     const leg = source?.legs.find((candidate) => candidate.node === node && (candidate.state !== "in-sync" || (isListed && isReachable(findNode(status, node)))));
-    const [state, text] = leg ? [LEGS[leg.state] ?? "failed", legText(leg)] : owner ? ["unknown", t("unknown")] : ["idle", t("topo-not-in-service")];
+    const [state, text] = leg ? [LEGS[leg.state] ?? "failed", legWithLag(leg)] : owner ? ["unknown", t("unknown")] : ["idle", t("topo-not-in-service")];
     const missing = leg?.lag_bytes ?? leg?.bytes_left;
     return element("mirror", `${tag}:${node}`, tag, state, text, {
       note: owner ? `${owner} → ${node}` : node, load: leg?.state === "copying" && leg.percent !== null ? leg.percent / 100 : undefined,
       wires: owner ? [{ node: owner, inbound: true }, { node }] : [],
       facts: [[t("copy-of"), t(isListed ? "whole" : "lacks")], [t("topo-mode"), source?.mode], [t("topo-missing"), missing && bytes(missing)], [t("topo-error"), leg?.why || report?.nodes[owner]?.trouble]],
-      actions: [...(leg ? [{ type: leg.state === "paused" ? "resume" : "pause", tag, node }] : []), command(`kage mirror status ${tag}`)],
+      actions: [...(leg ? [{ type: leg.state === "paused" ? "resume" : "pause", tag, node }] : []), command(sh`kage mirror status ${tag}`)],
     });
   });
 }
@@ -264,7 +263,7 @@ export function buildTopology(evidence) {
   const ofResources = (matches, build) => status.hierarchies.flatMap((hierarchy) => hierarchy.resources.filter(matches).flatMap((resource) => build(evidence, hierarchy, resource)));
   const groups = {
     services: status.hierarchies.map((hierarchy) => serviceElement(evidence, hierarchy)),
-    voting: [...(status.arbiter ? [arbiterElement(evidence)] : []), ...(status.quorum === "majority" ? [quorumElement(evidence)] : [])],
+    voting: [...(status.arbiter ? [arbiterElement(evidence)] : []), ...(status.health?.quorum ? [quorumElement(evidence)] : [])],
     nodes,
     paths: unique(status.nodes.flatMap(({ paths }) => paths.map(({ name }) => name))).map((name) => pathElement(evidence, name)),
     mirrors: ofResources(({ replicated }) => replicated, mirrorElements),

@@ -1,4 +1,4 @@
-// The Topology screen and its compact form. topology-model.js decides the states; this file lays them out.
+// The Topology screen. topology-model.js decides the states; this file lays them out.
 //
 // Nodes are rows, grouped by zone, and each comm path is a bus with one tap per node, so the drawing grows linearly with the
 // number of nodes. Wires run only in the gutters beside the nodes. Every wire is also stated in its element's text.
@@ -155,14 +155,4 @@ export function Topology({ model }) {
       <div class="topo-side">${group("services", t("services"))}${group("voting", t("votes"))}</div><${Nodes} model=${model} topology=${topology} />
       ${hasRight && html`<div class="topo-side">${group("mirrors", t("data"))}${group("balancers", t("pools"))}</div>`}<${Wires} elements=${topology.elements} /></div>
     <p class="topo-legend soft">${Object.entries(SHAPES).map(([state, name]) => html`<span key=${state}>${shape(name)} ${t(`topo-state-${state}`)}</span>`)}<span>${t("topo-seen-from", { node: model.status.node })}</span></p>`;
-}
-
-/** Render the topology as one chip per element, for embedding in another screen. It polls its own reports. */
-export function CompactTopology({ model }) {
-  usePolling(model);
-  const { zones, paths, voting, mirrors, balancers, services } = currentTopology(model);
-  const addresses = services.flatMap(({ children }) => children).flatMap((address) => [address, ...address.children.filter(({ state }) => state === "failed")]);
-  const rows = [[t("topo-kind-address"), addresses], ...zones.map(({ name, nodes }) => [name || t("nodes"), nodes]), [t("paths"), paths], [t("votes"), voting], [t("data"), mirrors], [t("pools"), balancers]];
-  return html`<section class="topo-compact" aria-labelledby="topo-h"><div class="bar-head"><h2 id="topo-h">${t("topology")}</h2><a href="#/topology">${t("topo-open")}</a></div>
-    <dl>${rows.filter(([, items]) => items.length).map(([name, items]) => html`<dt>${name}</dt><dd>${items.map((item) => html`<${Item} key=${item.id} model=${model} item=${item} />`)}</dd>`)}</dl></section>`;
 }
