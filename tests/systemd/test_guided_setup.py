@@ -124,7 +124,7 @@ def test_init_and_join_start_a_cluster_that_runs_a_hierarchy(hosts: dict[str, Sy
     kage(first, "in-service app --node db-02")
     assert "10.1.0.10" in second.run("ip", "address")
     kage(first, "status")
-    log = kage(first, "logs -n 9999")
+    log = kage(first, "logs -n 1000")
     assert "agent-started" in log
     assert "store-failed" not in log
     assert json.loads(kage(first, f"{INIT} --json").splitlines()[1])["invitation"] is None

@@ -13,8 +13,8 @@ from typing import Literal, TypeVar
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
+from agent.cli.common.demo_files import LOG_FILE, POWER_SWITCH
 from agent.cli.demo import cleanup, layout, service
-from agent.cli.demo.host import LOG_FILE, POWER_SWITCH
 from agent.cli.demo.layout import NODES, DemoError
 from agent.console.ports import HOST, PORT_VARIABLE
 

@@ -16,11 +16,11 @@ from pathlib import Path
 import msgspec
 
 from agent.cli import exits
+from agent.cli.common.demo_files import POWER_SWITCH
 from agent.cli.demo import service
 from agent.cli.demo.cleanup import PYTHON_MODULE
 from agent.cli.demo.client import INTERVAL_S, Client
 from agent.cli.demo.cluster import WAIT_TIMEOUT_S, Cluster, running_cluster
-from agent.cli.demo.host import POWER_SWITCH
 from agent.cli.demo.layout import HIERARCHY, NODES, DemoError
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.console.ports import HOST

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from agent import daemon
-from agent.cli.demo.host import POWER_SWITCH
+from agent.cli.common.demo_files import POWER_SWITCH
 from agent.config.model import SelfFence
 from agent.fencing.guardian_supervisor import GuardianSupervisor
 from agent.fencing.self_fence import fence_self

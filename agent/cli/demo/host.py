@@ -19,10 +19,9 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
+from agent.cli.common.demo_files import POWER_SWITCH
 from agent.cli.demo import cleanup
 
-POWER_SWITCH = "power"
-LOG_FILE = "agent.log"
 _POLL_INTERVAL_S = 0.25
 _MAX_FAILURES = 3  # The host gives up after this many consecutive failures of a program.
 _STABLE_S = 60.0  # A program that has run for this long starts a new series of failures.

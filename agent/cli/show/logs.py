@@ -11,7 +11,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from agent.cli import exits
-from agent.cli.demo.host import LOG_FILE, POWER_SWITCH
+from agent.cli.common.demo_files import LOG_FILE, POWER_SWITCH
 from agent.cli.ui.terminal import print_error
 from agent.cli.ui.times import time_range
 

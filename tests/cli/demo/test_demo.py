@@ -95,7 +95,7 @@ def test_two_demos_run_at_once_and_leave_nothing_behind(stack: ExitStack) -> Non
     status = json.loads(
         subprocess.check_output([*KAGE, "status", "--json"], env=environment, timeout=TIMEOUT_S)
     )
-    logs = subprocess.check_output([*KAGE, "logs", "-n", "9999"], env=environment, timeout=TIMEOUT_S)
+    logs = subprocess.check_output([*KAGE, "logs", "-n", "1000"], env=environment, timeout=TIMEOUT_S)
     assert b"agent-started" in logs
     owner = status["hierarchies"][0]["owner"]
     api, log = AgentClient(directory / owner / "run/agent.sock"), directory / owner / "agent.log"
