@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -67,6 +67,16 @@ async def run_host_checks(config: Config, node: NodeId) -> tuple[list[FindingVie
             problems += [_to_view(tag, finding) for finding in findings if not finding.note]
             notes += [f"{tag}: {finding.problem}: {finding.remedy}" for finding in findings if finding.note]
     return problems, notes
+
+
+async def find_kit_problems(config: Config, node: str, tags: Collection[Tag]) -> list[str]:
+    """Validate only the resources in `tags` on the local host, and return their kits' error messages."""
+    if not tags or node not in config.cluster.nodes:
+        return []
+    with ExitStack() as stack:
+        _, kits = _make_kits(config, NodeId(node), stack)
+        checks = [_run_check((tag, kits[tag].validate), config.aws) for tag in tags if tag in kits]
+        return [finding.problem for findings in await asyncio.gather(*checks) for finding in findings]
 
 
 async def _run_check(check: HostCheck, aws: AwsSetup) -> list[Finding]:
@@ -150,10 +160,15 @@ def _console_findings(config: Config, node: NodeId) -> Iterator[FindingView]:
         )
 
 
-def _kit_checks(config: Config, node: NodeId, stack: ExitStack) -> list[HostCheck]:
+def _make_kits(config: Config, node: NodeId, stack: ExitStack) -> tuple[KitFactory, Mapping[Tag, Kit[Any]]]:
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="kage-check-"))
     factory = stack.enter_context(closing(KitFactory(node, config, Path(directory))))
-    kits, verifier = factory.make(config), TakeoverVerifier(factory.run)
+    return factory, factory.make(config)
+
+
+def _kit_checks(config: Config, node: NodeId, stack: ExitStack) -> list[HostCheck]:
+    factory, kits = _make_kits(config, node, stack)
+    verifier = TakeoverVerifier(factory.run)
 
     async def find_duplicates() -> list[Finding]:
         return [

@@ -183,11 +183,28 @@ def apply_config_text(
             lose_quorum=getattr(options, "force", False),
             timeout_ms=getattr(options, "timeout", None),
         )
+    if report.outcome == "rejected":
+        report = msgspec.structs.replace(report, text=_unmask(client, report.text, text, name))
     if line_offset:
         numbers = re.compile(rf"(?<={re.escape(name)}:)\d+(?=:)")
         shifted = numbers.sub(lambda match: str(int(match[0]) + line_offset), report.text)
         report = msgspec.structs.replace(report, text=shifted)
     return _finish(options, report, _HISTORY_HINT, time.monotonic() - started_at)
+
+
+def _unmask(client: AgentClient, rejection: str, text: str, name: str) -> str:
+    """Return the rejection of the configuration `text`, with the values that the agents have masked."""
+    from agent.config.redaction import HIDDEN  # noqa: PLC0415 (slow to load)
+
+    if HIDDEN not in rejection:
+        return rejection
+    from agent.cli.common.unmasking import unmask_rejection  # noqa: PLC0415 (slow to load)
+
+    try:
+        node = client.status().node
+    except (Unreachable, AgentTimeoutError):
+        return rejection
+    return unmask_rejection(rejection, text, name, node)
 
 
 def history(options: Namespace) -> int:
