@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView, StatusReport
 
@@ -37,12 +39,24 @@ def unknown_name_message(status: StatusReport, name: str) -> str:
         return f"{name} is a pool, not a hierarchy. Use `kage pools` to show it and `kage pool` to control it"
     if name in status.workers:
         return f"{name} is a worker node, which runs only pool instances. Use `kage pools` to show them"
+    return f'no hierarchy or resource is named "{name}"{_suggestion(status, name)}'
+
+
+def unknown_maintenance_target_message(status: StatusReport, name: str) -> str:
+    """Return the error message for a name that matches nothing that can be in maintenance."""
+    kinds = "node, worker, pool, hierarchy" if status.workers else "node, hierarchy"
+    others = [*(node.name for node in status.nodes), *status.workers, *status.pools]
+    return f'no {kinds} or resource is named "{name}"{_suggestion(status, name, others)}'
+
+
+def _suggestion(status: StatusReport, name: str, others: Sequence[str] = ()) -> str:
+    """Return a clause that suggests a similar hierarchy, resource or name from `others`, or ""."""
     import difflib  # noqa: PLC0415 (needed only on this error path)
 
     known = [hierarchy.name for hierarchy in status.hierarchies]
     known += [resource.tag for hierarchy in status.hierarchies for resource in hierarchy.resources]
-    close = difflib.get_close_matches(name, known, n=1)
-    return f'no hierarchy or resource is named "{name}"' + (f'; did you mean "{close[0]}"?' if close else "")
+    close = difflib.get_close_matches(name, [*known, *others], n=1)
+    return f'; did you mean "{close[0]}"?' if close else ""
 
 
 def hierarchy_of_resource(status: StatusReport, tag: str) -> HierarchyView | None:

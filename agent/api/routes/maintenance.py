@@ -10,7 +10,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
+from agent.api.analysis.lookup import find_hierarchy, unknown_maintenance_target_message
 from agent.api.reports import AnswerReport, StatusReport
 from agent.api.routes.core_commands import CoreCommands, answer_report
 from agent.api.routes.openapi import Operation, TimeoutWrapper, console_post
@@ -153,8 +153,9 @@ def _maintenance_records(status: StatusReport, body: MaintenanceBody) -> list[Ma
     else:
         raise HttpError(
             404,
-            unknown_name_message(status, body.name),
-            "run `kage status` to list the nodes, hierarchies and resource tags",
+            unknown_maintenance_target_message(status, body.name),
+            "run `kage status` to list the nodes, hierarchies and resource tags"
+            + (", and `kage pools` to list the pools and workers" if status.workers else ""),
         )
     return [_maintenance_record(status, body, hierarchy=name) for name in names]
 

@@ -14,7 +14,7 @@ from agent.cli import exits
 from agent.cli.ui.pool_warnings import fetch_managed_pools
 from agent.cli.ui.screen import Cell, Grid, Row, Screen
 from agent.cli.ui.terminal import print_json
-from agent.pools.reports import PoolShown
+from agent.pools.reports import InstanceView, PoolShown
 
 
 class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
@@ -23,7 +23,7 @@ class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     reachable: bool | None  # None if unknown, as for a worker that belongs to no pool.
     addresses: dict[str, str]  # By comm path.
-    pools: dict[str, str]  # The state of the instance of each pool that the worker may run.
+    pools: dict[str, str]  # The state of the instance of each pool that the worker may run, or "idle".
     in_maintenance: bool
 
 
@@ -58,11 +58,18 @@ def worker_view(node: str, values: dict[str, Any], pools: Sequence[PoolShown]) -
         name=node,
         reachable="lost" not in states if states else None,
         addresses={name: path[node] for name, path in values["comm_path"].items() if node in path},
-        pools={
-            name: instances[name].state if name in instances else "unknown" for name in pools_of(node, values)
-        },
+        pools={name: _instance_state(instances.get(name)) for name in pools_of(node, values)},
         in_maintenance=any(view.in_maintenance for view in instances.values()),
     )
+
+
+def _instance_state(instance: InstanceView | None) -> str:
+    """Return an instance's state, or "idle" or "stopped" if the worker is not meant to run the instance."""
+    if instance is None:
+        return "unknown"
+    if instance.state == "down" and not instance.belongs:
+        return "stopped" if instance.stopped else "idle"
+    return instance.state
 
 
 def pools_of(node: str, values: dict[str, Any]) -> dict[str, dict[str, Any]]:

@@ -93,6 +93,20 @@ def test_worker_is_added_and_replaced_without_becoming_a_voter() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
+def test_idle_worker_is_not_listed_as_down_and_mistyped_pool_is_suggested() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        busy, free = await _start(cluster)
+        rows = {line.split()[0]: line for line in (await _node(cluster, "list --workers")).splitlines()}
+        assert "shop up" in rows[busy]
+        assert "shop idle" in rows[free]
+        error = (await cluster["a"].kage("maintenance", "on", "shopp")).stderr
+        assert 'no node, worker, pool, hierarchy or resource is named "shopp"; did you mean "shop"?' in error
+        assert 'did you mean "c"?' in (await cluster["a"].kage("maintenance", "on", "cc")).stderr
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("command", ["check", "doctor"])
 def test_worker_host_is_checked_for_its_pools_only(
     command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
