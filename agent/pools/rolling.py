@@ -59,6 +59,11 @@ def health_timeout_ms(spec: PoolSpec) -> int:
     return spec.roll_health_timeout_ms or start_ms + HEALTH_CHECK_MS
 
 
+def health_time_left_ms(spec: PoolSpec, roll: Roll, at_ms: int) -> int:
+    """Return how much of the health timeout is left in the start step. It is negative once overdue."""
+    return health_timeout_ms(spec) - roll.waited_ms - (at_ms - roll.since_ms)
+
+
 def advance(spec: PoolSpec, pool_state: PoolState, observation: PoolObservation) -> PoolState | Halt:
     """Advance the pool's rolling update if a step is due, and return the new pool state or a `Halt`."""
     roll = pool_state.roll
@@ -83,7 +88,7 @@ def advance(spec: PoolSpec, pool_state: PoolState, observation: PoolObservation)
         )
     if roll.step in (Step.START, Step.SETTLE) and roll.now not in pool_state.runs:
         return _finish_turn(pool_state, roll, observation.at_ms)  # The instance was replaced in the meantime.
-    is_overdue = roll.waited_ms + elapsed_ms > health_timeout_ms(spec)
+    is_overdue = health_time_left_ms(spec, roll, observation.at_ms) < 0
     if roll.step is Step.START and state is not InstanceState.UP and is_overdue:
         return Halt(pool_state, roll, _unhealthy(spec, roll.now))
     return _next_step(pool_state, roll, state, observation.at_ms)

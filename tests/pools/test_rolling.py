@@ -144,7 +144,10 @@ def test_instance_failing_balancer_check_is_updated_first() -> None:
     assert after(page, well, TWO, heard=False) == (ONE, TWO)
     changed = replace(page, roll=Roll(number=1, left=(ONE,)))
     assert after(changed, well, TWO) == (ONE, TWO), "the change may have broken it"
-    assert progress(changed, unready=[TWO]) == f"waiting until {TWO} can serve clients; nodes remaining: 1"
+    assert (
+        progress(SPEC, changed, 0, unready=[TWO])
+        == f"waiting until {TWO} can serve clients; nodes remaining: 1"
+    )
 
 
 def test_program_failure_halts_update_and_result_from_other_node_is_ignored() -> None:

@@ -13,7 +13,8 @@ from agent.core.policy.maintenance import format_duration
 from agent.pools.model import Mode, PoolSpec
 from agent.pools.planner import Change
 from agent.pools.reports import Order
-from agent.pools.state import PoolMaintenance, PoolState, Roll
+from agent.pools.rolling import health_time_left_ms
+from agent.pools.state import PoolMaintenance, PoolState, Roll, Step
 
 MAINTENANCE = "maintenance"
 DEFAULT_MAINTENANCE_MS = 4 * 3_600_000
@@ -159,7 +160,14 @@ def _start_roll(
     return replace(state, roll=roll), text
 
 
-def progress(state: PoolState, unreachable: Collection[NodeId] = (), unready: Sequence[NodeId] = ()) -> str:
+def progress(
+    spec: PoolSpec,
+    state: PoolState,
+    at_ms: int,
+    unreachable: Collection[NodeId] = (),
+    *,
+    unready: Sequence[NodeId] = (),
+) -> str:
     """Return a one-line status of a pool's rolling change, or "" if there is none.
 
     `unreachable` lists the workers that have stopped reporting, and `unready` those whose instance cannot
@@ -175,7 +183,21 @@ def progress(state: PoolState, unreachable: Collection[NodeId] = (), unready: Se
         return f"waiting for unreachable worker {roll.now} at the {roll.step.value} step; {remaining}"
     if roll.now is None:
         return f"waiting until {', '.join(unready)} can serve clients; {remaining}" if unready else remaining
+    if roll.step is Step.START:
+        left = _format_time_left(health_time_left_ms(spec, roll, at_ms))
+        return (
+            f"waiting for the instance on {roll.now} to start and pass its health checks; the change halts "
+            f"in {left} if it does not (roll_health_timeout); {remaining}"
+        )
+    if roll.step is Step.SETTLE:
+        left = _format_time_left(roll.since_ms + roll.settle_ms - at_ms)
+        return f"waiting for the instance on {roll.now} to stay up for another {left}; {remaining}"
     return f"{roll.step.value} step on {roll.now}; {remaining}"
+
+
+def _format_time_left(left_ms: int) -> str:
+    minutes, seconds = divmod(max(0, left_ms) // 1_000, 60)
+    return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
 
 
 def describe_change(change: Change) -> Phrase:

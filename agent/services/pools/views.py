@@ -54,7 +54,11 @@ class PoolStatusBuilder:
                 stopped=pool_state.stopped,
                 load=loads.get(spec.name),
                 rolling=progress(
-                    pool_state, unreachable, self._unready(spec, pool_state) if has_all_reports else ()
+                    spec,
+                    pool_state,
+                    at_ms,
+                    unreachable,
+                    unready=self._unready(spec, pool_state) if has_all_reports else (),
                 ),
                 left=len(pool_state.roll.left) if pool_state.roll is not None else 0,
                 halted=pool_state.roll is not None and not pool_state.is_rolling,

@@ -96,14 +96,26 @@ def test_only_one_rolling_change_runs_at_a_time() -> None:
     assert run_command(page, "end-roll")[0] == PoolState(runs=(ONE, TWO))
     assert run_command(PoolState(runs=(ONE,)), "end-roll") == (None, message("roll-absent", pool="shop"))
     running = replace(page, roll=replace(page.roll, now=ONE, step=Step.RUN))
-    assert progress(running) == "run step on app-01; nodes remaining: 3"
+    assert progress(SPEC, running, 0) == "run step on app-01; nodes remaining: 3"
     assert (
-        progress(running, [ONE])
+        progress(SPEC, running, 0, [ONE])
         == "waiting for unreachable worker app-01 at the run step; nodes remaining: 3"
     )
     halted = replace(page, roll=replace(page.roll, halted="it failed on app-01"))
-    assert progress(halted) == "halted: it failed on app-01"
+    assert progress(SPEC, halted, 0) == "halted: it failed on app-01"
     assert run_command(halted, "roll")[0] is not None
+
+
+def test_progress_says_what_the_roll_waits_for_and_when_it_halts() -> None:
+    spec = replace(SPEC, roll_health_timeout_ms=300_000)
+    roll = Roll(number=1, left=(ONE,), now=ONE, step=Step.START, since_ms=5_000, waited_ms=10_000)
+    assert progress(spec, PoolState(roll=roll), 25_000) == (
+        "waiting for the instance on app-01 to start and pass its health checks; the change halts in "
+        "4 min 30 s if it does not (roll_health_timeout); nodes remaining: 1"
+    )
+    assert "halts in 0 s" in progress(spec, PoolState(roll=roll), 900_000)
+    settling = PoolState(roll=replace(roll, step=Step.SETTLE))
+    assert "to stay up for another 40 s" in progress(spec, settling, 25_000)
 
 
 def test_roll_announces_unhealthy_instance_first() -> None:
