@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -25,6 +26,8 @@ from recovery_kits.contract import Kit, KitError
 
 POLL_INTERVAL_S = 1.0
 POLL_TIMEOUT_S = 3.0
+# Shorter failures are normal while a kit starts or reloads its program, and are not logged.
+WARN_AFTER_POLLS = 15
 
 _log = logging.getLogger(__name__)
 
@@ -37,6 +40,7 @@ class ReachabilityMonitor:
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._node_context: NodeContext | None = None
         self._errors = dict[Tag, str]()  # The last logged error of each kit whose poll is failing.
+        self._failures = Counter[Tag]()  # The number of consecutive failed polls of each kit.
         self._task = group.create_task(self._run(), name="reach")
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
@@ -90,8 +94,10 @@ class ReachabilityMonitor:
             reason = f"{type(error).__name__}: {error}"
         else:
             self._errors.pop(tag, None)
+            self._failures.pop(tag, None)
             return {f"{tag} {name}": reached for name, reached in targets.items()}
-        if reason != self._errors.get(tag):
+        self._failures[tag] += 1
+        if self._failures[tag] >= WARN_AFTER_POLLS and reason != self._errors.get(tag):
             _log.warning("%s: cannot determine which network targets are reachable: %s", tag, reason)
             self._errors[tag] = reason
         return None
