@@ -48,6 +48,7 @@ class NameCollisionDetector:
         # The error of the last poll, and the start of the outage. In a cluster without hierarchies, nothing
         # else calls the arbiter, so this is the only evidence of its state.
         self.last_error, self.failing_since = "", 0.0
+        self.has_responded = False  # Whether any poll has succeeded.
 
     async def run(self) -> None:
         """Poll the arbiter for a name collision until cancelled. Return at once without an arbiter."""
@@ -58,7 +59,7 @@ class NameCollisionDetector:
         while True:
             try:
                 await self.poll(self._arbiter)
-                self.last_error = ""
+                self.last_error, self.has_responded = "", True
             except (ArbiterUnavailableError, ArbiterRefusedError) as error:
                 if not self.last_error:  # The voting code raises the alarm about arbiter outages.
                     _log.info("Cannot check the arbiter for other clusters with the same name: %s", error)

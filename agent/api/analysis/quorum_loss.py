@@ -18,7 +18,9 @@ def count_voters(status: StatusReport) -> QuorumView | None:
     if status.quorum != "majority":
         return None
     reachable = [node.standing in _REACHABLE for node in status.nodes]
-    reachable += [not status.arbiter.trouble] if status.arbiter is not None else []
+    reachable += (
+        [not (status.arbiter.trouble or status.arbiter.pending)] if status.arbiter is not None else []
+    )
     return QuorumView(voters=len(reachable), reachable=sum(reachable), needed=len(reachable) // 2 + 1)
 
 
@@ -26,7 +28,9 @@ def force_command(status: StatusReport) -> str:
     """Return the `kage quorum force` command if the reachable voters are not a majority, and otherwise ""."""
     unreachable = [node.name for node in status.nodes if node.standing not in _REACHABLE]
     quorum = count_voters(status)
-    return command_for(unreachable) if quorum is not None and quorum.reachable < quorum.needed else ""
+    pending = status.arbiter is not None and status.arbiter.pending  # Its vote may still make a majority.
+    lacks_majority = quorum is not None and quorum.reachable + pending < quorum.needed
+    return command_for(unreachable) if lacks_majority else ""
 
 
 def with_way_out(status: StatusReport, verdict: Verdict) -> Verdict:

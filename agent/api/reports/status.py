@@ -229,6 +229,8 @@ class ArbiterView(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str = ""  # The reason why the arbiter is unavailable. Empty if no error is known.
     since_time: float | None = None  # Start of the outage, according to the retained events.
     needed: bool = False  # The arbiter's vote is required for a majority after a node is lost.
+    # In a cluster without hierarchies: the first request to the arbiter has no result yet.
+    pending: bool = False
 
 
 class Counters(msgspec.Struct, frozen=True, kw_only=True):

@@ -43,7 +43,8 @@ def arbiter_view(agent: ReportSource, node: Node, detector: NameCollisionDetecto
             kind=kind, trouble=detector.last_error, since_time=detector.failing_since, needed=needed
         )
     if not errors:
-        return ArbiterView(kind=kind, needed=needed)
+        pending = not node.state.cluster.hierarchies and not detector.has_responded
+        return ArbiterView(kind=kind, needed=needed, pending=pending)
     error_times = {
         logged.notice.hierarchy: logged.time  # The newest event of each hierarchy wins.
         for logged in agent.notices.all()

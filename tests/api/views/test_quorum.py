@@ -8,11 +8,16 @@ import asyncio
 import time
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from msgspec import structs
 
+from agent.api.analysis.quorum_loss import count_voters, force_command
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
+from agent.api.reports.status import QuorumView
 from agent.api.views.quorum import (
+    arbiter_view,
     authority_view,
     forecast_change,
     takeover_quorum_problem,
@@ -33,6 +38,7 @@ from agent.runtime.agent import Agent
 from agent.runtime.readiness import NO_ARBITER
 from agent.runtime.self_fencing import SelfFenceTimers
 from agent.system.clock import boottime_ms
+from tests.api.example_reports import peer, status
 from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware, running
 from tests.simulated.world import World
 from tests.support.in_process_agent import ME, NAME, make_agent, make_backend, read_config, write_config
@@ -239,6 +245,17 @@ def test_arbiter_error_is_reported_with_start_time(agent: Agent) -> None:
         kind="dynamodb", trouble="AccessDenied", since_time=newest, needed=True
     )
     assert any(each.startswith("the arbiter is unavailable (since ") for each in found.warnings)
+
+
+def test_arbiter_without_hierarchies_counts_only_after_it_has_responded(agent: Agent) -> None:
+    agent.node.state.cluster = replace(agent.node.state.cluster, hierarchies=())
+    counts = []
+    for has_responded in (False, True):
+        view = arbiter_view(agent, agent.node, Mock(last_error="", has_responded=has_responded))
+        report = structs.replace(status(None, peer("lost", "dead", [])), quorum="majority", arbiter=view)
+        counts.append(count_voters(report))
+        assert not force_command(report)
+    assert counts == [QuorumView(voters=3, reachable=count, needed=2) for count in (1, 2)]
 
 
 def test_standby_without_arbiter_is_not_ready_and_raises_no_extra_alarm(agent: Agent) -> None:
