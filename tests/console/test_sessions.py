@@ -101,6 +101,16 @@ def test_page_of_revoked_session_stops_reconnecting(node: Node, browser: Any) ->
     page.close()
 
 
+def test_page_of_ended_session_reports_no_connection_failure(node: Node, browser: Any) -> None:
+    page = open_page(browser, f"{node.url}/#token={node.link('guest')}")
+    page.get_by_text("Live from db-01").wait_for()
+    token = page.evaluate("JSON.parse(sessionStorage.session).token")
+    assert console_request(node, "POST", "/v1/session/end", token, b"{}").status == 200
+    page.get_by_role("heading", name="Sign in").wait_for()
+    assert page.locator("header .connection, header .user, header nav").count() == 0
+    page.close()
+
+
 def test_sign_out_without_agent_is_reported_as_unconfirmed(node: Node, browser: Any) -> None:
     page = open_page(browser, f"{node.url}/#token={node.link('guest')}")
     page.get_by_text("Live from db-01").wait_for()

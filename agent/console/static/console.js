@@ -51,7 +51,7 @@ const model = {
 };
 
 function Header() {
-  const { live, status, stale } = model;
+  const { live, status, stale } = model.signedOut ? {} : model;
   const other = catalogue.language === "en" ? "ja" : "en";
   const switchLanguage = async () => { localStorage.setItem("language", other); await loadLanguage(other); draw(); };
   return html`<header class="top"><div class="wide"><a class="brand" href="#/"><svg viewBox="0 0 25 16" aria-hidden="true"><circle cx="17" cy="8" r="6.9" fill="none" stroke="currentColor" stroke-width="1.7"/><circle cx="8" cy="8" r="7.8" fill="currentColor"/></svg>${status?.cluster ?? "Kagemusha"}</a>
@@ -59,7 +59,7 @@ function Header() {
     <p class="connection">${stale ? html`<span class="osf">${shape("osf")}${t("silent-for", { length: duration(live.silentMs()) })}</span>` : html`${shape("isp")}${t("live", { node: status.node })}`}</p>`}
     <button type="button" class="plain" lang=${other} onClick=${switchLanguage}>${LANGUAGES[other]}</button>
     ${live && html`<p class="user">${live.session.user}${t("comma")}${t(live.session.role)}</p>`}
-    ${live && !model.signedOut && html`<${SignOut} live=${live} />`}</div></header>`;
+    ${live && html`<${SignOut} live=${live} />`}</div></header>`;
 }
 
 function Page() {
