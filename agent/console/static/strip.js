@@ -32,7 +32,7 @@ function ZoomButtons({ history, zoomTo }) {
 export function Strip({ model, hierarchy, history }) {
   const { end, period } = history;
   const { from, to } = period ?? { from: end - DAY_S, to: end };
-  const clip = (intervals) => intervals.filter((interval) => interval.to > from && interval.from < to)
+  const clip = (intervals) => intervals.filter((interval) => interval.to > from && interval.from <= to)
     .map((interval) => ({ ...interval, from: Math.max(from, interval.from), to: Math.min(to, interval.to) }));
   const [spans, downtimes] = [clip(history.spans), clip(history.downtimes)];
   const percent = (seconds) => `${(100 * seconds) / (to - from)}%`;
