@@ -5,6 +5,7 @@ lists by RPC, and each stores its own copy.
 
 Invariants:
 - An entry is removed only when its token has expired.
+- The limit applies to each user separately, so that no user can prevent another user's sign-out.
 - Nothing is sent or written while the list is empty.
 """
 
@@ -25,17 +26,25 @@ from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
 
 FILE = "sign-outs.json"  # Relative to the state directory.
-MAX_REVOKED = 1_000  # Beyond this, the node accepts no further sign-out from its own console.
+MAX_REVOKED_PER_USER = 200  # Beyond this, the node accepts no further sign-out of that user.
 DISK_TIMEOUT_S = 1.0
 
-_Entries = dict[str, float]  # The expiry time of each revoked token, by token ID.
+
+class _Entry(msgspec.Struct, frozen=True, array_like=True):
+    """The expiry time and the user of a revoked token."""
+
+    until: float
+    user: str
+
+
+_Entries = dict[str, _Entry]  # By token ID.
 EXCHANGE = Method("sign-outs", json_of(_Entries), json_of(_Entries), 2.0)
 
 _log = logging.getLogger(__name__)
 
 
 class TooManySignOutsError(Exception):
-    """The revocation list is full."""
+    """The user has reached the limit of revoked tokens."""
 
 
 class SignOuts:
@@ -60,15 +69,15 @@ class SignOuts:
             self._retry = asyncio.create_task(self._exchange(), name="sign-outs")
         return self._entries.keys()
 
-    async def revoke(self, tokens: Mapping[str, float]) -> list[NodeId]:
-        """Revoke tokens, given their expiry times by ID, and return the peers that have not confirmed it.
+    async def revoke(self, user: str, tokens: Mapping[str, float]) -> list[NodeId]:
+        """Revoke a user's tokens, given their expiry times by ID, and return the peers yet to confirm it.
 
-        Raise TooManySignOutsError if the list is full.
+        Raise TooManySignOutsError if the user has reached the limit.
         """
         await self._merge({})
-        if len(self._entries) >= MAX_REVOKED:
+        if sum(entry.user == user for entry in self._entries.values()) >= MAX_REVOKED_PER_USER:
             raise TooManySignOutsError
-        await self._merge(tokens)
+        await self._merge({id_: _Entry(until, user) for id_, until in tokens.items()})
         return await self._exchange()
 
     def _uninformed(self) -> list[NodeId]:
@@ -86,12 +95,12 @@ class SignOuts:
         await self._merge(entries)
         return self._entries
 
-    async def _merge(self, entries: Mapping[str, float]) -> None:
+    async def _merge(self, entries: Mapping[str, _Entry]) -> None:
         """Add entries, drop the expired ones, and store the list if it has grown."""
         if self._stored is None and (stored := await self._load()) is not None:
             self._stored, entries = stored, {**stored, **entries}
         now, known = time.time(), self._entries
-        self._entries = {id_: until for id_, until in {**known, **entries}.items() if until > now}
+        self._entries = {id_: entry for id_, entry in {**known, **entries}.items() if entry.until > now}
         if not self._entries.keys() <= known.keys():
             self._informed.clear()
         # A file that has not been read must not be replaced, because its tokens would become valid again.

@@ -290,7 +290,7 @@ class _SignOuts:
     async def revoked(self) -> list[str]:
         return list(self._revoked)
 
-    async def revoke(self, tokens: dict[str, float]) -> list[str]:
+    async def revoke(self, _user: str, tokens: dict[str, float]) -> list[str]:
         self._revoked |= tokens
         return []
 

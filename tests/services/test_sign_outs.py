@@ -20,7 +20,7 @@ def test_sign_out_reaches_all_nodes_survives_restart_and_expires() -> None:
         await cluster.start(cluster_toml("abc"))
         a = cluster["a"]
         await cluster["c"].stop_agent()
-        assert await a.call(a.services.sign_outs.revoke({"token": time.time() + 200})) == ["c"]
+        assert await a.call(a.services.sign_outs.revoke("sato", {"token": time.time() + 200})) == ["c"]
         await cluster["b"].restart_agent()
         cluster["c"].start_agent()
         await cluster.settle()
@@ -33,16 +33,20 @@ def test_sign_out_reaches_all_nodes_survives_restart_and_expires() -> None:
     simulate(scenario)
 
 
-def test_full_list_rejects_sign_out_and_keeps_earlier_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sign_outs, "MAX_REVOKED", 1)
+def test_user_at_limit_is_rejected_and_others_can_still_sign_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sign_outs, "MAX_REVOKED_PER_USER", 1)
 
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(cluster_toml("ab"))
         a, until = cluster["a"], time.time() + 200
-        assert await a.call(a.services.sign_outs.revoke({"first": until})) == []
+        assert await a.call(a.services.sign_outs.revoke("sato", {"first": until})) == []
         with pytest.raises(sign_outs.TooManySignOutsError):
-            await a.call(a.services.sign_outs.revoke({"second": until}))
-        assert await revoked(cluster, "b") == {"first"}
+            await a.call(a.services.sign_outs.revoke("sato", {"second": until}))
+        b = cluster["b"]
+        with pytest.raises(sign_outs.TooManySignOutsError):
+            await b.call(b.services.sign_outs.revoke("sato", {"second": until}))
+        assert await a.call(a.services.sign_outs.revoke("mori", {"third": until})) == []
+        assert await revoked(cluster, "b") == {"first", "third"}
 
     simulate(scenario)
 
@@ -55,12 +59,12 @@ def test_sign_out_while_file_cannot_be_read_keeps_stored_ones(monkeypatch: pytes
         await cluster.start(cluster_toml("ab"))
         a, until = cluster["a"], time.time() + 2_000
         await cluster["b"].stop_agent()
-        await a.call(a.services.sign_outs.revoke({"first": until}))
+        await a.call(a.services.sign_outs.revoke("sato", {"first": until}))
         with monkeypatch.context() as slow_disk:
             slow_disk.setattr(sign_outs, "decode_json", time_out)
             await a.restart_agent()
             await asyncio.sleep(5)
-            await a.call(a.services.sign_outs.revoke({"second": until}))
+            await a.call(a.services.sign_outs.revoke("sato", {"second": until}))
         assert await revoked(cluster, "a") == {"first", "second"}
         await a.restart_agent()
         await asyncio.sleep(5)

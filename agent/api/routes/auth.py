@@ -21,7 +21,7 @@ from agent.api.routes.openapi import Endpoint, Operation, TimeoutWrapper, consol
 from agent.api.transport import passwords, tokens
 from agent.api.transport.responses import HttpError, decode, read_body, to_json
 from agent.api.views.facade import Facade
-from agent.services.sign_outs import MAX_REVOKED, SignOuts, TooManySignOutsError
+from agent.services.sign_outs import MAX_REVOKED_PER_USER, SignOuts, TooManySignOutsError
 
 # Delay after a wrong password. It rarely affects users, because the console checks the password first.
 FAILURE_DELAY_S = 1.0
@@ -90,13 +90,14 @@ class AdminAuth:
         admin_token = tokens.bearer_token(f"Bearer {session.right}", "right", settings.rights)
         try:
             missed = await self._sign_outs.revoke(
-                {token.id: token.until for token in (session, admin_token) if token is not None}
+                session.user, {token.id: token.until for token in (session, admin_token) if token is not None}
             )
         except TooManySignOutsError:
             raise HttpError(
                 409,
-                f"cannot revoke the session: {MAX_REVOKED:,} unexpired tokens have already been revoked",
-                "to end all sessions, rotate the cluster key",
+                f"cannot revoke the session: {MAX_REVOKED_PER_USER} unexpired tokens of {session.user} have "
+                "already been revoked",
+                "change the user's password or, to end all sessions, rotate the cluster key",
             ) from None
         pending = f"; not yet confirmed by {', '.join(missed)}" if missed else ""
         return to_json(AnswerReport(accepted=True, text=f"signed out{pending}"))
