@@ -125,6 +125,11 @@ class ConfigCoordinator:
             lambda text: self.apply(text, dry_run=False, base_digest=context.config.text_digest),
         )
 
+    @property
+    def is_changing(self) -> bool:
+        """Return whether a cluster-wide change is in progress, so that the nodes are expected to differ."""
+        return bool(self._busy_with()) or self._participant.is_settling
+
     async def run(self) -> None:
         """Load the version history, then catch up with peers and check for drift until cancelled."""
         await self._history.open(self._context.config)

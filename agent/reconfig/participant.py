@@ -60,6 +60,8 @@ class ConfigResponse(msgspec.Struct, frozen=True):
     committing: str | UnsetType = UNSET  # the id of the change that the responder is committing, or ""
 
 
+# The time that the other nodes get to finish a commit after this node has, before a difference is reported.
+SETTLE_TIME_S = 5.0
 CONFIGURATION = Method("configuration", json_of(ConfigRequest), json_of(ConfigResponse), VALIDATE_TIMEOUT_S)
 
 
@@ -71,12 +73,18 @@ class Participant:
         self._part = Participation()
         self._commit_task: asyncio.Task[Result] | None = None
         self._commit_result = Result.done()  # the result of the commit that `_part` describes
+        self._settling_until_s = 0.0
         context.rpc.register(CONFIGURATION, self.handle)
 
     @property
     def busy_with(self) -> str:
         """Return the coordinator of the change in which this node is taking part, or "" if there is none."""
         return self._part.coordinator if self._part.is_busy(self._context.clock.monotonic()) else ""
+
+    @property
+    def is_settling(self) -> bool:
+        """Return whether this node committed a change so recently that peers may not report it yet."""
+        return self._context.clock.monotonic() < self._settling_until_s
 
     @property
     def is_prepared(self) -> bool:
@@ -197,6 +205,9 @@ class Participant:
             )
         finally:
             self._part = self._part.finish(self._commit_result.status)
+        if self._commit_result.accepted:
+            heartbeat_s = self._context.config.cluster.heartbeat.interval_ms / 1_000
+            self._settling_until_s = self._context.clock.monotonic() + SETTLE_TIME_S + heartbeat_s
         return self._commit_result
 
     async def _state_of(self, request: ConfigRequest) -> State:

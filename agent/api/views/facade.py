@@ -83,7 +83,13 @@ class Facade:
                     for collision in [self._services.collision_detector.collision]
                     if collision
                 ),
-                *status_warnings(agent, self._services.reloader, node, arbiter),
+                *status_warnings(
+                    agent,
+                    self._services.reloader,
+                    node,
+                    arbiter,
+                    is_changing=self._services.config_coordinator.is_changing,
+                ),
             ],
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
             hierarchies=[hierarchy_view(agent, node, spec) for spec in cluster.hierarchies],

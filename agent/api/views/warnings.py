@@ -21,9 +21,17 @@ from agent.system.clock import boottime_ms
 
 
 def status_warnings(
-    agent: ReportSource, reloader: Reloader, node: Node, arbiter: ArbiterView | None
+    agent: ReportSource,
+    reloader: Reloader,
+    node: Node,
+    arbiter: ArbiterView | None,
+    *,
+    is_changing: bool = False,
 ) -> list[str]:
-    """Return a warning, with a fix if known, for each condition that weakens the cluster's protection."""
+    """Return a warning, with a fix if known, for each condition that weakens the cluster's protection.
+
+    `is_changing` means that a configuration is being applied, which the nodes activate one after another.
+    """
     if (removed := removal.describe(node.state)) is not None:
         return [in_english(removed)]  # The fix for any other warning would not work on a removed node.
     messages = list(agent.config.notes)
@@ -61,6 +69,8 @@ def status_warnings(
             f"with a different key. Compare its key file with the one on {', '.join(missing)}, then run: "
             "systemctl restart kagemusha"
         )
+    if is_changing:
+        return messages
     return messages + [
         _config_drift_warning(agent, reloader, name, info.config_digest)
         for name, info in agent.comm.peer_info().items()
