@@ -489,7 +489,7 @@ CASES = {
         ),
         "warning",
         [verdict_message("left-running", node="db-02")],
-        ("systemctl start kagemusha", "kage quorum force --nodes-are-off db-02"),
+        ("systemctl start kagemusha", "kage check", "kage quorum force --nodes-are-off db-02"),
     ),
     "the other node has not joined yet": Case(
         status(

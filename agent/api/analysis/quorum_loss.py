@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from agent.api.reports import Advice, StatusReport, Verdict
@@ -33,12 +35,16 @@ def force_command(status: StatusReport) -> str:
     return command_for(unreachable) if lacks_majority else ""
 
 
-def with_way_out(status: StatusReport, verdict: Verdict) -> Verdict:
-    """Recommend `kage quorum force` instead of `--owner-is-off`, which starts nothing without a majority."""
+def with_way_out(status: StatusReport, verdict: Verdict, repairs: Iterable[Advice]) -> Verdict:
+    """Recommend `kage quorum force` instead of `--owner-is-off`, which starts nothing without a majority.
+
+    Forcing quorum is dangerous, so it follows the `repairs`, which bring the unreachable voters back.
+    """
     command = force_command(status)
     if not command or not (verdict.tone == "down" or verdict.id in _WAITS_FOR_MAJORITY):
         return verdict
     advice = [advice for advice in verdict.advice if advice.id != "owner-off"]
+    advice += [repair for repair in repairs if repair not in advice]
     return replace(verdict, advice=[*advice, Advice(id="force-quorum", command=command)])
 
 

@@ -67,7 +67,7 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
         other = [advice for advice in verdict.advice if advice.id not in PREMATURE_ADVICE]
         verdict = replace(verdict, advice=[*map(_join_advice, absent), *other])
     else:
-        verdict = with_way_out(status, verdict)
+        verdict = with_way_out(status, verdict, _voter_repairs(status))
     if hierarchy.maintenance is not None:
         return _in_maintenance(hierarchy, hierarchy.maintenance, verdict)
     node = next((view for view in status.nodes if view.name == hierarchy.owner), None)
@@ -76,6 +76,13 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     if verdict.id == "in-service" and node is not None and node.maintenance is not None:
         return _on_node_in_maintenance(node.name, node.maintenance, verdict)
     return verdict
+
+
+def _voter_repairs(status: StatusReport) -> Iterator[Advice]:
+    """Yield the action that brings back each unreachable voter."""
+    yield from (absent_node_advice(status, node) for node in status.nodes if node.standing not in REACHABLE)
+    if status.arbiter is not None and status.arbiter.trouble:
+        yield arbiter_advice(status.node)
 
 
 def _nodes_yet_to_join(status: StatusReport) -> list[str]:
