@@ -108,6 +108,7 @@ def test_page_of_ended_session_reports_no_connection_failure(node: Node, browser
     assert console_request(node, "POST", "/v1/session/end", token, b"{}").status == 200
     page.get_by_role("heading", name="Sign in").wait_for()
     assert page.locator("header .connection, header .user, header nav").count() == 0
+    assert (page.text_content("#say"), page.title()) == ("", "Kagemusha")
     page.close()
 
 

@@ -6,6 +6,9 @@ import { TONE_SHAPES, shape } from "./shapes.js";
 import { Tasks, pendingTasks } from "./tasks.js";
 import { moment, t, verdictText } from "./words.js";
 
+const LAST_RESORTS = new Set(["force-quorum", "owner-off"]); // These steps cause a split-brain if a node is still running.
+const BACKEND_ADVICE = new Set(["start-backends", "repair-backends"]);
+
 /** Return the buttons that carry out `advice`, as [label, API path, request body]. */
 function adviceActions(hierarchy, advice) {
   const path = `/v1/hierarchies/${encodeURIComponent(hierarchy?.name)}`;
@@ -18,7 +21,8 @@ function adviceActions(hierarchy, advice) {
   }
 }
 
-/** Return the steps, most urgent first. Recommendations with the same command form one step, so no button appears twice. */
+/** Return the steps, most urgent first and dangerous ones last.
+ * Recommendations with the same command form one step, so no button appears twice. */
 function steps(status, hierarchy) {
   const ofProblems = (isDown) => problems(status).filter(({ state, advice }) => advice && (state === "down") === isDown).map(({ advice }) => advice);
   const byKey = new Map();
@@ -28,12 +32,13 @@ function steps(status, hierarchy) {
     if (!byKey.has(key)) byKey.set(key, { key, advice, texts: new Set() });
     byKey.get(key).texts.add(text);
   }
-  return [...byKey.values()];
+  return [...byKey.values()].sort((a, b) => LAST_RESORTS.has(a.advice.id) - LAST_RESORTS.has(b.advice.id));
 }
 
 function Step({ model, hierarchy, step: { advice, texts } }) {
   return html`<li>${[...texts].map((text) => html`<p key=${text}>${noBreak(text)}</p>`)}
     ${advice.command && html`<${Command} text=${advice.command} node=${advice.node} />`}
+    ${BACKEND_ADVICE.has(advice.id) && html`<button type="button" class="btn main" onClick=${() => { location.hash = "#/pools"; }}>${t("show-backends")}</button>`}
     ${model.canOperate && adviceActions(hierarchy, advice).map(([label, target, body], index) => html`<button type="button" key=${label} class="btn ${index || hierarchy.verdict.tone === "ok" ? "" : "main"}" onClick=${() => model.sendCommand(target, body)}>${label}</button> `)}</li>`;
 }
 

@@ -6,7 +6,7 @@ import { Live } from "./live.js";
 import { Overview } from "./overview.js";
 import { Pools, hasPools } from "./pools.js";
 import { Data, History, Nodes } from "./screens.js";
-import { updateTab, shape } from "./shapes.js";
+import { resetTab, updateTab, shape } from "./shapes.js";
 import { SignIn, SignOut, loadSession } from "./sign-in.js";
 import { Topology } from "./topology.js";
 import { LANGUAGES, initialLanguage, duration, loadLanguage, t, catalogue } from "./words.js";
@@ -82,6 +82,9 @@ function draw() {
     document.body.className = `tone-${model.stale || !shown ? "unknown" : summary(model.status, shown).tone}${model.stale ? " stale" : ""}`;
     updateTab(tone, text);
     if (announced !== text) document.getElementById("say").textContent = announced = text;
+  } else if (model.signedOut) {
+    document.body.className = document.getElementById("say").textContent = announced = "";
+    resetTab();
   }
   render(html`<${Page} />`, document.getElementById("page"));
 }

@@ -6,6 +6,10 @@ const STATE_TONES = { healthy: "ok", degraded: "warning", unknown: "unknown", do
 const RANK = ["down", "asks", "unknown", "moving", "warning", "off", "ok"];
 const SERVING_TONES = new Set(["ok", "warning"]);
 
+export const isReachable = (node) => ["self", "alive"].includes(node?.standing);
+/** Return the state of a comm path to `node`: "up", "down" or, because an absent node says nothing about the network, "unknown". */
+export const pathState = (node, path) => (isReachable(node) ? path.state : "unknown");
+
 /** Return the current problems, worst first. An older agent reports no health state. */
 export const problems = (status) => status.health?.problems ?? [];
 const verdictTitle = (hierarchy) => t("is", { name: hierarchy.name, what: verdictText("headline", hierarchy.verdict) });

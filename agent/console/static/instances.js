@@ -4,7 +4,7 @@ import { Command, Dialog, noBreak } from "./dialog.js";
 import { poolTone } from "./health.js";
 import { TONE_SHAPES, shape } from "./shapes.js";
 import { sh } from "./shell.js";
-import { Scrollable, tableHead } from "./table.js";
+import { Labelled, Scrollable, tableHead } from "./table.js";
 import { t } from "./words.js";
 
 const STATES = { up: "isp", starting: "busy", stopping: "busy", down: "osu", failed: "osf", lost: "unknown" };
@@ -35,7 +35,7 @@ function Instance({ model, pool, instance }) {
   const nodeProps = { model, pool, values: { node }, target: node };
   const isUnassigned = !belongs && state === "down";
   return html`<tr><th scope="row">${noBreak(node)}</th><td>${shape(STATES[state] ?? "unknown")} ${t(isUnassigned ? (instance.stopped ? "instance-stopped-by-operator" : "instance-none") : `instance-${state}`)}${instance.why && html`<br /><span lang="en">${instance.why}</span>`}</td>
-    <td>${percent(instance.cpu)}</td><td>${instance.memory_free_mib === null ? "–" : `${instance.memory_free_mib} MiB`}</td>
+    <${Labelled} textId="cpu">${percent(instance.cpu)}<//><${Labelled} textId="memory-free">${instance.memory_free_mib === null ? "–" : `${instance.memory_free_mib} MiB`}<//>
     ${model.canOperate && html`<td><div class="row"><${Button} ...${nodeProps} textId="start-there" command=${sh`kage pool start ${pool.name} --node ${node}`} body=${{ do: "start", node }} disabled=${belongs} />
       <${Button} ...${nodeProps} textId="stop-there" command=${sh`kage pool stop ${pool.name} --node ${node}`} body=${{ do: "stop", node }} disabled=${isUnassigned} /></div></td>`}</tr>`;
 }
@@ -53,7 +53,7 @@ function PoolActions({ model, pool }) {
 export const ManagedPool = ({ model, pool }) => html`<section><h2>${pool.name}</h2><p>${shape(TONE_SHAPES[poolTone(model.status, pool)])} ${sentence(pool)}</p>
   <p class="soft">${t(`is-${pool.mode}`)} ${pool.planned_by ? t("planned-by", { node: pool.planned_by }) : t("planned-by-nobody")} ${pool.load !== null && t("pool-load", { load: percent(pool.load) })}</p>
   ${pool.rolling && html`<p>${shape(pool.halted ? "isu" : "busy")} ${t(pool.halted ? "roll-halted" : "rolls")}${t("colon")}<span lang="en">${pool.rolling}</span></p>`}
-  <${Scrollable} label=${pool.name}><table class="facts">${tableHead(["node", "instance", "cpu", "memory-free", ...(model.canOperate ? ["start-stop"] : [])])}<tbody>
+  <${Scrollable} label=${`${pool.name}${t("colon")}${t("instances")}`}><table class="facts stacked">${tableHead(["node", "instance", "cpu", "memory-free", ...(model.canOperate ? ["start-stop"] : [])])}<tbody>
   ${pool.instances.map((instance) => html`<${Instance} key=${instance.node} model=${model} pool=${pool} instance=${instance} />`)}</tbody></table><//>
   ${model.canOperate && html`<${PoolActions} model=${model} pool=${pool} />`}</section>`;
 

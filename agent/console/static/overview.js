@@ -4,10 +4,10 @@ import { Advice } from "./advice.js";
 import { Timeline } from "./bars.js";
 import { noBreak } from "./dialog.js";
 import { Events } from "./events.js";
-import { outageProblem, poolTone, summary } from "./health.js";
+import { outageProblem, pathState, poolTone, summary } from "./health.js";
 import { Switchover, Stop } from "./plan.js";
 import { ResourceButton } from "./resource.js";
-import { STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
+import { PATH_SHAPES, STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
 import { Strip, recentHistory } from "./strip.js";
 import { clock, duration, legText, moment, t, verdictText } from "./words.js";
 
@@ -100,7 +100,7 @@ function ResourceMatrix({ model, hierarchy }) {
   const nodes = Object.keys(hierarchy.nodes);
   const ownerClass = (node) => (node === hierarchy.owner && hierarchy.nodes[node].phase === "running" && !stale ? "owner" : "");
   const depthByTag = depths(hierarchy.resources);
-  const paths = status.nodes.flatMap((node) => node.paths.map((path) => ({ ...path, node: node.name })));
+  const paths = status.nodes.flatMap((node) => node.paths.map((path) => ({ ...path, node: node.name, state: pathState(node, path) })));
   const several = status.nodes.filter((node) => node.paths.length).length > 1;
   return html`<section aria-labelledby="map-h"><div class="bar-head"><h2 id="map-h">${t("stands")}</h2><p class="soft">${t("term", { n: hierarchy.term })}</p></div>
   <div class="scroll"><table class="map"><thead><tr><td>${hierarchy.name}</td>${nodes.map((node) => {
@@ -111,7 +111,7 @@ function ResourceMatrix({ model, hierarchy }) {
     ${nodes.map((node) => html`<td key=${node} class=${ownerClass(node)}><${Cell} onNode=${resource.nodes[node]} stale=${stale} /></td>`)}</tr>
     ${nodes.some((node) => resource.nodes[node]?.why) && html`<tr class="err" key=${`${resource.tag} errors`}><td></td>${nodes.map((node) => html`<td key=${node} class=${ownerClass(node)}>${resource.nodes[node]?.why && html`<p lang="en" class=${resource.nodes[node].state === "OSF" ? "" : "doubt"}>${resource.nodes[node].why}</p>`}</td>`)}</tr>`}`)}
   </tbody><tbody><tr class="group"><th scope="rowgroup" colspan=${nodes.length + 1}>${t("paths")}</th></tr>
-  ${paths.map((path) => html`<tr key=${path.node + path.name}><th scope="row">${several ? `${path.node} ` : ""}${path.name}</th><td colspan=${nodes.length}><span class="link ${path.state}"><b>${path.state === "up" ? t("path-up", { rtt: path.rtt_ms === null ? "–" : path.rtt_ms.toFixed(1), loss: Math.round(path.loss_percent ?? 0) }) : html`${shape("osf")} ${t("path-down")}`}</b></span></td></tr>`)}
+  ${paths.map((path) => html`<tr key=${path.node + path.name}><th scope="row">${several ? `${path.node} ` : ""}${path.name}</th><td colspan=${nodes.length}><span class="link ${path.state}"><b>${path.state === "up" ? t("path-up", { rtt: path.rtt_ms === null ? "–" : path.rtt_ms.toFixed(1), loss: Math.round(path.loss_percent ?? 0) }) : html`${shape(PATH_SHAPES[path.state])} ${t(`path-is-${path.state}`)}`}</b></span></td></tr>`)}
   </tbody></table></div></section>`;
 }
 

@@ -2,6 +2,7 @@
 import { html, useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Bars, stepName } from "./bars.js";
 import { Command, Dialog } from "./dialog.js";
+import { outageProblem } from "./health.js";
 import { shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { duration, t } from "./words.js";
@@ -46,10 +47,12 @@ export function Switchover({ model, name, node }) {
   if (!eligible || plan?.refused) {
     return html`<${Dialog} model=${model} heading=${t("no-plan", { name, node })} cancelLabel=${t("close")}><p class="lead" lang="en">${plan?.refused || onNode?.why_not}</p><//>`;
   }
+  const outage = outageProblem(model.status, hierarchy);
   // The switchover is over once the hierarchy is in service in a newer term, on the target or back on the original node.
   const done = (status) => status.hierarchies.some((current) => current.name === name && current.term > hierarchy.term && current.verdict.id === "in-service");
   const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/in-service`, { node, term: hierarchy.term }, { done, timeoutMs: MOVE_TIMEOUT_MS });
   return html`<${Dialog} model=${model} heading=${t("plan", { name, node })} confirm=${{ text: t("go", { node }), submit, disabled: !plan }} cancelLabel=${t("leave", { owner: hierarchy.owner })}>
+    ${outage?.id === "no-backends" && html`<p class="lead">${shape("isu")} <b>${t("plan-no-backends", { pool: outage.values.pool, node, owner: hierarchy.owner })}</b></p>`}
     ${plan ? html`<${Prediction} plan=${plan} />` : html`<p class="lead">${t("asking")}</p>`}
     <p class="soft">${t("back", { owner: hierarchy.owner, node })}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage switchover ${name} --node ${node}`} /><//>`;
 }

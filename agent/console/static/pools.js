@@ -7,7 +7,7 @@ import { Events } from "./events.js";
 import { CommandResult } from "./overview.js";
 import { shape } from "./shapes.js";
 import { sh } from "./shell.js";
-import { Scrollable, tableHead } from "./table.js";
+import { Labelled, Scrollable, tableHead } from "./table.js";
 import { duration, t } from "./words.js";
 
 const BALANCERS = new Set(["haproxy"]);
@@ -26,7 +26,7 @@ function Member({ model, member, others }) {
   const { name, state } = member;
   const end = () => model.sendCommand("/v1/pools/drain", { member: name, end: true });
   return html`<tr><th scope="row">${noBreak(name)}</th><td>${shape(STATES[state] ?? "unknown")} ${t(`member-${state}`)}${member.why && html`<br /><span lang="en">${member.why}</span>`}${others.map((other) => html`<br />${other.node}${t("colon")}${t(`member-${other.state}`)}`)}</td>
-    <td>${member.weight_percent < 100 ? `${member.weight} × ${member.weight_percent} %` : member.weight}</td><td>${member.under_way}${member.at_once > 0 && ` / ${member.at_once}`}</td><td>${member.total ? duration(member.answer_ms) : "–"}</td>
+    <${Labelled} textId="weight">${member.weight_percent < 100 ? `${member.weight} × ${member.weight_percent} %` : member.weight}<//><${Labelled} textId="under-way">${member.under_way}${member.at_once > 0 && ` / ${member.at_once}`}<//><${Labelled} textId="answers-in">${member.total ? duration(member.answer_ms) : "–"}<//>
     ${model.canOperate && html`<td><div class="row"><button type="button" class="btn" key="drain" disabled=${DRAINED.has(state)} onClick=${() => model.set({ dialog: { Box: Drain, member: name } })}>${t("drain")}…<span class="vh"> ${name}</span></button>
       <button type="button" class="btn" key="end" disabled=${!DRAINED.has(state)} onClick=${end}>${t("end-drain")}<span class="vh"> ${name}</span></button></div></td>`}</tr>`;
 }
@@ -37,8 +37,19 @@ function Rule({ model, name, on }) {
     ${model.canOperate && [[true, "switch-on"], [false, "switch-off"]].map(([enable, textId]) => html`<button type="button" class="btn" key=${textId} disabled=${on === enable} onClick=${setRule(enable)}>${t(textId)}<span class="vh"> ${name}</span></button>`)}</div>`;
 }
 
-const RequestClass = ({ requestClass }) => html`<tr><th scope="row">${requestClass.name || t("no-class")}</th><td>${requestClass.importance ?? "–"}</td><td>${requestClass.goal_ms === null ? "–" : duration(requestClass.goal_ms)}</td>
-  <td>${requestClass.requests}</td><td>${requestClass.refused}</td><td>${requestClass.lately_percent === null ? "–" : `${requestClass.lately_percent} %`}</td></tr>`;
+const optionalDuration = (ms) => (Number.isFinite(ms) ? duration(ms) : "–"); // An older agent omits some durations.
+// The text of each column of the request classes, by the catalogue id of its title.
+const CLASS_COLUMNS = {
+  importance: (view) => view.importance ?? "–",
+  goal: (view) => optionalDuration(view.goal_ms),
+  requests: (view) => view.requests,
+  refused: (view) => view.refused,
+  "class-wait": (view) => optionalDuration(view.wait_ms),
+  "class-service": (view) => optionalDuration(view.service_ms),
+  "in-time": (view) => (view.lately_percent === null ? "–" : `${view.lately_percent} %`),
+};
+const RequestClass = ({ requestClass }) => html`<tr><th scope="row">${requestClass.name || t("no-class")}</th>
+  ${Object.entries(CLASS_COLUMNS).map(([textId, text]) => html`<${Labelled} key=${textId} textId=${textId}>${text(requestClass)}<//>`)}</tr>`;
 
 /** Render a pool as the owner's load balancer reports it. A node that reports another state for a backend is listed next to that backend. */
 function Pool({ model, pool }) {
@@ -49,10 +60,10 @@ function Pool({ model, pool }) {
   const others = (name) => Object.entries(pool.nodes).flatMap(([node, view]) => view.members.filter((member) => node !== viewNode && member.name === name && member.state !== primaryView.members.find((own) => own.name === name).state).map(({ state }) => ({ node, state })));
   const healthy = primaryView.members.filter(({ state }) => state === "up").length;
   return html`<section><h2>${primaryView.pool}</h2><p>${pool.owner ? t("served-by", { node: pool.owner }) : t("served-by-nobody")} ${t("servers-work", { n: healthy, all: primaryView.members.length, waiting: primaryView.waiting })}</p>
-    <${Scrollable} label=${primaryView.pool}><table class="facts servers">${tableHead(["server", "state", "weight", "under-way", "answers-in", ...(model.canOperate ? ["drains"] : [])])}<tbody>
+    <${Scrollable} label=${primaryView.pool}><table class="facts servers stacked">${tableHead(["server", "state", "weight", "under-way", "answers-in", ...(model.canOperate ? ["drains"] : [])])}<tbody>
     ${primaryView.members.map((member) => html`<${Member} key=${member.name} model=${model} member=${member} others=${others(member.name)} />`)}</tbody></table><//>
     ${Object.entries(primaryView.rules).map(([name, on]) => html`<${Rule} key=${name} model=${model} name=${name} on=${on} />`)}
-    ${primaryView.classes.length > 0 && html`<${Scrollable} label=${t("classes")}><table class="facts servers">${tableHead(["class", "importance", "goal", "requests", "refused", "in-time"])}<tbody>${primaryView.classes.map((requestClass) => html`<${RequestClass} key=${requestClass.name} requestClass=${requestClass} />`)}</tbody></table><//>`}
+    ${primaryView.classes.length > 0 && html`<${Scrollable} label=${t("classes")}><table class="facts servers stacked">${tableHead(["class", ...Object.keys(CLASS_COLUMNS)])}<tbody>${primaryView.classes.map((requestClass) => html`<${RequestClass} key=${requestClass.name} requestClass=${requestClass} />`)}</tbody></table><//>`}
     ${errors}</section>`;
 }
 

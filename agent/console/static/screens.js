@@ -5,11 +5,12 @@ import { Charts } from "./charts.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
 import { Configuration } from "./configuration.js";
 import { Events } from "./events.js";
+import { isReachable, pathState } from "./health.js";
 import { CommandResult } from "./overview.js";
 import { NodeLoss, Upgrade } from "./plan.js";
 import { Workers } from "./instances.js";
 import { NodeMaintenance } from "./maintenance.js";
-import { shape } from "./shapes.js";
+import { PATH_SHAPES, shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { Scrollable } from "./table.js";
 import { bytes, clock, day, duration, legText, t } from "./words.js";
@@ -73,6 +74,11 @@ export const Data = ({ model }) => html`<h1 class="screen">${t("data")}</h1><div
 
 const COMM = { up: "isp", warning: "isu", dead: "osf" };
 
+function arbiterState({ trouble, pending }) {
+  if (trouble) return html`${shape("osf")} <span lang="en">${trouble}</span>`;
+  return pending ? html`${shape("unknown")} ${t("arbiter-pending")}` : html`${shape("isp")} ${t("answers")}`;
+}
+
 export function Nodes({ model }) {
   const { status } = model;
   const votes = status.hierarchies.find((hierarchy) => hierarchy.authority)?.authority.votes ?? {};
@@ -80,14 +86,14 @@ export function Nodes({ model }) {
     <${Scrollable} label=${t("nodes")}><table class="facts"><thead><tr>${["node", "comm", "version", "configuration", "keys"].map((column) => html`<th scope="col" key=${column}>${t(column)}</th>`)}</tr></thead><tbody>
     ${status.nodes.map((node) => html`<tr key=${node.name}><th scope="row">${noBreak(node.name)}</th><td>${shape(COMM[node.comm] ?? "unknown")} ${t(`standing-${node.standing}`)}${node.heard_time && html`${t("comma")}${t("last-heard", { time: `${day(node.heard_time)} ${clock(node.heard_time)}` })}`}${node.witness ? t("witness") : ""}</td><td>${node.version || "–"}</td>
       <td>${node.config_digest || "–"}${node.config_digest && node.config_digest !== status.config_digest ? html` ${shape("isu")} ${t("differs")}` : ""}</td><td>${node.keys.join(", ") || "–"}</td></tr>`)}
-    ${status.arbiter && html`<tr><th scope="row">${t("arbiter")}</th><td>${shape(status.arbiter.trouble ? "osf" : "isp")} ${status.arbiter.trouble ? html`<span lang="en">${status.arbiter.trouble}</span>` : t("answers")}</td><td>${status.arbiter.kind}</td><td>–</td><td>–</td></tr>`}</tbody></table><//>
-    ${model.canOperate && html`<p class="row">${status.nodes.filter((node) => ["self", "alive"].includes(node.standing)).map(({ name }) => html`<button type="button" class="btn" key=${name} onClick=${() => model.set({ dialog: { Box: NodeLoss, node: name } })}>${t("lose", { node: name })}…</button> `)}
+    ${status.arbiter && html`<tr><th scope="row">${t("arbiter")}</th><td>${arbiterState(status.arbiter)}</td><td>${status.arbiter.kind}</td><td>–</td><td>–</td></tr>`}</tbody></table><//>
+    ${model.canOperate && html`<p class="row">${status.nodes.filter(isReachable).map(({ name }) => html`<button type="button" class="btn" key=${name} onClick=${() => model.set({ dialog: { Box: NodeLoss, node: name } })}>${t("lose", { node: name })}…</button> `)}
       <button type="button" class="btn" key="upgrade" onClick=${() => model.set({ dialog: { Box: Upgrade } })}>${t("upgrade")}…</button>
       ${model.isAdmin && html`<button type="button" class="btn" key="configure" onClick=${() => model.set({ dialog: { Box: Configuration } })}>${t("configure")}…</button>`}</p><${CommandResult} model=${model} />`}
     <${NodeMaintenance} model=${model} />
     <${Workers} pools=${model.instances ?? []} />
     <h2>${t("paths")}</h2><${Scrollable} label=${t("paths")}><table class="facts"><thead><tr>${["to", "path", "state", "rtt", "loss", "from-to"].map((column) => html`<th scope="col" key=${column}>${t(column)}</th>`)}</tr></thead><tbody>
-    ${status.nodes.flatMap((node) => node.paths.map((path) => html`<tr key=${node.name + path.name}><td>${node.name}</td><th scope="row">${path.name}</th><td>${shape(path.state === "up" ? "isp" : "osf")} ${t(`path-is-${path.state}`)}</td><td>${path.rtt_ms === null ? "–" : t("ms", { n: path.rtt_ms.toFixed(1) })}</td><td>${path.loss_percent === null ? "–" : `${Math.round(path.loss_percent)} %`}</td><td>${path.local} → ${path.remote}</td></tr>`))}</tbody></table><//>
+    ${status.nodes.flatMap((node) => node.paths.map((path) => html`<tr key=${node.name + path.name}><td>${node.name}</td><th scope="row">${path.name}</th><td>${shape(PATH_SHAPES[pathState(node, path)])} ${t(`path-is-${pathState(node, path)}`)}</td><td>${path.rtt_ms === null ? "–" : t("ms", { n: path.rtt_ms.toFixed(1) })}</td><td>${path.loss_percent === null ? "–" : `${Math.round(path.loss_percent)} %`}</td><td>${path.local} → ${path.remote}</td></tr>`))}</tbody></table><//>
     <${Charts} model=${model} metrics=${["rtt"]} />
     ${Object.keys(votes).length > 0 && html`<h2>${t("votes")}</h2><ul class="votes">${Object.entries(votes).map(([voter, vote]) => html`<li key=${voter}>${voter} → ${vote.candidate ?? "–"}, ${t("term", { n: vote.term })}</li>`)}</ul>`}
     ${status.warnings.length > 0 && html`<h2>${t("warnings")}</h2><ul class="remarks" lang="en">${status.warnings.map((warning) => html`<li key=${warning}>${shape("isu")} ${warning}</li>`)}</ul>`}</div>`;

@@ -12,11 +12,18 @@ const SHAPES = {
 };
 export const STATE_SHAPES = { ISP: "isp", ISU: "isu", OSU: "osu", OSF: "osf", unknown: "unknown" };
 export const TONE_SHAPES = { ok: "isp", warning: "isu", asks: "isu", moving: "busy", down: "osf", unknown: "unknown", off: "osu" };
+export const PATH_SHAPES = { up: "isp", down: "osf", unknown: "unknown" };
 export const SEVERITY_SHAPES = { alarm: "osf", warning: "isu" };
 const SIGNS = { ok: "●", warning: "▲", asks: "▲", moving: "◐", down: "✖", unknown: "?", off: "○" };
 const COLOURS = { ok: "1b7a43", warning: "d99a00", asks: "d99a00", moving: "d99a00", down: "b92525", unknown: "666d75", off: "2a62ad" };
 
 export const shape = (name) => html`<svg class="g ${name}" viewBox="0 0 16 16" aria-hidden="true">${SHAPES[name]}</svg>`;
+
+/** Remove the status from the title and icon of the browser tab. */
+export function resetTab() {
+  document.title = "Kagemusha";
+  document.getElementById("icon").href = "data:,";
+}
 
 /** Show the status in the title and icon of the browser tab. */
 export function updateTab(tone, title) {

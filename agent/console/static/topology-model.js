@@ -3,7 +3,7 @@
 // An element is {id, kind, label, state, text, facts, actions, wires}, and may have `children` and a `load` between 0 and 1.
 // `state` is a key of SEVERITY, `facts` are [name, value] pairs, and a wire is {node, inbound}: a connection to or from a node.
 // An element without current evidence has the state "unknown".
-import { summary } from "./health.js";
+import { isReachable, summary } from "./health.js";
 import { sh } from "./shell.js";
 import { bytes, clock, day, duration, legText, t, verdictText } from "./words.js";
 
@@ -21,7 +21,6 @@ const CAUSE_ORDER = ["node", "path", "arbiter", "route", "address", "balancer", 
 const element = (kind, key, label, state, text, more = {}) =>
   ({ id: `${kind}:${key}`, kind, label, state, text, actions: [], wires: [], children: [], ...more, facts: (more.facts ?? []).filter((fact) => fact && fact[1]) });
 const worst = (states) => states.reduce((a, b) => (SEVERITY[b] > SEVERITY[a] ? b : a));
-const isReachable = (node) => ["self", "alive"].includes(node?.standing);
 const findNode = (status, name) => status.nodes.find((node) => node.name === name);
 const time = (at) => at && `${day(at)} ${clock(at)}`;
 const unique = (values) => [...new Set(values)];
@@ -122,7 +121,7 @@ function arbiterElement({ status, topology }) {
 }
 
 function quorumElement({ status }) {
-  const voters = [...status.nodes.map((node) => [node.name, isReachable(node)]), ...(status.arbiter ? [[t("arbiter"), !status.arbiter.trouble]] : [])];
+  const voters = [...status.nodes.map((node) => [node.name, isReachable(node)]), ...(status.arbiter ? [[t("arbiter"), !status.arbiter.trouble && !status.arbiter.pending]] : [])];
   const { quorum } = status.health;
   const { reachable, needed } = quorum;
   const state = reachable < needed ? "failed" : reachable === needed && reachable < quorum.voters ? "warning" : "ok";
@@ -256,7 +255,8 @@ function forget(item) {
 }
 
 /** Return the topology for `evidence`: {status, topology, mirrors, pools, instances, stale}. All but `status` may be missing.
- * `faults` lists the elements that need attention, worst first, without the children of a failed element. */
+ * `faults` lists the elements that need attention, worst first, without the children of a failed element.
+ * A service that is not known to run needs attention too. */
 export function buildTopology(evidence) {
   const { status } = evidence;
   const nodes = status.nodes.map((node) => nodeElement(evidence, node));
@@ -272,7 +272,7 @@ export function buildTopology(evidence) {
   const elements = flatten(Object.values(groups).flat());
   if (evidence.stale) elements.forEach(forget);
   const covered = new Set(groups.balancers.filter(({ state }) => state === "failed").flatMap(({ children }) => children));
-  const faults = elements.filter((item) => SEVERITY[item.state] >= SEVERITY.busy && !covered.has(item))
+  const faults = elements.filter((item) => SEVERITY[item.state] >= (item.kind === "service" ? SEVERITY.unknown : SEVERITY.busy) && !covered.has(item))
     .sort((a, b) => SEVERITY[b.state] - SEVERITY[a.state] || CAUSE_ORDER.indexOf(a.kind) - CAUSE_ORDER.indexOf(b.kind));
   const zones = unique(nodes.map(({ zone }) => zone)).sort((a, b) => !a - !b || a.localeCompare(b)).map((name) => ({ name, nodes: nodes.filter(({ zone }) => zone === name) }));
   return { ...groups, zones, elements, faults, isComplete: Boolean(evidence.topology) };

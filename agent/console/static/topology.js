@@ -16,7 +16,7 @@ import { duration, t } from "./words.js";
 const SHAPES = { ok: "isp", idle: "osu", busy: "busy", warning: "isu", failed: "osf", unknown: "unknown" };
 const POLL_INTERVAL_MS = 3000;
 const MAX_REPORT_AGE_MS = 15000;
-const MAX_FAULTS = 4;
+const MAX_FAULTS = 4; // Beyond this number, only the services that are down or unknown are listed.
 const MAX_CHILDREN = 8; // Beyond this number, only the children that are not healthy are drawn until the user expands the list.
 const DENSE_FROM_NODES = 7;
 
@@ -140,9 +140,10 @@ function Faults({ model, topology: { faults, elements, isComplete } }) {
   if (model.stale) return html`<p class="topo-summary">${shape("unknown")} ${t("topo-stale", { ago: duration(model.live.silentMs()) })}</p>`;
   if (!faults.length && !isComplete) return html`<p class="topo-summary">${shape("unknown")} ${t("topo-incomplete")}</p>`;
   if (!faults.length) return html`<p class="topo-summary">${shape(unknown ? "unknown" : "isp")} ${unknown ? t("topo-some-unknown", { n: unknown }) : t("topo-no-faults")}</p>`;
-  return html`<ul class="topo-faults" aria-label=${t("topo-faults")}>${faults.slice(0, MAX_FAULTS).map((item) => html`<li key=${item.id}><button type="button" aria-haspopup="dialog" onClick=${openDetails(model, item)}>
+  const shown = faults.filter(({ kind, state }, index) => index < MAX_FAULTS || (kind === "service" && ["failed", "unknown"].includes(state)));
+  return html`<ul class="topo-faults" aria-label=${t("topo-faults")}>${shown.map((item) => html`<li key=${item.id}><button type="button" aria-haspopup="dialog" onClick=${openDetails(model, item)}>
       ${shape(SHAPES[item.state])}<span><b>${["arbiter", "quorum"].includes(item.kind) ? "" : `${t(`topo-kind-${item.kind}`)} `}${noBreak(item.label)}${item.kind === "mirror" && ` (${item.note})`}</b>${t("colon")}${item.text}</span></button></li>`)}
-    ${faults.length > MAX_FAULTS && html`<li class="soft">${t("topo-more-faults", { n: faults.length - MAX_FAULTS })}</li>`}</ul>`;
+    ${faults.length > shown.length && html`<li class="soft">${t("topo-more-faults", { n: faults.length - shown.length })}</li>`}</ul>`;
 }
 
 export function Topology({ model }) {

@@ -1,0 +1,92 @@
+"""Browser tests of what the console's screens show during incidents, and that they agree with each other."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from agent.api.reports import ArbiterView
+from tests.api.example_reports import status
+from tests.api.mirror_reports import kit_details
+from tests.api.pool_reports import balancer_details, managed_pool, with_balancer
+from tests.console import topology_scenes as scenes
+from tests.console.browser_pages import THEMES_AND_LANGUAGES, ConsolePage, page_problems
+from tests.console.conftest import Node
+from tests.console.test_topology import show
+from tests.support.messages import english
+
+pytestmark = pytest.mark.slow
+
+
+def majority_lost(scene: scenes.Scene) -> None:
+    """Lose every node but the first, including the owner."""
+    hierarchy = scene["status"]["hierarchies"][0]
+    hierarchy["owner"] = "db-02"
+    hierarchy["nodes"]["db-01"] |= {"phase": "stopped", "waits": {"reason": "votes"}}
+    for peer in scene["status"]["nodes"][1:]:
+        peer |= {"standing": "lost", "comm": "dead"}
+        for path in peer["paths"]:
+            path["state"] = "down"
+
+
+def test_lost_majority_lists_force_last_and_service_among_faults(node: Node, browser: Any) -> None:
+    show(node, scenes.build_scene(5, majority_lost))
+    window = ConsolePage(browser, node, locale="en-GB")
+    page = window.page
+    *safe, last = page.locator(".todo ol li").all_inner_texts()
+    assert "kage quorum force" in last
+    assert english("advice.start-node", node="db-05") in safe
+    assert {text.strip() for text in page.locator(".map .link").all_inner_texts()} == {"unknown"}
+    window.go_to("nodes")
+    paths = page.get_by_role("region", name=english("page.paths")).locator("tbody td:nth-child(3)")
+    assert {text.strip() for text in paths.all_inner_texts()} == {"unknown"}
+    window.go_to("topology")
+    assert "shop" in page.locator(".topo-faults button").last.inner_text()
+    page.close()
+    assert window.errors == []
+
+
+def test_outage_of_all_backends_leads_to_them_and_warns_of_switchover(node: Node, browser: Any) -> None:
+    show(node, scenes.build_scene(2, scenes.backends_down))
+    window = ConsolePage(browser, node, locale="en-GB")
+    page = window.page
+    page.wait_for_selector("body.tone-down")
+    page.get_by_text("Switch over to db-02…").click()
+    window.wait_for(english("page.plan-no-backends", pool="web", node="db-02", owner="db-01"))
+    page.get_by_role("button", name=english("page.leave", owner="db-01")).click()
+    page.get_by_role("button", name=english("page.show-backends")).click()
+    page.wait_for_selector(".servers")
+    page.close()
+    assert window.errors == []
+
+
+def test_nodes_screen_does_not_call_pending_arbiter_reachable(node: Node, browser: Any) -> None:
+    node.agent.statuses = [replace(status(), arbiter=ArbiterView(kind="dynamodb", pending=True))]
+    window = ConsolePage(browser, node, locale="en-GB")
+    window.go_to("nodes")
+    row = window.page.locator(".facts tr", has_text="dynamodb")
+    assert english("page.arbiter-pending") in row.inner_text()
+    assert row.locator(".isp").count() == 0
+    window.page.close()
+
+
+@pytest.mark.parametrize(("theme", "language"), THEMES_AND_LANGUAGES)
+def test_backends_screen_fits_phone_and_shows_class_times(
+    node: Node, browser: Any, theme: str, language: str
+) -> None:
+    node.agent.statuses, node.agent.pool_snapshots = [with_balancer(status())], [[managed_pool()]]
+    node.agent.details["db-01"] = kit_details(**balancer_details("down", "Connection refused"))
+    window = ConsolePage(browser, node, color_scheme=theme, locale=language)
+    page = window.page
+    page.set_viewport_size({"width": 390, "height": 844})
+    window.go_to("pools")
+    orders = page.locator(".servers tr", has_text="orders")
+    orders.wait_for()
+    assert [text.split()[0] for text in orders.locator("td").all_inner_texts()[4:6]] == ["12", "140"]
+    assert page.locator(".scroll").evaluate_all("all => all.every(box => box.scrollWidth <= box.clientWidth)")
+    assert max(row.bounding_box()["height"] for row in page.locator(".stacked tbody tr").all()) < 190
+    assert list(page_problems(window, "backends", check_accessibility=True)) == []
+    page.close()
+    assert window.errors == []
