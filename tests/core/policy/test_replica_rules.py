@@ -242,7 +242,7 @@ def test_unconvert_requires_lose_writes_of_for_possibly_newer_replica(
     why = observed(state).rejection("unconvert", "db-01")
     assert why.endswith("--lose-writes-of db-02") if needs_option else not why
     assert observed(state).rejection("unconvert", "db-01", lose=["db-02"]) == ""
-    assert "out-of-service" in observed(state, "db-01").rejection("unconvert", "db-01", lose=NODES)
+    assert "kage stop" in observed(state, "db-01").rejection("unconvert", "db-01", lose=NODES)
 
 
 def test_wipe_accepts_in_sync_replica_only_if_peer_is_unconverted() -> None:
