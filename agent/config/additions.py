@@ -22,7 +22,7 @@ NEW_KITS: Mapping[str, int] = {
 # "resource" stands for the table of any resource, and "kit NAME" for those with that kit.
 NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "cluster": {"forced": 3},
-    "hierarchy.*": {"unverified_paths": 3, "waits_for": 3, "avoid": 3},
+    "hierarchy.*": {"unverified_paths": 3, "waits_for": 3, "avoid": 3, "probe_exclude": 3},
     "kit haproxy": {
         "raw": 3,
         "reload_grace": 3,
@@ -33,6 +33,7 @@ NEW_KEYS: Mapping[str, Mapping[str, int]] = {
         "redirect_to_https": 3,
         "trusted_proxies": 3,
     },
+    "kit mirror": {"comm_path": 3},
     "pool.*": {
         "vpcs": 3,
         "approval_timeout": 3,

@@ -1,0 +1,12 @@
+"""Tests that keys which earlier releases cannot read are recognized in a file."""
+
+from agent.config.additions import find_additions
+
+
+def test_new_keys_of_hierarchy_and_kit_are_found_with_their_paths():
+    resources = {"disk": {"kit": "mirror", "comm_path": "eni-1"}, "app": {"kit": "other", "comm_path": "x"}}
+    document = {"hierarchy": {"shop": {"probe_exclude": ["app"], "resource": resources}}}
+    assert find_additions(document) == {
+        "hierarchy.shop.probe_exclude": 3,
+        "hierarchy.shop.resource.disk.comm_path": 3,
+    }
