@@ -186,6 +186,9 @@ def test_quick_start_builds_cluster_that_serves_client_after_power_cut(lab: NewI
     assert aws_setup.text in said
     (invitation,) = re.findall(r"^Invitation: (.+)$", said, re.MULTILINE)
     reader.enter(aws_setup, "y")
+    # The first agent has been polling the arbiter since `kage init`, when its role had no policy yet.
+    denied_before_policy = lab.cloud.denied_calls()
+    assert [call for call in denied_before_policy if not call.startswith("dynamodb:GetItem ")] == []
     reader.enter(join, invitation, "y")
     assert "app is healthy on db-01 at 10.1.0.10; db-02 is ready" in reader.enter(protect, "y")
     assert main_pid(lab, "app", "db-01") == server != "0"
@@ -198,7 +201,7 @@ def test_quick_start_builds_cluster_that_serves_client_after_power_cut(lab: NewI
     reader.wait_in_service("db-02", seen_by="db-02")
     assert "app-route" in reader.enter(timeline)
     assert reader.enter(again) == "db-02\n"
-    assert lab.cloud.denied_calls() == []
+    assert lab.cloud.denied_calls() == denied_before_policy
 
 
 def test_failed_node_rejoins_after_boot_without_switchback(lab: NewInstances) -> None:

@@ -20,6 +20,7 @@ def test_presets_equal_those_of_the_agent() -> None:
 
 def test_ranges_equal_those_in_the_generated_reference() -> None:
     reference = (PROJECT / "docs/reference/toml.md").read_text()
+    reference = re.sub(r"(?ms)^#+ `?\[pool\..*?(?=^#)", "", reference)  # Pools have keys of the same names.
     ranges = re.findall(r"(\w+) += \[(\d+), (\d+)\]", SOURCE)
     assert len(ranges) == 7
     for key, low, high in ranges:
