@@ -357,9 +357,7 @@ class ClusterSimulation:
         """Emulate the arbiter as a compare-and-swap store, unless it was already failing for this node."""
         election = source.node.state.quorum.seats[call.hierarchy]
         if election.arbiter.trouble:
-            timeout_ms = source.node.state.cluster.heartbeat.dead_after_ms // 3
-            unanswered = ArbiterOutcome.UNANSWERED, None, None, election.arbiter.trouble
-            self._schedule_event(timeout_ms, source, ArbiterAnswered, call.request, *unanswered)
+            self._time_out_arbiter_request(source, call.request, election.arbiter.trouble)
             return
         record, version = self._store.get(call.hierarchy, (None, None))
         outcome = ArbiterOutcome.OK
@@ -369,6 +367,11 @@ class ClusterSimulation:
             self._sequence += 1
             record, version = self._store[call.hierarchy] = call.write, f"plan {self._sequence}"
         self._schedule_event(ARBITER_MS, source, ArbiterAnswered, call.request, outcome, record, version)
+
+    def _time_out_arbiter_request(self, source: SimulatedNode, request: int, error: str) -> None:
+        timeout_ms = source.node.state.cluster.heartbeat.dead_after_ms // 3
+        unanswered = ArbiterOutcome.UNANSWERED, None, None, error
+        self._schedule_event(timeout_ms, source, ArbiterAnswered, request, *unanswered)
 
     def _probe(self, source: SimulatedNode) -> None:
         reached = 0 if source.node.state.outside.cut_off else 1
@@ -446,23 +449,22 @@ class ClusterSimulation:
 
     # Initialization
 
+    def _resume_arbiter_requests(self, simulated: SimulatedNode) -> None:
+        for name, election in simulated.node.state.quorum.seats.items():
+            request, error = election.arbiter.asked, election.arbiter.trouble
+            if request and error:
+                self._time_out_arbiter_request(simulated, request, error)
+            elif request:
+                # The result of the request is unknown, so a conflict makes the node repeat it.
+                conflict = ArbiterOutcome.CONFLICT, *self._store.get(name, (None, None))
+                self._schedule_event(ARBITER_MS, simulated, ArbiterAnswered, request, *conflict)
+
     def _resume_operations(self, simulated: SimulatedNode) -> None:
         """Schedule the completion of every operation that was in progress when the snapshot was taken."""
         state = simulated.node.state
         if state.ownership.durable_serial < state.ownership.serial and not state.ownership.store_failed:
             self._schedule_event(DISK_MS, simulated, Persisted, state.ownership.serial)
-        for name, election in state.quorum.seats.items():
-            # The result of the request is unknown, so a conflict makes the node repeat it.
-            if election.arbiter.asked:
-                stored = self._store.get(name, (None, None))
-                self._schedule_event(
-                    ARBITER_MS,
-                    simulated,
-                    ArbiterAnswered,
-                    election.arbiter.asked,
-                    ArbiterOutcome.CONFLICT,
-                    *stored,
-                )
+        self._resume_arbiter_requests(simulated)
         if state.outside.asked_at is not None:
             self._probe(simulated)
         for node, fence in state.fences.items():

@@ -8,6 +8,7 @@ import msgspec
 
 from agent.api.reports import PlanReport
 from agent.api.views import plan as plan_view
+from agent.core.authority.arbiter_vote import READ_INTERVAL_MS
 from agent.plan.incidents import AgentStops
 from tests.simulation.services.layouts import Layout
 from tests.simulation.services.registry import Patch, mutant, simulation
@@ -84,6 +85,7 @@ async def _lose_voter(cluster: VirtualCluster, layout: Layout) -> None:
     if voter == ARBITER:
         cluster.log("the arbiter is down")
         cluster.arbiter.is_down = True
+        await asyncio.sleep(READ_INTERVAL_MS / 1_000)  # The nodes notice at their next routine read.
     elif (way := random.choice(("power cut", "shutdown", "agent stop"))) == "power cut":
         cluster[voter].power_off()
     else:
