@@ -22,15 +22,25 @@ def normalize_pem(content: bytes) -> bytes:
     return text.replace("\r\n", "\n").replace("\r", "\n").encode()
 
 
+def converted_pem(path: Path | str) -> bytes | None:
+    """Return the normalized contents of a PEM file, or None if OpenSSL should read the file itself.
+
+    Blocks, and can raise OSError.
+    """
+    with Path(path).open("rb") as file:
+        content = file.read(_MAX_CONVERTED_BYTES + 1)
+    if len(content) > _MAX_CONVERTED_BYTES or (pem := normalize_pem(content)) == content:
+        return None
+    return pem
+
+
 @contextmanager
 def openssl_path(path: Path | str) -> Iterator[str]:
     """Yield a path from which OpenSSL can load the PEM file `path`. Blocks, and can raise OSError.
 
     A file that needs conversion is copied to memory, so that no private key is written to a disk.
     """
-    with Path(path).open("rb") as file:
-        content = file.read(_MAX_CONVERTED_BYTES + 1)
-    if len(content) > _MAX_CONVERTED_BYTES or (pem := normalize_pem(content)) == content:
+    if (pem := converted_pem(path)) is None:
         yield str(path)
         return
     with os.fdopen(syscalls.memfd_create("pem"), "wb") as copy:

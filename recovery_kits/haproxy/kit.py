@@ -32,14 +32,14 @@ from recovery_kits.contract import (
     WorksInPart,
 )
 from recovery_kits.haproxy import scale_in
-from recovery_kits.haproxy.configuration import ProxyInstance, render_config
+from recovery_kits.haproxy.configuration import ProxyInstance
 from recovery_kits.haproxy.configuration.health_check import check_findings
 from recovery_kits.haproxy.node_defaults import with_node_defaults
 from recovery_kits.haproxy.parameters import HaproxyParameters
-from recovery_kits.haproxy.proxy import PROGRAM, Proxy
+from recovery_kits.haproxy.proxy import PROGRAM, Proxy, scratch_directory
 from recovery_kits.haproxy.raw_lines import rejected_entry
 from recovery_kits.haproxy.runtime_state import VERBS, ServedPools
-from recovery_kits.haproxy.setup import referenced_files
+from recovery_kits.haproxy.setup import referenced_files, write_trial_config
 from recovery_kits.haproxy.updates.updater import ProxyUpdater
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
@@ -272,11 +272,10 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     async def _check_config(self, parameters: HaproxyParameters) -> Finding | None:
         """Run `haproxy -c` on the configuration for `parameters`, and return its first error."""
-        text = await asyncio.to_thread(
-            render_config, parameters, self._instance, fingerprint="none", with_files=False
-        )
+        text = ""
         try:
-            with self._as_kit_error("validate"):
+            with self._as_kit_error("validate"), scratch_directory() as directory:
+                text = await asyncio.to_thread(write_trial_config, parameters, self._instance, directory)
                 await self._proxy.check_config(text.encode())
         except KitError as error:
             cause = error.__cause__

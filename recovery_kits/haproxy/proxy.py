@@ -17,8 +17,8 @@ import re
 import secrets
 import tempfile
 import time
-from collections.abc import Collection, Iterable
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -109,11 +109,9 @@ class Proxy:
 
     async def check_config(self, content: bytes) -> None:
         """Validate a configuration with `haproxy -c`. Raise CommandFailed if it is invalid."""
-        directory = _MEMORY_DIRECTORY if os.access(_MEMORY_DIRECTORY, os.W_OK) else None
-        with tempfile.NamedTemporaryFile(prefix="kagemusha-", suffix=".cfg", dir=directory) as file:
-            file.write(content)
-            file.flush()
-            await self._tools.run(PROGRAM, "-c", "-L", self._tools.node, "-f", file.name)
+        with scratch_directory() as directory:
+            (file := directory / "haproxy.cfg").write_bytes(content)
+            await self._tools.run(PROGRAM, "-c", "-L", self._tools.node, "-f", str(file))
 
     async def start(self, setup: ProxySetup, state: str = EMPTY_STATE) -> None:
         """Start HAProxy with `setup` and the server state file `state`, and return once it is listening.
@@ -245,6 +243,14 @@ class Proxy:
     def _write_config(self, content: bytes, state: str) -> None:
         replace_file(self._instance.state, state.encode())
         replace_file(self._instance.configuration, content)
+
+
+@contextmanager
+def scratch_directory() -> Iterator[Path]:
+    """Yield a private temporary directory, which is in memory if possible."""
+    parent = _MEMORY_DIRECTORY if os.access(_MEMORY_DIRECTORY, os.W_OK) else None
+    with tempfile.TemporaryDirectory(prefix="kagemusha-", dir=parent) as directory:
+        yield Path(directory)
 
 
 def _new_description(setup: ProxySetup) -> str:

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from recovery_kits.haproxy.certificates.authorities import convert_authorities
 from recovery_kits.haproxy.certificates.selection import ListEntry, entry_files
 from recovery_kits.haproxy.configuration import ProxyInstance, render_config
 from recovery_kits.haproxy.configuration.backend import ServerList, list_servers
@@ -66,8 +67,9 @@ def build_setup(
     if certificates:
         lines = (f"{entry.line(instance.certificates)}\n" for entry in certificates)
         files[instance.certificate_list] = "".join(lines)
-    text = render_config(parameters, instance, fingerprint=_PLACEHOLDER)
-    pools = {pool.name: list_servers(pool.settings) for pool in parameters.pool.with_others}
+    converted, authorities = convert_authorities(parameters.pool, instance.certificates)
+    text = render_config(replace(parameters, pool=converted), instance, fingerprint=_PLACEHOLDER)
+    pools = {pool.name: list_servers(pool.settings) for pool in converted.with_others}
     hashed = (
         [line for line in text.splitlines() if not line.startswith("    server ")],
         [pool.common_options for pool in pools.values()],
@@ -82,9 +84,20 @@ def build_setup(
         files.get(instance.trusted_peers),
     )
     fingerprint = hashlib.sha256(repr(hashed).encode()).hexdigest()[:16]
-    contents = dict(entry_files(certificates, instance.certificates))
+    contents = dict(entry_files(certificates, instance.certificates)) | authorities
     contents |= {path: content.encode() for path, content in files.items()}
     return ProxySetup(text, fingerprint, contents, pools, certificates)
+
+
+def write_trial_config(parameters: HaproxyParameters, instance: ProxyInstance, directory: Path) -> str:
+    """Return a configuration for `haproxy -c`, and write the files to which it refers into `directory`.
+
+    The configuration does not depend on the files of a running instance. Performs blocking disk I/O.
+    """
+    converted, authorities = convert_authorities(parameters.pool, directory)
+    for path, content in authorities.items():
+        path.write_bytes(content)
+    return render_config(replace(parameters, pool=converted), instance, fingerprint="none", with_files=False)
 
 
 def modification_times(parameters: HaproxyParameters) -> list[tuple[str, int]]:

@@ -231,6 +231,30 @@ def test_enabling_tls_to_backends_overrides_saved_state(balancer: Balancer) -> N
         assert balancer.worker() == worker
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_ca_bundle_saved_on_windows_is_read_completely(balancer: Balancer, encoding: str) -> None:
+    folder, (certificate, key) = balancer.tools.site.runtime_dir, make_pem("shop.test")
+    (folder / "member.pem").write_bytes(certificate + key)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(folder / "member.pem")
+    authorities = (make_pem("other.test")[0], certificate)
+    bundle = folder / "bundle.pem"
+    bundle.write_bytes(b"".join(pem.decode().replace("\n", "\r\n").encode(encoding) for pem in authorities))
+    with running(FakeBackend("one", context)) as first, running(FakeBackend("two", context)) as second:
+        assert asyncio.run(balancer.configure(first.at, tls_authority=bundle).validate()) == []
+        worker = balancer.start(first.at, tls_authority=bundle)
+        assert http_get(balancer.at) == "one"
+        balancer.configure(first.at, second.at, tls_authority=bundle)
+        balancer.attend_until(lambda: http_get(balancer.at) == "two")
+        assert balancer.worker() == worker
+
+
+def test_ca_file_without_certificate_is_rejected_by_name(balancer: Balancer) -> None:
+    (file := balancer.tools.site.runtime_dir / "authority.der").write_bytes(b"0\x82\x03\r\n\xff")
+    (finding,) = asyncio.run(balancer.configure("127.0.7.1:1", tls_authority=file).validate())
+    assert str(file) in finding.problem
+
+
 def test_certificates_change_without_reload_and_survive_reboot(balancer: Balancer, members: Members) -> None:
     (source := balancer.tools.site.runtime_dir / "tls").mkdir()
     balancer.parameters["certificates"] = source
