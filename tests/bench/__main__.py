@@ -63,7 +63,7 @@ def main() -> int:
         for figure in parts[name]():
             figures.append(figure)
             print(figure.line(), flush=True)
-    _write_results(OUTPUT, figures)
+        _write_results(OUTPUT, figures)  # A later benchmark may fail or be interrupted.
     over = sum(figure.misses_budget for figure in figures)
     took_s = time.monotonic() - started_at
     print(

@@ -13,8 +13,11 @@ from tests.machines.settings import Settings
 
 STABLE_S = 0.5  # How long the client must be served before and after each measurement.
 TIMEOUT_S = 30.0
-# The time for a restarted node to vote again. Until then the owner counts as alone; see `arbiter_silence`.
-REJOIN_VOTE_DELAY_S = 3.0
+# With the `balanced` preset, a restarted node votes again after about 2 s. The owner then ends its extended
+# lease in the arbiter's record, which the restarted node reads within another 2 s. A failover before that
+# read takes longer, because the wait for the arbiter's vote starts only when the new record is seen.
+JUST_REJOINED_S = 3.0
+SETTLED_S = 6.0
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
 ADDRESS_AND_ROUTE: Settings = {
     f"{RESOURCE}.cyss_cbgrn": None,
@@ -26,17 +29,18 @@ ENGINE = ("python3", "-BES", str(EXAMPLE / "apps/cyde.py"), "start", str(PORT), 
 
 
 def outages(preset: str, times: int) -> Iterator[Figure]:
-    """Measure switchovers and failovers of the demo's hierarchy, each from the active node to the other
-    one.
-    """
+    """Measure switchovers and failovers of the demo's hierarchy from the active node to the other one."""
     with ClusterLab({"cluster.preset": preset}) as lab:
         client = _start_cluster(lab)
         samples = [_switchover(lab, client) for _ in range(times)]
         yield _figure(f"switchover, {preset}", samples, 0.3)
-        samples = [_failover(lab, client) for _ in range(times)]
+        samples = [_failover(lab, client, SETTLED_S) for _ in range(times)]
         yield _figure(
             f"failover after a power cut, {preset}", samples, {"balanced": 2.4, "fast": 0.6}[preset]
         )
+        if preset == "balanced":
+            samples = [_failover(lab, client, JUST_REJOINED_S) for _ in range(times)]
+            yield _figure(f"the same, {JUST_REJOINED_S:.0f} s after the standby's return", samples, None)
 
 
 def address_and_route(times: int) -> Iterator[Figure]:
@@ -103,14 +107,15 @@ def _wait_until_ready(lab: ClusterLab, client: Client) -> None:
     lab.wait_until(lambda: client.working_since(stable_at), TIMEOUT_S, "the client is served")
 
 
-def _failover(lab: ClusterLab, client: Client) -> tuple[float, TimelineReport]:
+def _failover(lab: ClusterLab, client: Client, delay_s: float) -> tuple[float, TimelineReport]:
+    """Cut the active node's power after `delay_s`, measure the outage, and restart the node."""
+    time.sleep(delay_s)
     active, standby = _roles(lab)
     since = now_s()
     lab.power_off(active)
     sample = _measure_outage(lab, client, since, standby)
     lab.start(active)
     _wait_until_ready(lab, client)
-    time.sleep(REJOIN_VOTE_DELAY_S)
     return sample
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from tests.bench.figures import Figure
-from tests.bench.outages import REJOIN_VOTE_DELAY_S, RESOURCE
+from tests.bench.outages import JUST_REJOINED_S, RESOURCE
 from tests.cluster.cluster import now_ms
 from tests.cluster.servers import OVERLAY_SCRIPT, POSTGRESQL, SERVERS, TREE, prepare
 from tests.machines.lab import HIERARCHY, NODES, VIRTUAL_ADDRESS, ClusterLab
@@ -85,5 +85,5 @@ def _last_client_s(lab: ClusterLab, move: Callable[[ClusterLab, str, str], None]
         lab.network.heal()
         lab.start(active)
         lab.wait_until(lambda: lab.hierarchy(standby).nodes[active].eligible, TIMEOUT_S, f"{active} is back")
-        time.sleep(REJOIN_VOTE_DELAY_S)
+        time.sleep(JUST_REJOINED_S)
     return ended_s - takeover_s
