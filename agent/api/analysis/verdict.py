@@ -307,9 +307,37 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
     The verdict is a warning if no standby can take over, if a resource has failed or its state is in doubt,
     or if a node reaches fewer network targets than another.
     """
-    on_owner = {resource.tag: resource.nodes.get(owner) for resource in hierarchy.resources}
-    if _is_adding_resources([resource for resource in on_owner.values() if resource is not None]):
+    on_owner = [resource.nodes[owner] for resource in hierarchy.resources if owner in resource.nodes]
+    if _is_adding_resources(on_owner):
         return Verdict(id="starting", tone="moving", values={"node": owner}, advice=[WAIT])
+    reasons = _resource_problems(hierarchy, owner)
+    resource_advice = [_resource_advice(hierarchy, saying) for saying in reasons]
+    # A resource without a check is a choice in the configuration. The verdict names it, but it is no fault.
+    impaired = any(saying.id != "unwatched" for saying in reasons)
+    # This is a pool instance on a worker. Only the coordinating node knows what could replace it.
+    if hierarchy.name in status.pools:
+        tone = "warning" if impaired else "ok"
+        return Verdict(
+            id="in-service", tone=tone, values={"node": owner}, why=reasons, advice=resource_advice
+        )
+    standbys, cut_off = _assess_standbys(status, hierarchy, owner), list(_reachability_obstacles(hierarchy))
+    obstacles = [*standbys.obstacles, *cut_off]
+    remedies = [obstacle.remedy for obstacle in obstacles]
+    return Verdict(
+        id="in-service",
+        tone="warning" if impaired or cut_off or not standbys.can_take_over else "ok",
+        values={"node": owner},
+        why=[*reasons, *standbys.summary, *(obstacle.reason for obstacle in obstacles)],
+        advice=[
+            *resource_advice,
+            *(remedy for i, remedy in enumerate(remedies) if remedy not in remedies[:i]),
+        ],
+    )
+
+
+def _resource_problems(hierarchy: HierarchyView, owner: str) -> list[Saying]:
+    """Return one message for each kind of problem that the resources of a running hierarchy have."""
+    on_owner = {resource.tag: resource.nodes.get(owner) for resource in hierarchy.resources}
     stopped = stopped_resources(hierarchy)
     states = {
         tag: resource.state if resource is not None else "unknown"
@@ -335,32 +363,41 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
             if not resource.checked and states.get(resource.tag) == "ISP"
         ],
     }
-    reasons = [Saying(id=id_, values={"tags": tags}) for id_, tags in problems.items() if tags]
-    start = Advice(id="start-alone", values={"tags": stopped}, command=f"kage start {' '.join(stopped[:1])}")
-    resource_advice = [
-        {
-            "stopped": start,
-            "inconclusive": Advice(
-                id="inconclusive", values=saying.values, command=f"kage events --of {hierarchy.name}"
-            ),
-            "unwatched": Advice(id="unwatched", values=saying.values),
-        }.get(saying.id, CHECK_SERVICE)
-        for saying in reasons
-    ]
-    # A resource without a check is a choice in the configuration. The verdict names it, but it is no fault.
-    impaired = any(saying.id != "unwatched" for saying in reasons)
-    # This is a pool instance on a worker. Only the coordinating node knows what could replace it.
-    if hierarchy.name in status.pools:
-        tone = "warning" if impaired else "ok"
-        return Verdict(
-            id="in-service", tone=tone, values={"node": owner}, why=reasons, advice=resource_advice
-        )
+    return [Saying(id=id_, values={"tags": tags}) for id_, tags in problems.items() if tags]
+
+
+def _resource_advice(hierarchy: HierarchyView, problem: Saying) -> Advice:
+    """Return the recommended action for a message of `_resource_problems`."""
+    match problem.id:
+        case "stopped":
+            command = f"kage start {problem.values['tags'][0]}"
+            return Advice(id="start-alone", values=problem.values, command=command)
+        case "inconclusive":
+            return Advice(
+                id="inconclusive", values=problem.values, command=f"kage events --of {hierarchy.name}"
+            )
+        case "unwatched":
+            return Advice(id="unwatched", values=problem.values)
+        case _:
+            return CHECK_SERVICE
+
+
+class _Standbys(NamedTuple):
+    """The ability of a running hierarchy's standbys to take over."""
+
+    can_take_over: bool  # Whether at least one standby has no obstacle.
+    summary: list[Saying]  # At most one message, which says who would take over.
+    obstacles: list[_Obstacle]
+
+
+def _assess_standbys(status: StatusReport, hierarchy: HierarchyView, owner: str) -> _Standbys:
+    """Determine which standbys could take over from `owner`, and what prevents the others."""
     eligible = [
         name
         for name, view in hierarchy.nodes.items()
         if name != owner and (view.eligible or view.awaits_check)
     ]
-    obstacles, cut_off = _obstacles(status, hierarchy, eligible), list(_reachability_obstacles(hierarchy))
+    obstacles = _obstacles(status, hierarchy, eligible)
     if status.arbiter is not None and status.arbiter.needed:
         without_arbiter = {node.name for node in status.nodes if node.lacks_arbiter}
         # An older agent reports only its own access to the arbiter.
@@ -381,17 +418,7 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
     elif not unready:
         takeover = [_last_resort(status, hierarchy, owner, obstacles)]
     obstacles = [*(_not_ready(name, hierarchy) for name in unready), *obstacles]
-    remedies = [obstacle.remedy for obstacle in (*obstacles, *cut_off)]
-    return Verdict(
-        id="in-service",
-        tone="warning" if impaired or cut_off or not eligible else "ok",
-        values={"node": owner},
-        why=[*reasons, *takeover, *(obstacle.reason for obstacle in (*obstacles, *cut_off))],
-        advice=[
-            *resource_advice,
-            *(remedy for i, remedy in enumerate(remedies) if remedy not in remedies[:i]),
-        ],
-    )
+    return _Standbys(bool(eligible), takeover, obstacles)
 
 
 def _not_ready(node: str, hierarchy: HierarchyView) -> _Obstacle:
