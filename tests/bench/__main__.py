@@ -12,6 +12,7 @@ import os
 import platform
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
@@ -57,20 +58,26 @@ def main() -> int:
     if unknown := [name for name in options.part if name not in parts]:
         parser.error(f"unknown benchmark: {', '.join(unknown)}")
 
-    started_at, figures = time.monotonic(), list[Figure]()
+    started_at, figures, failed = time.monotonic(), list[Figure](), list[str]()
     print(f"{_describe_host()}\n\n{TABLE_HEADER}", flush=True)
     for name in options.part or parts:
-        for figure in parts[name]():
-            figures.append(figure)
-            print(figure.line(), flush=True)
-        _write_results(OUTPUT, figures)  # A later benchmark may fail or be interrupted.
+        try:
+            for figure in parts[name]():
+                figures.append(figure)
+                print(figure.line(), flush=True)
+        except Exception:  # noqa: BLE001 (one failed benchmark must not cancel the others)
+            traceback.print_exc()
+            failed.append(name)
+        _write_results(OUTPUT, figures)  # The run may be interrupted.
     over = sum(figure.misses_budget for figure in figures)
     took_s = time.monotonic() - started_at
     print(
         f"\n{over} of {len(figures)} results missed their budget. Final load: {os.getloadavg()[0]:.1f}. "
         f"Results: {OUTPUT.relative_to(PROJECT)}. Duration: {took_s:.0f} s."
     )
-    return int(options.strict and over > 0)
+    if failed:
+        print(f"These benchmarks failed: {', '.join(failed)}.")
+    return int(bool(failed) or (options.strict and over > 0))
 
 
 def _benchmarks(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Callable[[], Iterator[Figure]]]:

@@ -65,11 +65,10 @@ def address_beside_route(times: int) -> Iterator[Figure]:
 
 
 def removal(times: int) -> Iterator[Figure]:
-    """Measure how long it takes to remove an IP address and a route on a node that has no network
-    connectivity.
-    """
-    with ClusterLab({**ADDRESS_AND_ROUTE, "cluster.startup_grace": "1s"}) as lab:
-        lab.start("db-01")
+    """Measure how long it takes to remove an IP address and a route on a node without a network."""
+    with ClusterLab(ADDRESS_AND_ROUTE) as lab:
+        lab.start()  # A new node starts nothing before it has contacted its peer.
+        lab.begin_on("db-01")
         seconds = []
         for _ in range(times):
             lab.wait_in_service("db-01")
@@ -78,7 +77,7 @@ def removal(times: int) -> Iterator[Figure]:
             lab.wait_until(lambda: lab.hierarchy("db-01").nodes["db-01"].phase == "stopped", 10, "stopped")
             seconds.append((lab.events("db-01", "out-of-service")[-1].took_ms or 0) / 1_000)
             lab.network.heal()
-            lab.api("db-01").bring_in_service(HIERARCHY)
+            lab.api("db-01").bring_in_service(HIERARCHY, "db-01")
         yield Figure("remove of address and route, no network", "s", tuple(seconds), 0.2)
 
 
