@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import ArbiterView
+from agent.pools.reports import InstanceView
 from tests.api.example_reports import status
 from tests.api.mirror_reports import kit_details
 from tests.api.pool_reports import balancer_details, managed_pool, with_balancer
@@ -60,6 +61,29 @@ def test_outage_of_all_backends_leads_to_them_and_warns_of_switchover(node: Node
     page.wait_for_selector(".servers")
     page.close()
     assert window.errors == []
+
+
+def test_stalled_replica_is_not_shown_as_healthy(node: Node, browser: Any) -> None:
+    show(node, scenes.build_scene(2, scenes.writes_stalled))
+    window = ConsolePage(browser, node, locale="en-GB")
+    page, text = window.page, english("page.leg-stalled", length="4.2 s")
+    page.locator(".verdict").get_by_text(f"data on db-02: {text}").wait_for()
+    window.go_to("data")
+    page.locator(".leg .link.down").get_by_text(text).wait_for()
+    page.close()
+    assert window.errors == []
+
+
+def test_lost_worker_has_no_cpu_or_memory_figures(node: Node, browser: Any) -> None:
+    lost = InstanceView(node="app-01", belongs=False, state="lost", cpu=0.47, memory_free_mib=2210)
+    node.agent.statuses = [with_balancer(status())]
+    node.agent.pool_snapshots = [[replace(managed_pool(), instances=[lost])]]
+    window = ConsolePage(browser, node, locale="en-GB")
+    for screen in ("pools", "nodes"):
+        window.go_to(screen)
+        row = window.page.locator("tr", has_text=english("page.instance-lost")).inner_text()
+        assert (row.count("\N{EN DASH}"), "47" in row, "2210" in row) == (2, False, False), screen
+    window.page.close()
 
 
 def test_nodes_screen_does_not_call_pending_arbiter_reachable(node: Node, browser: Any) -> None:

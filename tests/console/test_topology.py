@@ -15,6 +15,7 @@ from agent.api.reports import AnswerReport, StatusReport
 from agent.api.reports.topology import TopologyReport
 from agent.api.transport.tokens import Role
 from agent.decoding import convert
+from agent.pools.reports import InstanceView, PoolShown
 from tests.api.verdict_cases import CASES
 from tests.console import topology_scenes as scenes
 from tests.console.browser_pages import LANGUAGES, THEMES_AND_LANGUAGES, ConsolePage, open_page, page_problems
@@ -38,6 +39,7 @@ FAULTS = [  # Each fault, the size of its cluster, and the element that must be 
     (scenes.backends_down, 2, "balancer:lb", "0 of 3 backends healthy"),
     (scenes.last_backend_down, 2, "backend:lb:10.0.3.23:8080", "down"),
     (scenes.resyncing, 2, "mirror:data:db-02", "43 % resynced, 8 min 38 s remaining"),
+    (scenes.writes_stalled, 2, "mirror:data:db-02", "writes stalled for 4.2 s"),
     (scenes.route_astray, 2, f"route:route-vip:{TABLES[1]}", "points at db-02, not at db-01"),
 ]
 
@@ -71,6 +73,7 @@ def test_model_names_cause_first(model: Model) -> None:
         first = model(build_scene(count, fault))["faults"][0]
         assert (first["id"], first["text"]) == (element, text)
     lost = model(build_scene(5, scenes.node_lost))
+    assert lost["mirrors"][0]["text"] == english("page.leg-unreachable")
     assert [(path["state"], path["taps"]["db-02"]) for path in lost["paths"]] == [("ok", "unknown")] * 2
     taps = model(build_scene(5, scenes.path_down))["paths"][1]["taps"]
     assert {node: state for node, state in taps.items() if state != "ok"} == {"db-02": "failed"}
@@ -106,6 +109,32 @@ def test_model_calls_no_node_standby_while_service_has_no_owner(model: Model) ->
     assert model(scene)["nodes"][1]["text"] == english("page.role-fit")
     scene["status"]["hierarchies"][0]["owner"] = None
     assert model(scene)["nodes"][1]["text"] == english("page.role-idle")
+
+
+def test_model_lists_lost_worker_whose_instance_was_reassigned(model: Model) -> None:
+    def faults(replacement: str, *others: Callable[[Scene], None]) -> list[str]:
+        instances = [
+            InstanceView(node="app-01", belongs=False, state="lost"),
+            InstanceView(node="app-02", belongs=True, state="up"),
+            InstanceView(node="app-03", belongs=True, state=replacement),
+        ]
+        pool = PoolShown(name="app", mode="automatic", least=2, most=2, instances=instances)
+        scene = build_scene(2, *others) | {"instances": [msgspec.to_builtins(pool)]}
+        scene["status"]["pools"] = ["app"]
+        scene["status"]["health"]["services"]["app"] = "healthy"
+        return [element["id"] for element in model(scene)["faults"]]
+
+    assert faults("up") == ["instance:app:app-01"]
+    assert faults("down") == ["instance:app:app-01", "pool:app"]
+    assert faults("up", scenes.last_backend_down)[0] == "instance:app:app-01"
+
+
+def test_model_omits_vote_of_arbiter_for_former_owner(model: Model) -> None:
+    scene = build_scene(2)
+    vote = scene["status"]["hierarchies"][0]["authority"]["votes"]["(arbiter)"]
+    for term, wires in ((2, []), (4, [{"node": "db-02"}])):  # The owner is db-01, in term 3.
+        vote |= {"candidate": "db-02", "term": term}
+        assert model(scene)["voting"][0]["wires"] == wires
 
 
 def test_model_quotes_names_in_commands(model: Model) -> None:

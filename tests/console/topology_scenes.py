@@ -105,7 +105,7 @@ def node_lost(scene: Scene) -> None:
     hierarchy["nodes"]["db-02"] |= {"phase": "unknown", "eligible": False, "why_not": "the node is lost"}
     for resource in hierarchy["resources"]:
         resource["nodes"]["db-02"]["state"] = "unknown"
-    _leg(scene)["state"] = "unreachable"
+    _leg(scene).update(state="unreachable", stalled_ms=50_000)
 
 
 def path_down(scene: Scene) -> None:
@@ -132,6 +132,10 @@ def last_backend_down(scene: Scene) -> None:
 def resyncing(scene: Scene) -> None:
     scene["status"]["hierarchies"][0]["in_sync"].remove("db-02")
     _leg(scene).update(state="copying", percent=43.2, seconds_left=518.0, bytes_left=57 << 30)
+
+
+def writes_stalled(scene: Scene) -> None:
+    _leg(scene).update(state="waiting", stalled_ms=4_200)
 
 
 def route_astray(scene: Scene) -> None:

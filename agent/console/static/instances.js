@@ -10,6 +10,9 @@ import { t } from "./words.js";
 const STATES = { up: "isp", starting: "busy", stopping: "busy", down: "osu", failed: "osf", lost: "unknown" };
 const MODES = ["automatic", "supervised", "manual"];
 const percent = (fraction) => (fraction === null ? "–" : `${Math.round(fraction * 100)} %`);
+// The report of an unreachable worker still has its last measurements, which are not shown.
+const cpuText = ({ state, cpu }) => percent(state === "lost" ? null : cpu);
+const memoryText = ({ state, memory_free_mib: free }) => (state === "lost" || free === null ? "–" : `${free} MiB`);
 const up = (pool) => pool.instances.filter(({ state }) => state === "up");
 
 function sentence(pool) {
@@ -35,7 +38,7 @@ function Instance({ model, pool, instance }) {
   const nodeProps = { model, pool, values: { node }, target: node };
   const isUnassigned = !belongs && state === "down";
   return html`<tr><th scope="row">${noBreak(node)}</th><td>${shape(STATES[state] ?? "unknown")} ${t(isUnassigned ? (instance.stopped ? "instance-stopped-by-operator" : "instance-none") : `instance-${state}`)}${instance.why && html`<br /><span lang="en">${instance.why}</span>`}</td>
-    <${Labelled} textId="cpu">${percent(instance.cpu)}<//><${Labelled} textId="memory-free">${instance.memory_free_mib === null ? "–" : `${instance.memory_free_mib} MiB`}<//>
+    <${Labelled} textId="cpu">${cpuText(instance)}<//><${Labelled} textId="memory-free">${memoryText(instance)}<//>
     ${model.canOperate && html`<td><div class="row"><${Button} ...${nodeProps} textId="start-there" command=${sh`kage pool start ${pool.name} --node ${node}`} body=${{ do: "start", node }} disabled=${belongs} />
       <${Button} ...${nodeProps} textId="stop-there" command=${sh`kage pool stop ${pool.name} --node ${node}`} body=${{ do: "stop", node }} disabled=${isUnassigned} /></div></td>`}</tr>`;
 }
@@ -64,5 +67,5 @@ export function Workers({ pools }) {
   if (!nodes.size) return null;
   return html`<h2>${t("workers")}</h2><${Scrollable} label=${t("workers")}><table class="facts">${tableHead(["node", "state", "instances", "cpu", "memory-free"])}<tbody>
     ${[...nodes].map(([node, instances]) => html`<tr key=${node}><th scope="row">${noBreak(node)}</th><td>${instances[0].state === "lost" ? html`${shape("unknown")} ${t("instance-lost")}` : html`${shape("isp")} ${t("standing-alive")}`}</td>
-      <td>${instances.filter(({ state }) => !["down", "lost"].includes(state)).map(({ pool, state }) => html`<div key=${pool}>${shape(STATES[state] ?? "unknown")} ${pool}</div>`)}</td><td>${percent(instances[0].cpu)}</td><td>${instances[0].memory_free_mib === null ? "–" : `${instances[0].memory_free_mib} MiB`}</td></tr>`)}</tbody></table><//>`;
+      <td>${instances.filter(({ state }) => !["down", "lost"].includes(state)).map(({ pool, state }) => html`<div key=${pool}>${shape(STATES[state] ?? "unknown")} ${pool}</div>`)}</td><td>${cpuText(instances[0])}</td><td>${memoryText(instances[0])}</td></tr>`)}</tbody></table><//>`;
 }

@@ -9,7 +9,7 @@ import { Switchover, Stop } from "./plan.js";
 import { ResourceButton } from "./resource.js";
 import { PATH_SHAPES, STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
 import { Strip, recentHistory } from "./strip.js";
-import { clock, duration, legText, moment, t, verdictText } from "./words.js";
+import { clock, duration, isStalled, legText, moment, t, verdictText } from "./words.js";
 
 const MAX_ERRORS = 2; // The resource table shows all errors.
 const STARTING = new Set(["restore", "recover"]);
@@ -41,7 +41,7 @@ function serviceFacts(model, hierarchy, history) {
   const isDown = model.status.health?.services[hierarchy.name] === "down" || !["ok", "warning"].includes(hierarchy.verdict.tone);
   const since = isDown && history.downtimes.find(({ open }) => open)?.from;
   const legs = (model.mirrors ?? []).filter((mirror) => mirror.hierarchy === hierarchy.name).flatMap(({ tag, owner, nodes }) => (nodes[owner]?.details?.legs ?? [])
-    .filter(({ state, node }) => state !== "in-sync" && !hierarchy.in_sync.includes(node)).map((leg) => `${t("on-node", { tag, node: leg.node })}${t("colon")}${legText(leg)}`));
+    .filter((leg) => isStalled(leg) || (leg.state !== "in-sync" && !hierarchy.in_sync.includes(leg.node))).map((leg) => `${t("on-node", { tag, node: leg.node })}${t("colon")}${legText(leg)}`));
   return [
     ["fact-down", since && t("fact-down-for", { time: moment(since, history.end), length: duration((history.end - since) * 1000) })],
     ...(isDown || hierarchy.verdict.id === "damaged" ? errors(model.status, hierarchy) : []).map((error) => ["fact-error", error]),

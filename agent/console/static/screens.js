@@ -13,7 +13,7 @@ import { NodeMaintenance } from "./maintenance.js";
 import { PATH_SHAPES, shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { Scrollable } from "./table.js";
-import { bytes, clock, day, duration, legText, t } from "./words.js";
+import { bytes, clock, day, duration, isStalled, legText, t } from "./words.js";
 
 const MAX_DRILLS = 5;
 
@@ -36,7 +36,7 @@ export function Pause({ model, tag, node }) {
 
 function Leg({ model, tag, leg }) {
   const { node } = leg;
-  const [kind, icon] = LEGS[leg.state] ?? ["down", "osf"];
+  const [kind, icon] = isStalled(leg) ? ["down", "isu"] : LEGS[leg.state] ?? ["down", "osf"];
   const resume = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(tag)}/resume`, { node });
   const pause = () => model.set({ dialog: { Box: Pause, tag, node } });
   return html`<div class="leg"><span class="link ${kind}"><b>${shape(icon)} ${node}: ${legText(leg)}</b></span>

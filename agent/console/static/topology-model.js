@@ -5,7 +5,7 @@
 // An element without current evidence has the state "unknown".
 import { isReachable, summary } from "./health.js";
 import { sh } from "./shell.js";
-import { bytes, clock, day, duration, legText, t, verdictText } from "./words.js";
+import { bytes, clock, day, duration, isStalled, legText, t, verdictText } from "./words.js";
 
 const SEVERITY = { failed: 5, warning: 4, busy: 3, unknown: 2, ok: 1, idle: 0 };
 const TONES = { ok: "ok", warning: "warning", asks: "warning", moving: "busy", down: "failed", unknown: "unknown", off: "idle" };
@@ -16,7 +16,7 @@ const INSTANCES = { up: "ok", starting: "busy", stopping: "busy", down: "idle", 
 const HEALTH = { healthy: "ok", degraded: "warning", down: "failed" };
 const ARBITER = "(arbiter)";
 // Causes come before their effects in the list of faults.
-const CAUSE_ORDER = ["node", "path", "arbiter", "route", "address", "balancer", "pool", "mirror", "quorum", "backend", "instance", "service"];
+const CAUSE_ORDER = ["node", "path", "arbiter", "route", "address", "balancer", "pool", "mirror", "quorum", "instance", "backend", "service"];
 
 const element = (kind, key, label, state, text, more = {}) =>
   ({ id: `${kind}:${key}`, kind, label, state, text, actions: [], wires: [], children: [], ...more, facts: (more.facts ?? []).filter((fact) => fact && fact[1]) });
@@ -105,10 +105,11 @@ function pathElement(evidence, name) {
   });
 }
 
-/** Return the arbiter. It casts no vote while the nodes have a majority without it. */
+/** Return the arbiter. It casts no vote while the nodes have a majority without it, so its last vote may be for a former owner. */
 function arbiterElement({ status, topology }) {
   const { kind, trouble, since_time: since } = status.arbiter;
-  const votes = trouble ? [] : votesOf(status, ARBITER);
+  const isCurrent = ([name, vote]) => status.hierarchies.some((hierarchy) => hierarchy.name === name && (vote.candidate === hierarchy.owner || vote.term >= hierarchy.term));
+  const votes = trouble ? [] : votesOf(status, ARBITER).filter(isCurrent);
   const lacking = status.nodes.filter((node) => isReachable(node) && node.lacks_arbiter).map(({ name }) => name);
   let [state, text] = ["unknown", t("unknown")];
   if (trouble) [state, text] = ["failed", t("topo-unreachable-from", { nodes: unique([status.node, ...lacking]) })];
@@ -190,7 +191,7 @@ function mirrorElements({ status, mirrors }, hierarchy, { tag, nodes }) {
   return Object.keys(nodes).filter((node) => node !== owner).map((node) => {
     const isListed = hierarchy.in_sync.includes(node);
     const leg = source?.legs.find((candidate) => candidate.node === node && (candidate.state !== "in-sync" || (isListed && isReachable(findNode(status, node)))));
-    const [state, text] = leg ? [LEGS[leg.state] ?? "failed", legWithLag(leg)] : owner ? ["unknown", t("unknown")] : ["idle", t("topo-not-in-service")];
+    const [state, text] = leg ? [isStalled(leg) ? "warning" : LEGS[leg.state] ?? "failed", legWithLag(leg)] : owner ? ["unknown", t("unknown")] : ["idle", t("topo-not-in-service")];
     const missing = leg?.lag_bytes ?? leg?.bytes_left;
     return element("mirror", `${tag}:${node}`, tag, state, text, {
       note: owner ? `${owner} → ${node}` : node, load: leg?.state === "copying" && leg.percent !== null ? leg.percent / 100 : undefined,
@@ -237,12 +238,14 @@ function poolElement({ status, instances }, name) {
   const pool = instances?.find((candidate) => candidate.name === name);
   const actions = [command("kage pools")];
   if (!pool) return element("pool", name, name, "unknown", t("unknown"), { actions });
-  const children = pool.instances.filter(({ belongs, state }) => belongs || !["down", "lost"].includes(state)).map(({ node, state, why, cpu, member }) =>
+  const children = pool.instances.filter(({ belongs, state }) => belongs || state !== "down").map(({ node, state, why, cpu, member }) =>
     element("instance", `${name}:${node}`, node, INSTANCES[state] ?? "unknown", state === "up" && cpu !== null ? `${t("cpu")} ${Math.round(cpu * 100)} %` : t(`instance-${state}`), {
       load: state === "up" && cpu !== null ? Math.min(1, cpu) : undefined, facts: [[t("topo-error"), why], [t("server"), member]], actions,
     }));
-  const text = t("topo-instances", { n: pool.instances.filter(({ state }) => state === "up").length, least: pool.least });
-  return element("pool", name, name, pool.stopped ? "idle" : HEALTH[status.health?.services[name]] ?? "unknown", text, { children, actions });
+  const n = pool.instances.filter(({ state }) => state === "up").length;
+  // The pool's report can be newer than the health state.
+  const health = worst([HEALTH[status.health?.services[name]] ?? "unknown", n > 0 && n < pool.least ? "warning" : "ok"]);
+  return element("pool", name, name, pool.stopped ? "idle" : health, t("topo-instances", { n, least: pool.least }), { children, actions });
 }
 
 const flatten = (elements) => elements.flatMap((item) => [item, ...flatten(item.children)]);
