@@ -20,6 +20,8 @@ from tests.support.messages import english
 
 pytestmark = pytest.mark.slow
 
+HAS_LOADED_HISTORY = "() => performance.getEntries().some(({ name }) => name.includes('/history/timelines'))"
+
 
 def majority_lost(scene: scenes.Scene) -> None:
     """Lose every node but the first, including the owner."""
@@ -84,6 +86,16 @@ def test_lost_worker_has_no_cpu_or_memory_figures(node: Node, browser: Any) -> N
         row = window.page.locator("tr", has_text=english("page.instance-lost")).inner_text()
         assert (row.count("\N{EN DASH}"), "47" in row, "2210" in row) == (2, False, False), screen
     window.page.close()
+
+
+def test_history_is_reloaded_when_service_changes_without_local_event(node: Node, browser: Any) -> None:
+    show(node, scenes.build_scene(2, scenes.resyncing))
+    window = ConsolePage(browser, node, locale="en-GB")
+    window.page.wait_for_function(HAS_LOADED_HISTORY)
+    with window.page.expect_request("**/v1/history/timelines*"):
+        show(node, scenes.build_scene(2))
+    window.page.close()
+    assert window.errors == []
 
 
 def test_nodes_screen_does_not_call_pending_arbiter_reachable(node: Node, browser: Any) -> None:

@@ -111,9 +111,13 @@ function refreshReports() {
 
 function connect(session) {
   let source = null;
+  let services = "";
   model.live = new Live(session, (kind) => {
     if (kind === "signed-out") sessionStorage.removeItem("session");
-    if (kind === "event" || (model.live.source && model.live.source !== source)) refreshHistory();
+    // The stream has only its own node's events, so a change of a service is the only sign of those on other nodes.
+    const previous = services;
+    if (kind === "status") services = JSON.stringify(model.status.hierarchies.map(({ owner, verdict, in_sync }) => [owner, verdict.id, verdict.tone, in_sync]));
+    if (kind === "event" || services !== previous || (model.live.source && model.live.source !== source)) refreshHistory();
     if (model.live.source !== source) refreshReports();
     source = model.live.source;
     draw();
