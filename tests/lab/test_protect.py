@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
 
@@ -112,7 +113,8 @@ def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: 
 
     # The agents accept a filesystem that leaves room for a conversion, so only the command refuses this one.
     standby.run("mkfs.ext4", "-q", DISK, "100M")
-    assert "holds ext4" in run(shop, protect, 1)
+    # The refusal names the filesystem only if db-02 has already tried to serve the disk.
+    assert re.search(f"db-02: {DISK} (holds ext4|is not blank)", run(shop, protect, 1))
     assert "[hierarchy" not in active.read("/etc/kagemusha/cluster.toml")
     standby.shell(
         f"e2fsck -fn {DISK}; wipefs --all {DISK}; dd if=/dev/zero of={DISK} bs=1M count=1 conv=fsync"
