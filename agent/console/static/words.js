@@ -68,7 +68,7 @@ export function duration(ms) {
   return t("d", { n: Math.floor(s / 86400) });
 }
 const LONG_STALL_MS = 1000; // The same threshold as in `kage mirror status`.
-/** Return whether writes are waiting for a replica. `stalled_ms` alone does not show that, because it keeps growing after a detach. */
+/** Return whether writes are waiting for a replica. An agent of an earlier release also reports `stalled_ms` for a detached one. */
 export const isStalled = (leg) => leg.state === "waiting" && leg.stalled_ms >= LONG_STALL_MS;
 /** Describe the state of a mirror's leg, with the length of a stall or the progress of a running resync. */
 export function legText(leg) {

@@ -420,7 +420,8 @@ class LegController:
             "state": self._state(),
             "address": self.link.address if self.link.index is not None else "",
             "preferred_address": self.link.preferred_address,
-            "stalled_ms": self._health.stalled_ms,
+            # The outage of a detached leg continues, but no write waits for it.
+            "stalled_ms": 0 if self.member is MemberStatus.ABSENT else self._health.stalled_ms,
             "answer_ms": self._health.latency_ms,
             "slow_ms": self.slow_ms,
             "why": self.last_error or self._context.in_sync_set.last_error,

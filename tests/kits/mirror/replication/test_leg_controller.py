@@ -39,6 +39,17 @@ async def test_unresponsive_leg_is_detached_only_after_voters_agree(world: World
 
 
 @on_loop
+async def test_stall_is_reported_only_until_leg_is_detached(world: World) -> None:
+    async with healthy(world):
+        world.dead = True
+        await world.run_steps(2)
+        assert world.controller.details()["stalled_ms"] > 0
+        await world.run_steps(40)
+        details = world.controller.details()
+        assert (details["state"], details["stalled_ms"]) == ("unreachable", 0)
+
+
+@on_loop
 async def test_leg_is_disconnected_even_if_md_fail_blocks_on_pending_io(world: World) -> None:
     world.fail_hangs = True
     async with healthy(world):
