@@ -114,7 +114,7 @@ function connect(session) {
   let services = "";
   model.live = new Live(session, (kind) => {
     if (kind === "signed-out") sessionStorage.removeItem("session");
-    // The stream has only its own node's events, so a change of a service is the only sign of those on other nodes.
+    // The stream carries only this node's events, so the history is also refreshed whenever a service's state changes.
     const previous = services;
     if (kind === "status") services = JSON.stringify(model.status.hierarchies.map(({ owner, verdict, in_sync }) => [owner, verdict.id, verdict.tone, in_sync]));
     if (kind === "event" || services !== previous || (model.live.source && model.live.source !== source)) refreshHistory();
