@@ -15,8 +15,8 @@ class InstanceView(msgspec.Struct, frozen=True, kw_only=True):
     state: str  # "up", "starting", "stopping", "down", "failed", or "lost" if the node is unreachable
     stopped: bool = False  # whether an operator stopped the instance on this node only
     why: str = ""  # the reason for a failure
-    cpu: float | None = None
-    memory_free_mib: int | None = None
+    cpu: float | None = None  # None if unknown, as on an unreachable node
+    memory_free_mib: int | None = None  # None if unknown, as on an unreachable node
     member: str = ""  # its backend name in the load balancers; "" if it is in none
     drain: str = ""  # the stage of the instance's drain: "sessions", "requests" or "done"; "" if none
     in_maintenance: bool = False  # whether the worker is in maintenance

@@ -177,7 +177,9 @@ def _pool_problems(status: StatusReport, pools: Sequence[PoolShown]) -> Iterator
             yield _pool_problem("pool-unknown", UNKNOWN, name, {"pool": name})
     lost = (instance.node for pool in pools for instance in pool.instances if instance.state == "lost")
     for node in dict.fromkeys(lost):
-        yield Problem(id="worker-lost", values={"node": node}, state=DEGRADED)
+        values: Values = {"node": node}
+        advice = Advice(id="start-worker", values=values, command="systemctl status kagemusha", node=node)
+        yield Problem(id="worker-lost", values=values, state=DEGRADED, advice=advice)
 
 
 def _instance_problems(pool: PoolShown) -> Iterator[Problem]:

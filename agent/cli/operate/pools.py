@@ -146,7 +146,11 @@ def _instance_row(instance: InstanceView, backend_cells: Iterable[Cell]) -> list
     """
     placeholder = "stopped" if instance.stopped else "-"
     state = instance.state if instance.belongs or instance.state not in {"down", "lost"} else placeholder
-    notes = instance.why, "in maintenance" if instance.in_maintenance else "", describe_drain(instance.drain)
+    notes = (
+        "node unreachable" if instance.state == "lost" else instance.why,
+        "in maintenance" if instance.in_maintenance else "",
+        describe_drain(instance.drain),
+    )
     return [
         Cell(instance.node),
         Cell(state, STYLES.get(state, "yellow")),

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.health import Evidence, problem_sentence, with_health
+from agent.api.analysis.health import Evidence, further_advice, problem_sentence, with_health
 from agent.api.reports import ArbiterView, HealthReport, RefusedView, ResourceOnNode, StatusReport, TaskView
 from agent.api.reports.balancers import PoolDetails, PoolMemberView, PoolReport
 from agent.core.phrases import message
@@ -154,6 +154,16 @@ def test_problem_lowers_only_the_state_of_its_own_service() -> None:
     evidence = backends("down")._replace(pools=instances("up", "up").pools)
     health = health_of(replace(BALANCED, pools=["shop"], warnings=["no watchdog"]), evidence)
     assert health.services == {"groupware": "down", "shop": "healthy"}
+
+
+def test_each_lost_worker_has_one_next_step_even_if_its_pools_are_complete() -> None:
+    (pool,) = instances("up", "up", "lost", "lost").pools
+    report = with_health(
+        replace(POOLED, pools=["shop", "api"]), Evidence(pools=[pool, replace(pool, name="api")])
+    )
+    assert [(advice.id, advice.node, advice.command) for advice in further_advice(report)] == [
+        ("start-worker", node, "systemctl status kagemusha") for node in ("app-2", "app-3")
+    ]
 
 
 @pytest.mark.parametrize("name", VERDICT_CASES)

@@ -40,7 +40,7 @@ shop  1 up (2 to 3)  supervised, load 61%, coordinated by db-01
   app-01  up        up       1         3 of 50    48%  2210 MiB
   app-02  failed    down     50% of 1  0          12%  1930 MiB  exited with 1
   app-03  -         -        -         -          3%   3411 MiB
-  app-04  stopped   -        -         -          -    -
+  app-04  stopped   -        -         -          -    -         node unreachable
 
 """
 
@@ -284,6 +284,7 @@ def test_status_reports_pool_problems_lost_workers_and_pending_approvals(
         "shop: the rolling change halted: it failed on app-01",
         "Worker app-02 is unreachable.",
         f"{question} Run: kage accept 4711, or kage deny 4711",
+        english("advice.start-worker", node="app-02") + " app-02$ systemctl status kagemusha",
     ]
     assert kage("status", "--json") == 0
     report = msgspec.json.decode(capsys.readouterr().out, type=WholeStatus)

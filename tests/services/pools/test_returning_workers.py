@@ -67,3 +67,28 @@ def test_instances_keep_running_after_all_voters_lose_pool_state(
         assert [each.split()[0] for each in farm.actions] == ["start"] * 3, farm.actions
 
     farm.run(story)
+
+
+def test_worker_has_no_cpu_or_memory_figures_while_it_is_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def reported(node: NodeId) -> tuple[bool, bool, bool]:
+        """Return whether the worker is lost, and whether it has a CPU and a memory figure."""
+        (pool,) = await farm.coordinators[NodeId("a")].show()
+        (view,) = (instance for instance in pool.instances if instance.node == node)
+        return view.state == "lost", view.cpu is not None, view.memory_free_mib is not None
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        worker = NodeId(farm.actions[0].split()[1])
+        assert await reported(worker) == (False, True, True)
+        farm.kill(worker)
+        await asyncio.sleep(20)
+        assert await reported(worker) == (True, False, False)
+        farm.start(worker)
+        await asyncio.sleep(20)
+        assert await reported(worker) == (False, True, True)
+
+    farm.run(story)
