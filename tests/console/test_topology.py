@@ -16,6 +16,7 @@ from agent.api.reports.topology import TopologyReport
 from agent.api.transport.tokens import Role
 from agent.decoding import convert
 from agent.pools.reports import InstanceView, PoolShown
+from tests.api.pool_reports import managed_pool
 from tests.api.verdict_cases import CASES
 from tests.console import topology_scenes as scenes
 from tests.console.browser_pages import LANGUAGES, THEMES_AND_LANGUAGES, ConsolePage, open_page, page_problems
@@ -200,5 +201,31 @@ def test_key_press_opens_live_details_with_actions_of_role(node: Node, browser: 
         window.wait_for("kage drain 10.0.3.23:8080")
     page.keyboard.press("Escape")
     page.wait_for_selector(f"{backend}:focus")
+    page.close()
+    assert window.errors == []
+
+
+@pytest.mark.parametrize("role", ["guest", "operator"])
+def test_click_on_instance_opens_details_with_actions_of_role(node: Node, browser: Any, role: Role) -> None:
+    scene = build_scene(2)
+    scene["status"]["pools"] = ["shop"]
+    node.agent.pool_snapshots = [[managed_pool()]]
+    show(node, scene)
+    window = ConsolePage(browser, node, role, locale="en-GB")
+    window.go_to("topology")
+    page = window.page
+    page.click("[data-id='instance:shop:app-04']")
+    page.locator("dialog").get_by_text("app-04$ systemctl status kagemusha").wait_for()
+    assert page.locator(".topo-buttons button").count() == 0  # The lost worker has no instance to stop.
+    page.keyboard.press("Escape")
+    page.wait_for_selector("dialog", state="detached")
+    page.click("[data-id='instance:shop:app-01']")
+    page.locator("dialog").get_by_text("2210 MiB").wait_for()
+    assert page.locator(".topo-buttons button").all_inner_texts() == (
+        ["Stop on app-01…"] if role == "operator" else []
+    )
+    if role == "operator":
+        page.click(".topo-buttons button")
+        window.wait_for("kage pool stop shop --node app-01")
     page.close()
     assert window.errors == []

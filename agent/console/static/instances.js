@@ -10,7 +10,7 @@ import { t } from "./words.js";
 const STATES = { up: "isp", starting: "busy", stopping: "busy", down: "osu", failed: "osf", lost: "unknown" };
 const MODES = ["automatic", "supervised", "manual"];
 const percent = (fraction) => (fraction === null ? "–" : `${Math.round(fraction * 100)} %`);
-// The report of an unreachable worker still has its last measurements, which are not shown.
+// An older agent still reports the last measurements of an unreachable worker, which are not shown.
 const cpuText = ({ state, cpu }) => percent(state === "lost" ? null : cpu);
 const memoryText = ({ state, memory_free_mib: free }) => (state === "lost" || free === null ? "–" : `${free} MiB`);
 const up = (pool) => pool.instances.filter(({ state }) => state === "up");
@@ -22,7 +22,7 @@ function sentence(pool) {
 }
 
 /** Ask the operator to confirm a pool command. `textId` is the prefix of its catalogue ids, and `body` is the request body. */
-function ConfirmCommand({ model, pool, textId, command, body, values }) {
+export function ConfirmCommand({ model, pool, textId, command, body, values }) {
   const submit = () => model.sendCommand(`/v1/instances/${encodeURIComponent(pool)}`, body);
   return html`<${Dialog} model=${model} heading=${t(`${textId}-it`, { pool, ...values })} confirm=${{ text: t(textId, values), submit }} cancelLabel=${t("close")}>
     <p class="lead">${t(`${textId}-means`, { pool, ...values })}</p><h3>${t("as-command")}</h3><${Command} text=${command} /><//>`;
@@ -33,14 +33,17 @@ function Button({ model, pool, textId, command, body, values = {}, disabled, tar
   return html`<button type="button" class="btn" disabled=${disabled} onClick=${openDialog}>${t(textId, values)}…<span class="vh"> ${pool.name} ${target}</span></button>`;
 }
 
+/** Return the properties of the dialog that starts or stops the instance of the pool named `pool` on `node`. `verb` is "start" or "stop". */
+export const instanceCommand = (verb, pool, node) => ({ textId: `${verb}-there`, command: sh`kage pool ${verb} ${pool} --node ${node}`, body: { do: verb, node }, values: { node } });
+
 function Instance({ model, pool, instance }) {
   const { node, belongs, state } = instance;
-  const nodeProps = { model, pool, values: { node }, target: node };
+  const nodeProps = { model, pool, target: node };
   const isUnassigned = !belongs && state === "down";
   return html`<tr><th scope="row">${noBreak(node)}</th><td>${shape(STATES[state] ?? "unknown")} ${t(isUnassigned ? (instance.stopped ? "instance-stopped-by-operator" : "instance-none") : `instance-${state}`)}${instance.why && html`<br /><span lang="en">${instance.why}</span>`}</td>
     <${Labelled} textId="cpu">${cpuText(instance)}<//><${Labelled} textId="memory-free">${memoryText(instance)}<//>
-    ${model.canOperate && html`<td><div class="row"><${Button} ...${nodeProps} textId="start-there" command=${sh`kage pool start ${pool.name} --node ${node}`} body=${{ do: "start", node }} disabled=${belongs} />
-      <${Button} ...${nodeProps} textId="stop-there" command=${sh`kage pool stop ${pool.name} --node ${node}`} body=${{ do: "stop", node }} disabled=${isUnassigned} /></div></td>`}</tr>`;
+    ${model.canOperate && html`<td><div class="row"><${Button} ...${nodeProps} ...${instanceCommand("start", pool.name, node)} disabled=${belongs} />
+      <${Button} ...${nodeProps} ...${instanceCommand("stop", pool.name, node)} disabled=${isUnassigned} /></div></td>`}</tr>`;
 }
 
 function PoolActions({ model, pool }) {

@@ -234,14 +234,21 @@ function balancerElements({ status, pools }, hierarchy, { tag, nodes }) {
   });
 }
 
+function instanceElement(pool, { node, belongs, state, why, cpu, memory_free_mib: free, member }) {
+  const isLost = state === "lost";
+  const hasLoad = state === "up" && cpu !== null;
+  return element("instance", `${pool}:${node}`, node, INSTANCES[state] ?? "unknown", hasLoad ? `${t("cpu")} ${Math.round(cpu * 100)} %` : t(`instance-${state}`), {
+    load: hasLoad ? Math.min(1, cpu) : undefined,
+    facts: [[t("topo-kind-pool"), pool], [t("topo-error"), why], [t("server"), member], [t("memory-free"), !isLost && free !== null && `${free} MiB`]],
+    actions: [...(belongs ? [{ type: "stop-instance", pool, node }] : []), ...(isLost ? [{ ...command("systemctl status kagemusha"), node }] : []), command("kage pools")],
+  });
+}
+
 function poolElement({ status, instances }, name) {
   const pool = instances?.find((candidate) => candidate.name === name);
   const actions = [command("kage pools")];
   if (!pool) return element("pool", name, name, "unknown", t("unknown"), { actions });
-  const children = pool.instances.filter(({ belongs, state }) => belongs || state !== "down").map(({ node, state, why, cpu, member }) =>
-    element("instance", `${name}:${node}`, node, INSTANCES[state] ?? "unknown", state === "up" && cpu !== null ? `${t("cpu")} ${Math.round(cpu * 100)} %` : t(`instance-${state}`), {
-      load: state === "up" && cpu !== null ? Math.min(1, cpu) : undefined, facts: [[t("topo-error"), why], [t("server"), member]], actions,
-    }));
+  const children = pool.instances.filter(({ belongs, state }) => belongs || state !== "down").map((instance) => instanceElement(name, instance));
   const n = pool.instances.filter(({ state }) => state === "up").length;
   // The pool's report can be newer than the health state.
   const health = worst([HEALTH[status.health?.services[name]] ?? "unknown", n > 0 && n < pool.least ? "warning" : "ok"]);

@@ -4,6 +4,7 @@
 // number of nodes. Wires run only in the gutters beside the nodes. Every wire is also stated in its element's text.
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
+import { ConfirmCommand, instanceCommand } from "./instances.js";
 import { Maintenance } from "./maintenance.js";
 import { CommandResult } from "./overview.js";
 import { NodeLoss, Switchover } from "./plan.js";
@@ -60,6 +61,7 @@ function actionButton(model, { type, ...target }) {
     case "node-loss": return [`${t("lose", target)}…`, open(NodeLoss)];
     case "pause": return [`${t("pause")}…`, open(Pause)];
     case "drain": return [`${t("drain")}…`, open(Drain)];
+    case "stop-instance": return [`${t("stop-there", target)}…`, () => model.set({ dialog: { Box: ConfirmCommand, pool: target.pool, ...instanceCommand("stop", target.pool, target.node) } })];
     case "resume": return [t("resume"), () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(target.tag)}/resume`, { node: target.node })];
     default: return [t("end-drain"), () => model.sendCommand("/v1/pools/drain", { member: target.member, end: true })];
   }
