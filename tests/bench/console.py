@@ -15,7 +15,7 @@ from agent.api.transport import tokens
 from agent.console import ports
 from tests.bench.figures import Figure
 from tests.bench.stress import INTERVAL_MS, capturing_heartbeats, read_capture, wait_connected
-from tests.demo.consoles import Consoles
+from tests.machines.consoles import Consoles
 from tests.machines.lab import ClusterLab
 
 DELAY_BUDGET_MS = 5.0

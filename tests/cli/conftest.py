@@ -22,7 +22,15 @@ NOBODY = 65_534
 
 @pytest.fixture(autouse=True)
 def _utc_and_nothing_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    for name in ("KAGE_SOCKET", "KAGE_CONFIG", "KAGE_LANG", "NO_COLOR", "COLUMNS", "COLORTERM"):
+    for name in (
+        "KAGE_SOCKET",
+        "KAGE_CONFIG",
+        "KAGE_STATE_DIR",
+        "KAGE_LANG",
+        "NO_COLOR",
+        "COLUMNS",
+        "COLORTERM",
+    ):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("TZ", "UTC")
     monkeypatch.setenv("TERM", "xterm")

@@ -1,55 +1,71 @@
-"""Web consoles for the nodes of a lab. They run on the host, outside the lab's network, so a browser can
-connect.
+"""The web consoles of a demo.
+
+As in a real cluster, each console runs on its node, where `kage console` looks for it, and the browser
+reaches it through a tunnel from the same port of the host.
 """
 
 from __future__ import annotations
 
-import signal
-import subprocess
+import json
+import socket
+import sys
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from tests.machines.lab import RUNTIME, ClusterLab
+from agent.console.ports import HOST, PORT_VARIABLE, console_port
+from tests.demo.helpers import DemoFailedError
+from tests.machines.lab import ClusterLab
+from tests.machines.machine import OPERATION_TIMEOUT_S, Machine
 from tests.machines.reference import KAGE
 
-SOCKET_TIMEOUT_S = 30.0
+TUNNEL = str(Path(__file__).with_name("tunnel.py"))
 
 
-class Consoles:
-    """A context manager that starts one web console per node on entry, and kills all of them on exit."""
+def start_console(lab: ClusterLab, node: str) -> None:
+    """Start the node's web console and its tunnel, and wait until it responds. Both run until a power cut."""
+    machine, port = lab.machines[node], console_port(lab.nodes, node)
+    open_tunnel(machine, port)
+    # The same priority as in the console's systemd unit.
+    machine.spawn(
+        "nice", "-n", "10", KAGE, "console", "serve", log=f"{node}.console.log", env=port_setting(lab)
+    )
+    lab.wait_until(lambda: _responds(port), OPERATION_TIMEOUT_S, f"the web console of {node} responds")
 
-    def __init__(self, lab: ClusterLab) -> None:
-        self._lab = lab
-        self._running: dict[str, subprocess.Popen[bytes]] = {}
 
-    def __enter__(self) -> Consoles:
-        for node in self._lab.nodes:
-            self.start(node)
-        return self
+def port_setting(lab: ClusterLab) -> dict[str, str]:
+    """Return the environment that makes `kage` on a node use the same console ports as this process."""
+    return {PORT_VARIABLE: str(console_port(lab.nodes, lab.nodes[0]))}
 
-    def __exit__(self, *_: object) -> None:
-        for node in tuple(self._running):
-            self.kill(node)
 
-    def start(self, node: str) -> None:
-        """Wait until the node's agent has created its console socket, then start the node's web console."""
-        path = self._lab.machines[node].path(f"{RUNTIME}-console/agent.sock")
-        self._lab.wait_until(path.exists, SOCKET_TIMEOUT_S, f"{node}'s agent has a socket for the console")
-        # The same priority as in the console's systemd unit.
-        argv = ("nice", "-n", "10", KAGE, "console", "serve", "--agent", path)
-        with Path(self._lab.logs / f"{node}.console.log").open("ab") as log:
-            self._running[node] = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+def sign_in_link(lab: ClusterLab, node: str) -> str:
+    """Return a single-use sign-in link for the node's web console."""
+    link: str = json.loads(lab.machines[node].run(KAGE, "console", "--json", env=port_setting(lab)))[
+        "address"
+    ]
+    return link
 
-    def kill(self, node: str) -> None:
-        """Kill the node's web console, as a power cut of the node would."""
-        process = self._running.pop(node)
-        process.kill()
-        process.wait(5)
 
-    def signal(self, node: str, number: signal.Signals) -> None:
-        """Send a signal to the node's web console. SIGSTOP simulates a hang."""
-        self._running[node].send_signal(number)
+def open_tunnel(machine: Machine, port: int) -> None:
+    """Forward a loopback port of the host to the same port of `machine`, until the machine powers off."""
+    try:
+        listener = socket.create_server((HOST, port))
+    except OSError as error:
+        raise DemoFailedError(
+            f"cannot use port {port} for the web console of {machine.name}: {error.strerror}. "
+            f"End the program that uses the port, or set {PORT_VARIABLE} to a free port."
+        ) from error
+    with listener:
+        fd = listener.fileno()
+        machine.spawn(
+            sys.executable, "-I", "-S", TUNNEL, str(fd), log=f"{machine.name}.tunnel.log", pass_fds=(fd,)
+        )
 
-    def address(self, node: str) -> str:
-        """Return a single-use login URL for the node's web console."""
-        address: str = self._lab.kage(node, "console")["address"]
-        return address
+
+def _responds(port: int) -> bool:
+    with closing(HTTPConnection(HOST, port, timeout=OPERATION_TIMEOUT_S)) as connection:
+        try:
+            connection.request("GET", "/")
+            return connection.getresponse().status == 200
+        except (OSError, HTTPException):
+            return False

@@ -12,11 +12,11 @@ from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
-from tests.demo.consoles import Consoles
+from tests.demo.consoles import port_setting, sign_in_link, start_console
 from tests.demo.helpers import DemoMetrics, print_line, step, wait_fully_up
 from tests.machines.lab import CONFIG, ClusterLab
 from tests.machines.machine import PATH, Machine
-from tests.machines.reference import KAGE, environment
+from tests.machines.reference import KAGE, STATE, environment
 
 POLL_INTERVAL_S = 1.0
 PowerSwitch = Callable[[bool], None]  # Powers a host on (True) or off (False).
@@ -47,21 +47,21 @@ def run_with_consoles(lab: ClusterLab, _metrics: DemoMetrics) -> None:
     lab.start()
     lab.begin_on("db-01")
     wait_fully_up(lab, "db-01")
-    with Consoles(lab) as consoles:
-        print_access_instructions(lab, consoles)
-        print_line("Type db-01 or db-02 to power that node off or on. Press Ctrl-C to end the demo.")
-        run_input_loop(lab, consoles)
+    start_consoles(lab)
+    print_line("Type db-01 or db-02 to power that node off or on. Press Ctrl-C to end the demo.")
+    run_input_loop(lab)
 
 
-def print_access_instructions(lab: ClusterLab, consoles: Consoles) -> None:
-    """Print the login URL of the web console and the commands that open a shell on each node."""
-    print_line(f"Web console (single-use login link): {consoles.address('db-01')}")
+def start_consoles(lab: ClusterLab) -> None:
+    """Start the web consoles, and print a login URL and the commands that open a shell on each node."""
+    for node in lab.nodes:
+        start_console(lab, node)
+    print_line(f"Web console (single-use login link): {sign_in_link(lab, 'db-01')}")
     _print_shell_commands(lab)
 
 
 def run_input_loop(
     lab: ClusterLab,
-    consoles: Consoles,
     others: Mapping[str, PowerSwitch] = MappingProxyType({}),
     on_poll: Callable[[], None] = lambda: None,
 ) -> None:
@@ -70,7 +70,7 @@ def run_input_loop(
     Also reboot nodes that reset themselves, and call `on_poll` about once per second. `others` holds the
     power switches of hosts that are not cluster nodes.
     """
-    nodes = {node: partial(_set_power, lab, consoles, node) for node in lab.nodes}
+    nodes = {node: partial(_set_power, lab, node) for node in lab.nodes}
     switches: Mapping[str, PowerSwitch] = {**nodes, **others}
     powered_off = set[str]()
     while True:
@@ -95,18 +95,17 @@ def _read_input() -> list[str]:
     return words
 
 
-def _set_power(lab: ClusterLab, consoles: Consoles, node: str, on: bool) -> None:
+def _set_power(lab: ClusterLab, node: str, on: bool) -> None:
     if on:
         lab.network.heal(node)
         lab.start(node)
-        consoles.start(node)
+        start_console(lab, node)
         _write_node_script(lab, node)
         print_line(f"{node} is powered on.")
     else:
         # Otherwise the node's network stack would briefly refuse connections instead of staying silent.
         lab.network.cut(node)
         lab.power_off(node)
-        consoles.kill(node)
         _node_script_path(lab, node).write_text(f"#!/bin/sh\necho '{node} is powered off.' >&2\nexit 1\n")
         print_line(f"{node} is powered off.")
 
@@ -124,8 +123,10 @@ def _write_node_script(lab: ClusterLab, node: str) -> Path:
     """Write a script that runs its arguments, or a shell, on the node. Return the script's path."""
     env = {
         **environment(node),
+        **port_setting(lab),
         "PATH": f"{Path(KAGE).parent}:{PATH}",
         "KAGE_CONFIG": CONFIG,
+        "KAGE_STATE_DIR": STATE,
         "PS1": f"{node}# ",
     }
     return write_shell_script(_node_script_path(lab, node), lab.machines[node], env)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import time
 from functools import partial
 
-from tests.demo.consoles import Consoles
 from tests.demo.helpers import WAIT_TIMEOUT_S, DemoMetrics, print_line, step, wait_fully_up
-from tests.demo.interactive import print_access_instructions, run_input_loop, write_shell_script
+from tests.demo.interactive import run_input_loop, start_consoles, write_shell_script
 from tests.machines.client import now_s
 from tests.machines.lab import CLIENTS, VIRTUAL_ADDRESS, ClusterLab
 from tests.machines.load_balancers import BACKENDS, BALANCER_SETTINGS, WEB_PORT, Backends
@@ -35,18 +34,17 @@ def run(lab: ClusterLab, _metrics: DemoMetrics) -> None:
     generator = LoadGenerator(lab.vpc, (VIRTUAL_ADDRESS, WEB_PORT), CLIENTS[0], RATE)
     lab.wait_until(generator.results, WAIT_TIMEOUT_S, "the first request has completed")
     print(lab.kage_text("db-01", "pools"))
-    with Consoles(lab) as consoles:
-        print_access_instructions(lab, consoles)
-        client = write_shell_script(lab.directory / "as-client", lab.vpc, {"PATH": PATH})
-        print_line(
-            f"Send a request as a client: {client} curl --interface {CLIENTS[0]} http://{VIRTUAL_ADDRESS}/"
-        )
-        print_line(f"Type a name ({', '.join([*lab.nodes, *BACKENDS])}) to power that host off or on.")
-        print_line(
-            f"A client sends {RATE:.0f} requests per second; results follow. Press Ctrl-C to end the demo."
-        )
-        servers = {name: partial(_set_power, backends, name) for name in BACKENDS}
-        run_input_loop(lab, consoles, servers, _LoadReporter(generator).report_if_due)
+    start_consoles(lab)
+    client = write_shell_script(lab.directory / "as-client", lab.vpc, {"PATH": PATH})
+    print_line(
+        f"Send a request as a client: {client} curl --interface {CLIENTS[0]} http://{VIRTUAL_ADDRESS}/"
+    )
+    print_line(f"Type a name ({', '.join([*lab.nodes, *BACKENDS])}) to power that host off or on.")
+    print_line(
+        f"A client sends {RATE:.0f} requests per second; results follow. Press Ctrl-C to end the demo."
+    )
+    servers = {name: partial(_set_power, backends, name) for name in BACKENDS}
+    run_input_loop(lab, servers, _LoadReporter(generator).report_if_due)
 
 
 def _set_power(backends: Backends, name: str, on: bool) -> None:

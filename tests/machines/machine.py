@@ -237,7 +237,9 @@ class Machine:
             raise CommandFailedError(self.name, argv, done.returncode, done.stdout + done.stderr)
         return done.stdout
 
-    def spawn(self, *argv: str, log: str, env: Mapping[str, str] | None = None) -> Process:
+    def spawn(
+        self, *argv: str, log: str, env: Mapping[str, str] | None = None, pass_fds: Sequence[int] = ()
+    ) -> Process:
         """Start a background command that writes its output to the file `log` in the log directory.
 
         The command is killed when the machine powers off.
@@ -250,6 +252,7 @@ class Machine:
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=subprocess.STDOUT,
+                pass_fds=pass_fds,
             )
         return self._track(Process(entered, path))
 

@@ -41,6 +41,7 @@ VIRTUAL_ADDRESS, PORT = "10.1.0.10", 3770
 CLIENTS = ("10.0.1.10", "10.0.4.10")  # One in each application subnet.
 KAGE = str(Path(sys.executable).with_name("kage"))
 CONFIG = "/mnt/disk/etc/cluster.toml"  # Everything under /mnt/disk is on the node's persistent disk.
+STATE = "/mnt/disk/state"
 RUNTIME = "/run/kagemusha"
 
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
@@ -351,7 +352,7 @@ def false_on_api_error(condition: Callable[[], object]) -> Callable[[], object]:
 
 def agent_argv(node: str) -> tuple[str, ...]:
     """Return the command line that starts the node's agent."""
-    directories = ("--state-dir", "/mnt/disk/state", "--runtime-dir", RUNTIME)
+    directories = ("--state-dir", STATE, "--runtime-dir", RUNTIME)
     return (KAGE, "agent", "--config", CONFIG, "--node", node, *directories)
 
 

@@ -51,7 +51,7 @@ def without_wording(value: Any) -> Any:
 def test_external_interface_of_release_has_no_breaking_changes(
     commit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("KAGE_CONFIG", "KAGE_SOCKET"):
+    for name in ("KAGE_CONFIG", "KAGE_SOCKET", "KAGE_STATE_DIR"):
         monkeypatch.delenv(name, raising=False)
     assert set(breaking_changes(offered(ROOT), recorded(commit, "offered.json"))) <= CORRECTED
 

@@ -60,8 +60,13 @@ class Cluster:
     def variables(self, node: str) -> dict[str, str]:
         """Return the environment variables that direct `kage` to a node."""
         console = {PORT_VARIABLE: str(self.console_port)} if self.console_port else {}
-        config = self.directory / node / "cluster.toml"
-        return {"KAGE_SOCKET": str(self._socket(node)), "KAGE_CONFIG": str(config), **console}
+        home = self.directory / node
+        return {
+            "KAGE_SOCKET": str(self._socket(node)),
+            "KAGE_CONFIG": str(home / "cluster.toml"),
+            "KAGE_STATE_DIR": str(home / "state"),
+            **console,
+        }
 
     def environment(self, node: str) -> dict[str, str]:
         """Return the complete environment of a node's processes."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from argparse import ArgumentParser
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -159,7 +160,8 @@ def add_state_dir(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--state-dir",
         type=Path,
-        default=Path(STATE_DIR),
+        default=Path(os.environ.get("KAGE_STATE_DIR") or STATE_DIR),
         metavar="DIR",
-        help=f"the directory of the agent's persistent state (default: {STATE_DIR})",
+        help="the directory of the agent's persistent state (default: the environment variable "
+        f"KAGE_STATE_DIR, or {STATE_DIR})",
     )

@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from agent.cli.main import main
+from agent.cli.parser import build_parser
 from agent.cli.show import support
 from agent.comm import keys
 from agent.reconfig.history import HISTORY_FILE, Version
@@ -172,3 +173,13 @@ def test_support_does_not_overwrite_existing_file(
     assert kage("support", str(node / "taken"), "--config", str(node / "none"), "--state-dir", str(node)) == 1
     assert (node / "taken").read_text() == "mine"
     assert "taken: it already exists" in capsys.readouterr().err
+
+
+def test_state_directory_follows_option_then_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    def state_dir(*options: str) -> str:
+        return str(build_parser("support").parse_args(["support", *options]).state_dir)
+
+    monkeypatch.setenv("KAGE_STATE_DIR", "")
+    assert state_dir() == "/var/lib/kagemusha"
+    monkeypatch.setenv("KAGE_STATE_DIR", "/srv/a")
+    assert (state_dir(), state_dir("--state-dir", "/srv/b")) == ("/srv/a", "/srv/b")
