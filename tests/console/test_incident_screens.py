@@ -76,6 +76,32 @@ def test_stalled_replica_is_not_shown_as_healthy(node: Node, browser: Any) -> No
     assert window.errors == []
 
 
+def test_replica_on_silent_node_is_not_shown_as_healthy(node: Node, browser: Any) -> None:
+    show(node, scenes.build_scene(2))
+    node.agent.details["db-02"] = None
+    window = ConsolePage(browser, node, locale="en-GB")
+    page, text = window.page, english("page.leg-no-response")
+    page.locator(".verdict").get_by_text(f"data on db-02: {text}").wait_for()
+    window.go_to("data")
+    page.get_by_text("no response within 1.5 s").wait_for()
+    assert page.locator(".leg .link.sync").count() == 0
+    assert list(page_problems(window, "silent replica", check_accessibility=False)) == []
+    page.close()
+    assert window.errors == []
+
+
+def test_mirror_report_expires_when_it_cannot_be_reloaded(node: Node, browser: Any) -> None:
+    show(node, scenes.build_scene(2))
+    window = ConsolePage(browser, node, locale="en-GB")
+    page = window.page
+    window.go_to("data")
+    page.wait_for_selector(".leg .link.sync")
+    page.route("**/v1/mirrors*", lambda route: route.abort())
+    page.locator(".leg .link.unknown").get_by_text("last known: ").wait_for()
+    page.close()
+    assert window.errors == []
+
+
 def test_lost_worker_has_no_cpu_or_memory_figures(node: Node, browser: Any) -> None:
     lost = InstanceView(node="app-01", belongs=False, state="lost", cpu=0.47, memory_free_mib=2210)
     node.agent.statuses = [with_balancer(status())]

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from agent.api.reports import EventView, ResourceOnNode
+from agent.api.reports import EventView, ResourceOnNode, StatusReport
 from tests.api.example_reports import event, hierarchy, resources, status
+from tests.api.verdict_cases import with_batch_resource
 from tests.console.browser_pages import ConsolePage, page_problems
 from tests.console.conftest import Node
 from tests.support.messages import english
@@ -69,6 +71,56 @@ def test_strip_claims_no_uptime_without_events(node: Node, browser: Any) -> None
     window = ConsolePage(browser, node, locale="en-GB")
     assert english("page.unbroken") not in window.page.inner_text(".ran")
     assert window.page.locator(".ran .on").count() == 0
+    window.page.close()
+
+
+def recovering(*, failover: bool) -> StatusReport:
+    """Return a status in which the resource `batch` has failed its check and is being recovered."""
+    batch, *others = with_batch_resource("OSF", "recover", "batch is not running")
+    return status(hierarchy(tree=[replace(batch, failover=failover), *others]))
+
+
+def test_local_recovery_is_shown_as_outage(node: Node, browser: Any) -> None:
+    node.agent.statuses = [recovering(failover=True)]
+    node.agent.stored_events = history(
+        (7_200, "db-01", "in-service", {}), (4_000, "db-01", "resource-failed", {"tag": "batch"})
+    )
+    window = ConsolePage(browser, node, locale="en-GB")
+    page = window.page
+    page.locator(".ran").get_by_text(re.compile(r"^1 h \d+ min of downtime")).wait_for()
+    page.locator("#headline").get_by_text("groupware is being recovered on db-01: batch failed").wait_for()
+    page.locator(".verdict dl").get_by_text(english("page.fact-down")).wait_for()
+    page.locator(".verdict dl").get_by_text("batch on db-01: batch is not running").wait_for()
+    page.close()
+    assert window.errors == []
+
+
+def test_recovery_of_optional_resource_is_no_outage(node: Node, browser: Any) -> None:
+    node.agent.statuses = [recovering(failover=False)]
+    node.agent.stored_events = history(
+        (7_200, "db-01", "in-service", {}), (4_000, "db-01", "resource-failed", {"tag": "batch"})
+    )
+    window = ConsolePage(browser, node, locale="en-GB")
+    window.wait_for(english("page.unbroken"))
+    window.page.locator("#headline").get_by_text("but degraded: batch failed").wait_for()
+    window.page.close()
+
+
+@pytest.mark.parametrize(("is_closed", "summary"), [(True, "30 s of downtime"), (False, "")])
+def test_strip_counts_overlapping_failures_once_and_claims_nothing_without_their_end(
+    node: Node, browser: Any, is_closed: bool, summary: str
+) -> None:
+    events = history(
+        (7_200, "db-01", "in-service", {}),
+        (600, "db-01", "resource-failed", {"tag": "cyde_5_0"}),
+        (595, "db-01", "resource-failed", {"tag": "cyss_cbgrn"}),
+        (590, "db-01", "resource-recovered", {"tag": "cyde_5_0"}),
+        (570, "db-01", "resource-recovered", {"tag": "cyss_cbgrn"}),
+    )
+    node.agent.stored_events = events if is_closed else events[:-1]
+    window = ConsolePage(browser, node, locale="en-GB")
+    window.page.wait_for_selector(".ran .on", state="attached")
+    assert window.page.locator(".ran .head p").text_content() == summary
     window.page.close()
 
 

@@ -27,6 +27,7 @@ from tests.support.messages import english
 pytestmark = [pytest.mark.exhaustive, pytest.mark.slow]
 
 Model = Callable[[Scene], dict[str, Any]]
+MIRROR = "mirror:data:db-02"
 BUILD = (
     "async (json) => JSON.stringify((await import('./topology-model.js')).buildTopology(JSON.parse(json)))"
 )
@@ -41,7 +42,7 @@ FAULTS = [  # Each fault, the size of its cluster, and the element that must be 
     (scenes.last_backend_down, 2, "backend:lb:10.0.3.23:8080", "down"),
     (scenes.resyncing, 2, "mirror:data:db-02", "43 % resynced, 8 min 38 s remaining"),
     (scenes.writes_stalled, 2, "mirror:data:db-02", "writes stalled for 4.2 s"),
-    (scenes.route_astray, 2, f"route:route-vip:{TABLES[1]}", "points at db-02, not at db-01"),
+    (scenes.route_astray, 2, "node:db-01", "route-vip failed"),
 ]
 
 
@@ -100,9 +101,76 @@ def test_model_shows_unknown_without_evidence(model: Model) -> None:
 def test_model_reports_no_fault_from_reports_that_predate_status(model: Model) -> None:
     returned = build_scene(5) | {"topology": build_scene(5, scenes.node_lost)["topology"]}
     assert model(returned)["faults"] == []
-    moved = build_scene(2, scenes.route_astray)
+    moved = build_scene(2, scenes.route_read_before_update)
     moved["topology"]["addresses"][1]["read_by"] = "db-02"
     assert states(model(moved))[f"route:route-vip:{TABLES[1]}"] == "unknown"
+
+
+def describe(model: Model, scene: Scene, element_id: str) -> tuple[str, str]:
+    (element,) = (element for element in model(scene)["elements"] if element["id"] == element_id)
+    return element["state"], element["text"]
+
+
+def with_leg(*changes: Callable[[Scene], None], **leg: Any) -> Scene:
+    """Return a scene of two nodes in which the source reports `leg` for db-02."""
+    scene = build_scene(2, *changes)
+    scene["mirrors"][0]["nodes"]["db-01"]["details"]["legs"][0] |= leg
+    return scene
+
+
+def starting(scene: Scene) -> None:
+    hierarchy = scene["status"]["hierarchies"][0]
+    hierarchy["nodes"]["db-01"]["phase"] = "starting"
+    for resource in hierarchy["resources"][:3]:
+        resource["nodes"]["db-01"]["state"] = "OSU"
+
+
+def start_failed(scene: Scene) -> None:
+    starting(scene)
+    scene["status"]["hierarchies"][0]["resources"][3]["nodes"]["db-01"]["state"] = "OSF"
+
+
+def test_model_shows_replica_as_healthy_only_with_recent_evidence_from_both_ends(model: Model) -> None:
+    scene = build_scene(2)
+    assert describe(model, scene, MIRROR) == ("ok", "in sync")
+    assert describe(model, scene | {"mirrorsOutdated": True}, MIRROR) == ("unknown", "last known: in sync")
+    scene["mirrors"][0]["nodes"]["db-02"] = {"trouble": "no response within 1.5 s"}
+    for state in ("in-sync", "copying"):
+        scene["mirrors"][0]["nodes"]["db-01"]["details"]["legs"][0]["state"] = state
+        assert describe(model, scene, MIRROR) == ("unknown", english("page.leg-no-response"))
+
+
+def test_model_does_not_call_asynchronous_replica_in_sync(model: Model) -> None:
+    scene = with_leg(lag_s=1.2)
+    scene["mirrors"][0]["nodes"]["db-01"]["details"]["mode"] = "async"
+    assert describe(model, scene, MIRROR) == ("ok", f"{english('page.leg-async')}, lag 1.2 s")
+
+
+def test_model_tells_first_connection_of_new_source_from_detached_replica(model: Model) -> None:
+    for expected, scene in (
+        ("busy", build_scene(2, starting) | {"mirrors": []}),
+        ("busy", with_leg(starting, state="dropped", lag_s=None)),
+        ("busy", with_leg(starting, state="unreachable", lag_s=1.5)),
+        ("busy", with_leg(state="dropped", lag_s=2.3)),
+        ("failed", with_leg(state="unreachable", lag_s=2.3)),
+        ("failed", with_leg(starting, state="dropped", lag_s=20.0)),
+        ("failed", with_leg(starting, state="refused", lag_s=1.5)),
+        ("failed", with_leg(starting, scenes.node_lost, state="dropped", lag_s=1.5)),
+        ("failed", with_leg(state="dropped", lag_s=0.5, last_resync={"kind": "union"})),
+        ("unknown", build_scene(2, start_failed) | {"mirrors": []}),
+    ):
+        assert describe(model, scene, MIRROR)[0] == expected, scene["mirrors"]
+
+
+def test_model_tells_route_that_is_being_switched_from_wrong_route(model: Model) -> None:
+    route, earlier = f"route:route-vip:{TABLES[1]}", scenes.route_read_before_update
+    switching = ("busy", english("page.topo-route-moving", owner="db-01"))
+    astray = ("failed", "points at db-02, not at db-01")
+    assert describe(model, build_scene(2, earlier, starting), route) == switching
+    assert describe(model, build_scene(2, earlier), route) == switching
+    assert describe(model, build_scene(2, scenes.route_astray), route) == astray
+    assert describe(model, build_scene(2, starting, scenes.route_astray), route) == astray
+    assert describe(model, build_scene(2, earlier, start_failed), route)[0] == "unknown"
 
 
 def test_model_calls_no_node_standby_while_service_has_no_owner(model: Model) -> None:

@@ -138,8 +138,13 @@ def writes_stalled(scene: Scene) -> None:
     _leg(scene).update(state="waiting", stalled_ms=4_200)
 
 
-def route_astray(scene: Scene) -> None:
+def route_read_before_update(scene: Scene) -> None:
     scene["topology"]["addresses"][1]["routes"][1] |= {"target": "eni-2", "node": "db-02"}
+
+
+def route_astray(scene: Scene) -> None:
+    route_read_before_update(scene)
+    scene["status"]["hierarchies"][0]["resources"][1]["nodes"]["db-01"]["state"] = "OSF"
 
 
 def build_scene(count: int, *faults: Callable[[Scene], None]) -> Scene:

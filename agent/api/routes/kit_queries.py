@@ -1,7 +1,7 @@
 """Fetches the details that a recovery kit reports about its resource (`Kit.details`) from any node.
 
 Invariants:
-- Every query ends within `QUERY_TIMEOUT_S`, with either the kit's response or the reason why there is none.
+- Every query ends within its timeout, with either the kit's response or the reason why there is none.
 - Nodes are queried concurrently. A node that does not respond is reported, and does not hide the other
   responses.
 """
@@ -38,22 +38,31 @@ class KitQueries:
             lambda: asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
         )
 
-    async def details(self, hierarchy: str, tag: str, node: str) -> AnswerReport:
+    async def details(
+        self, hierarchy: str, tag: str, node: str, timeout_s: float | None = None
+    ) -> AnswerReport:
         """Query the kit of the resource `tag` on `node` for its details.
 
-        If the result is accepted, its text is the kit's JSON. Otherwise the text is the error.
+        If the result is accepted, its text is the kit's JSON. Otherwise the text is the error. The timeout
+        defaults to `QUERY_TIMEOUT_S`.
         """
+        timeout_s = timeout_s or QUERY_TIMEOUT_S
         command = AskKit(hierarchy=HierarchyId(hierarchy), tag=Tag(tag), node=NodeId(node), verb=DETAILS)
         try:
-            async with asyncio.timeout(QUERY_TIMEOUT_S), self._semaphores[node]:
+            async with asyncio.timeout(timeout_s), self._semaphores[node]:
                 return await self._core.command(command)
         except TimeoutError:
-            return AnswerReport(accepted=False, text=f"no response within {QUERY_TIMEOUT_S:g} s")
+            return AnswerReport(accepted=False, text=f"no response within {timeout_s:g} s")
 
 
-async def all_mirrors(reports: Facade, core: CoreCommands, tag: str | None = None) -> list[MirrorReport]:
-    """Return a report for every mirror, or only for the mirror `tag`, with the kit details from all nodes."""
-    return await _query_mirrors(reports, core, reports.status(), tag, only_node=None)
+async def all_mirrors(
+    reports: Facade, core: CoreCommands, tag: str | None = None, *, peer_timeout_s: float | None = None
+) -> list[MirrorReport]:
+    """Return a report for every mirror, or only for the mirror `tag`, with the kit details from all nodes.
+
+    `peer_timeout_s` replaces the default timeout for the other nodes.
+    """
+    return await _query_mirrors(reports, core, reports.status(), tag, peer_timeout_s=peer_timeout_s)
 
 
 async def local_mirrors(reports: Facade, core: CoreCommands, status: StatusReport) -> list[MirrorReport]:
@@ -62,14 +71,21 @@ async def local_mirrors(reports: Facade, core: CoreCommands, status: StatusRepor
 
 
 async def _query_mirrors(
-    reports: Facade, core: CoreCommands, status: StatusReport, tag: str | None, *, only_node: str | None
+    reports: Facade,
+    core: CoreCommands,
+    status: StatusReport,
+    tag: str | None,
+    *,
+    only_node: str | None = None,
+    peer_timeout_s: float | None = None,
 ) -> list[MirrorReport]:
     queries = KitQueries(core)
 
     async def fetch_details(mirror: MirrorReport, node: str) -> MirrorDetails | str:
         if only_node not in {None, node}:
             return "not queried"
-        return _parse_details(await queries.details(mirror.hierarchy, mirror.tag, node))
+        timeout_s = None if node == status.node else peer_timeout_s
+        return _parse_details(await queries.details(mirror.hierarchy, mirror.tag, node, timeout_s))
 
     async with asyncio.TaskGroup() as group:
         tasks = {

@@ -24,11 +24,13 @@ from agent.api.reports.mirrors import MirrorReport
 from agent.api.routes.core_commands import CoreCommands
 from agent.api.routes.kit_queries import all_mirrors
 from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post
-from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
+from agent.api.transport.responses import HttpError, command_response, decode, read_body, read_number, to_json
 from agent.api.views.facade import Facade
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, Command, TrustReplica
 from agent.core.policy.replica_rules import ReplicaSet
+
+MAX_PEER_TIMEOUT_MS = 6_000
 
 
 class _Nothing(msgspec.Struct, forbid_unknown_fields=True):
@@ -126,7 +128,11 @@ class MirrorEndpoints:
         """Return the API operations for mirrors."""
         return (
             console_get(
-                "/v1/mirrors", with_timeout(self.list_mirrors), "List all mirrors", list[MirrorReport]
+                "/v1/mirrors",
+                with_timeout(self.list_mirrors),
+                "List all mirrors",
+                list[MirrorReport],
+                query=("peer_timeout_ms",),
             ),
             console_get(
                 "/v1/mirrors/{tag}",
@@ -142,9 +148,14 @@ class MirrorEndpoints:
             ),
         )
 
-    async def list_mirrors(self, _request: Request) -> Response:
-        """Respond with the status of every mirror."""
-        return to_json(await all_mirrors(self._reports, self._core))
+    async def list_mirrors(self, request: Request) -> Response:
+        """Respond with the status of every mirror. `peer_timeout_ms` limits the wait for a dead node."""
+        timeout_ms = read_number(
+            request, "peer_timeout_ms", default=0, minimum=0, maximum=MAX_PEER_TIMEOUT_MS
+        )
+        return to_json(
+            await all_mirrors(self._reports, self._core, peer_timeout_s=timeout_ms / 1_000 or None)
+        )
 
     async def get_mirror(self, request: Request) -> Response:
         """Respond with the status of the mirror whose tag is in the request path."""

@@ -13,18 +13,23 @@ import { LANGUAGES, initialLanguage, duration, loadLanguage, t, catalogue } from
 
 const SCREENS = { overview: Overview, topology: Topology, history: History, data: Data, pools: Pools, nodes: Nodes };
 // The reports that each screen polls in addition to the streamed status.
-const SCREEN_REPORTS = { overview: ["instances", "tasks", "mirrors"], data: ["mirrors"], pools: ["instances", "pools"], nodes: ["instances"] };
+const SCREEN_REPORTS = { overview: ["instances", "tasks"], pools: ["instances", "pools"], nodes: ["instances"] };
 const DEBOUNCE_MS = 300; // Events arrive in bursts.
 const POLL_INTERVAL_MS = 5000;
 const MAX_EVENTS = 1000;
+const MIRROR_SCREENS = new Set(["overview", "topology", "data"]);
+const MIRROR_POLL_INTERVAL_MS = 2000;
+const MIRROR_PEER_TIMEOUT_MS = 1500; // A dead node must not delay the reports of the others.
+const MAX_MIRROR_AGE_MS = 5000;
 
 let clearResultTimer;
 const model = {
-  live: null, screen: "overview", service: null, events: [], timelines: [], drills: [], mirrors: null, pools: null, instances: null, tasks: [],
+  live: null, screen: "overview", service: null, events: [], timelines: [], drills: [], mirrors: null, mirrorsAt: 0, pools: null, instances: null, tasks: [],
   onlyProblems: false, zoom: null, dialog: null, result: "", done: null,
   get status() { return this.live?.status; },
   get signedOut() { return this.live?.signedOut ?? false; },
   get stale() { return this.live?.stale ?? false; },
+  get mirrorsOutdated() { return performance.now() - this.mirrorsAt > MAX_MIRROR_AGE_MS; },
   get canOperate() { return this.live.session.role !== "guest"; },
   get isAdmin() { return this.live.session.role === "administrator"; },
   set(changes) { Object.assign(this, changes); draw(); },
@@ -102,7 +107,18 @@ function refreshHistory() {
     } catch { /* The next event, or a switch to another node, triggers a retry. */ }
   }, DEBOUNCE_MS);
 }
+let isFetchingMirrors = false;
+/** Reload the mirror reports. Only one request runs at a time, so an older report never replaces a newer one. */
+async function refreshMirrors() {
+  if (!model.status || model.stale || model.signedOut || document.hidden || isFetchingMirrors || !MIRROR_SCREENS.has(model.screen)) return;
+  isFetchingMirrors = true;
+  const hasMirrors = model.status.hierarchies.some(({ resources }) => resources.some(({ replicated }) => replicated));
+  const mirrors = hasMirrors ? await fetchReport(`/v1/mirrors?peer_timeout_ms=${MIRROR_PEER_TIMEOUT_MS}`).catch(() => null) : [];
+  isFetchingMirrors = false;
+  if (mirrors) model.set({ mirrors, mirrorsAt: performance.now() });
+}
 function refreshReports() {
+  refreshMirrors();
   if (!model.status || model.stale || model.signedOut) return;
   for (const name of SCREEN_REPORTS[model.screen] ?? []) {
     fetchReport(`/v1/${name}`).then((report) => model.set({ [name]: report.tasks ?? report }), () => { /* The next poll retries. */ });
@@ -125,6 +141,7 @@ function connect(session) {
   model.live.run();
   setInterval(() => { if (model.stale) draw(); }, 1000); // While connected, the stream's keepalives trigger these redraws.
   setInterval(refreshReports, POLL_INTERVAL_MS);
+  setInterval(refreshMirrors, MIRROR_POLL_INTERVAL_MS);
 }
 
 function route() {

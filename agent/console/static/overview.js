@@ -4,12 +4,13 @@ import { Advice } from "./advice.js";
 import { Timeline } from "./bars.js";
 import { noBreak } from "./dialog.js";
 import { Events } from "./events.js";
-import { outageProblem, pathState, poolTone, summary } from "./health.js";
+import { outageProblem, pathState, poolTone, recoveringTags, summary } from "./health.js";
+import { legViews } from "./mirror-model.js";
 import { Switchover, Stop } from "./plan.js";
 import { ResourceButton } from "./resource.js";
 import { PATH_SHAPES, STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
 import { Strip, recentHistory } from "./strip.js";
-import { clock, duration, isStalled, legText, moment, t, verdictText } from "./words.js";
+import { clock, duration, isStalled, moment, t, verdictText } from "./words.js";
 
 const MAX_ERRORS = 2; // The resource table shows all errors.
 const STARTING = new Set(["restore", "recover"]);
@@ -40,11 +41,13 @@ function quorumText({ quorum: mode, health }) {
 function serviceFacts(model, hierarchy, history) {
   const isDown = model.status.health?.services[hierarchy.name] === "down" || !["ok", "warning"].includes(hierarchy.verdict.tone);
   const since = isDown && history.downtimes.find(({ open }) => open)?.from;
-  const legs = (model.mirrors ?? []).filter((mirror) => mirror.hierarchy === hierarchy.name).flatMap(({ tag, owner, nodes }) => (nodes[owner]?.details?.legs ?? [])
-    .filter((leg) => isStalled(leg) || (leg.state !== "in-sync" && !hierarchy.in_sync.includes(leg.node))).map((leg) => `${t("on-node", { tag, node: leg.node })}${t("colon")}${legText(leg)}`));
+  // A replica in the in-sync set often waits for a moment, which needs no attention.
+  const needsAttention = ({ leg, state }) => isStalled(leg) || state === "unknown" || (state !== "ok" && !hierarchy.in_sync.includes(leg.node));
+  const legs = (model.mirrors ?? []).filter((mirror) => mirror.hierarchy === hierarchy.name)
+    .flatMap((mirror) => legViews(model, mirror).filter(needsAttention).map(({ leg, text }) => `${t("on-node", { tag: mirror.tag, node: leg.node })}${t("colon")}${text}`));
   return [
     ["fact-down", since && t("fact-down-for", { time: moment(since, history.end), length: duration((history.end - since) * 1000) })],
-    ...(isDown || hierarchy.verdict.id === "damaged" ? errors(model.status, hierarchy) : []).map((error) => ["fact-error", error]),
+    ...(isDown || hierarchy.verdict.id === "damaged" || recoveringTags(hierarchy) ? errors(model.status, hierarchy) : []).map((error) => ["fact-error", error]),
     ...legs.map((leg) => ["fact-resync", leg]),
     ["fact-address", hierarchy.addresses?.join(t("comma"))],
   ];

@@ -10,10 +10,11 @@ import { CommandResult } from "./overview.js";
 import { NodeLoss, Upgrade } from "./plan.js";
 import { Workers } from "./instances.js";
 import { NodeMaintenance } from "./maintenance.js";
+import { legViews } from "./mirror-model.js";
 import { PATH_SHAPES, shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { Scrollable } from "./table.js";
-import { bytes, clock, day, duration, isStalled, legText, t } from "./words.js";
+import { bytes, clock, day, duration, t } from "./words.js";
 
 const MAX_DRILLS = 5;
 
@@ -26,7 +27,8 @@ export const History = ({ model }) => html`<h1 class="screen">${t("history")}</h
   <div class="right"><h2>${t("moves")}</h2>${model.timelines.length ? model.timelines.map((timeline) => html`<${Timeline} key=${timeline.node + timeline.start_time} timeline=${timeline} level=${3} />`) : html`<p class="soft">${t("no-moves")}</p>`}
     <h2>${t("drills")}</h2>${model.drills.length ? model.drills.slice(0, MAX_DRILLS).map((drill) => html`<${Drill} key=${drill.node + drill.start_time} drill=${drill} />`) : html`<p class="soft">${t("no-drills")}</p>`}</div></div>`;
 
-const LEGS = { "in-sync": ["sync", "isp"], copying: ["fill", "busy"], queued: ["fill", "busy"], waiting: ["fill", "busy"] };
+// The line style and the shape of a leg in each state.
+const LEGS = { ok: ["sync", "isp"], busy: ["fill", "busy"], warning: ["down", "isu"], failed: ["down", "osf"], unknown: ["unknown", "unknown"] };
 
 export function Pause({ model, tag, node }) {
   const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(tag)}/pause`, { node });
@@ -34,12 +36,12 @@ export function Pause({ model, tag, node }) {
     <p class="lead">${t("pause-means", { node })}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage mirror pause ${tag} ${node}`} /><//>`;
 }
 
-function Leg({ model, tag, leg }) {
+function Leg({ model, tag, leg, state, text }) {
   const { node } = leg;
-  const [kind, icon] = isStalled(leg) ? ["down", "isu"] : LEGS[leg.state] ?? ["down", "osf"];
+  const [kind, icon] = LEGS[state];
   const resume = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(tag)}/resume`, { node });
   const pause = () => model.set({ dialog: { Box: Pause, tag, node } });
-  return html`<div class="leg"><span class="link ${kind}"><b>${shape(icon)} ${node}: ${legText(leg)}</b></span>
+  return html`<div class="leg"><span class="link ${kind}"><b>${shape(icon)} ${node}: ${text}</b></span>
     ${model.canOperate && html`<button type="button" class="btn" onClick=${leg.state === "paused" ? resume : pause}>${leg.state === "paused" ? t("resume") : `${t("pause")}…`}<span class="vh"> ${node}</span></button>`}</div>`;
 }
 
@@ -59,12 +61,13 @@ function Force({ model, mirror, node }) {
 }
 
 function Mirror({ model, mirror }) {
-  const source = mirror.nodes[mirror.owner]?.details;
+  const views = legViews(model, mirror);
+  const isConfirmed = (node) => !model.mirrorsOutdated && !mirror.nodes[node].trouble;
   const buttons = (node, onNode) => [["force", Force], ["wipe", Wipe]].filter(([textId]) => node !== mirror.owner && !(textId === "force" && onNode.in_sync)).map(([textId, Box]) => html`<button type="button" class="btn" key=${textId} onClick=${() => model.set({ dialog: { Box, mirror, node } })}>${t(textId)}…<span class="vh"> ${node}</span></button>`);
   return html`<section><h2>${mirror.tag}</h2><${Scrollable} label=${mirror.tag}><table class="facts"><thead><tr><th scope="col">${t("node")}</th><th scope="col">${t("copy-of")}</th><th scope="col">${t("disk")}</th></tr></thead><tbody>
-    ${Object.entries(mirror.nodes).map(([node, onNode]) => html`<tr key=${node}><th scope="row">${noBreak(node)}</th><td>${shape(onNode.in_sync ? "isp" : "isu")} ${t(onNode.in_sync ? "whole" : "lacks")}</td>
+    ${Object.entries(mirror.nodes).map(([node, onNode]) => html`<tr key=${node}><th scope="row">${noBreak(node)}</th><td>${shape(onNode.in_sync ? (isConfirmed(node) ? "isp" : "unknown") : "isu")} ${t(onNode.in_sync ? "whole" : "lacks")}</td>
       <td><div class="row"><span lang="en">${onNode.details?.disk.path || onNode.trouble}${onNode.details?.size_bytes ? `, ${bytes(onNode.details.size_bytes)}` : ""}</span>${model.isAdmin && buttons(node, onNode)}</div></td></tr>`)}</tbody></table><//>
-    ${source?.legs.map((leg) => html`<${Leg} key=${leg.node} model=${model} tag=${mirror.tag} leg=${leg} />`)}
+    ${views.map((view) => html`<${Leg} key=${view.leg.node} model=${model} tag=${mirror.tag} ...${view} />`)}
     ${mirror.remarks.map((remark) => html`<p class="remark" lang="en" key=${remark}>${remark}</p>`)}</section>`;
 }
 

@@ -63,6 +63,44 @@ export function backendOutages(events, hierarchy, spans, isOngoing) {
   });
 }
 
+/** Return the events in which a resource that clients depend on failed or recovered, or `hierarchy` started with all resources working. */
+function failureChanges(events, { name, resources }) {
+  const isOptional = (tag) => resources.some((resource) => resource.tag === tag && resource.failover === false) && !resources.some(({ depends_on }) => depends_on.includes(tag));
+  return events.filter(({ hierarchy, kind, tag }) => hierarchy === name && (START_KINDS.has(kind) || (["resource-failed", "resource-recovered"].includes(kind) && tag && !isOptional(tag))));
+}
+
+/** Return the parts of `spans` in which a resource had failed, from its failed check until its recovery or the end of the span.
+ * An outage that lasts to the end of the last span is `open`. */
+export function failureOutages(events, hierarchy, spans) {
+  const changes = failureChanges(events, hierarchy);
+  return spans.flatMap((span, index) => {
+    const { node } = span;
+    const found = [];
+    const failed = new Set();
+    let from = null;
+    for (const { kind, tag, time } of changes.filter((event) => event.node === node && span.from <= event.time && event.time <= span.to)) {
+      if (kind === "resource-failed") failed.add(tag);
+      else if (kind === "resource-recovered") failed.delete(tag);
+      else failed.clear();
+      if (failed.size) from ??= time;
+      else if (from !== null) { found.push({ node, from, to: time }); from = null; }
+    }
+    if (from !== null) found.push({ node, from, to: span.to, open: index === spans.length - 1 });
+    return found.filter((outage) => outage.to > outage.from);
+  });
+}
+
+/** Sort `downtimes`, and merge those that overlap or adjoin, so that no time is counted twice. */
+export function mergeOutages(downtimes) {
+  const merged = [];
+  for (const outage of [...downtimes].sort((a, b) => a.from - b.from)) {
+    const last = merged.at(-1);
+    if (!last || last.node !== outage.node || last.to < outage.from) merged.push({ ...outage });
+    else if (outage.to >= last.to) Object.assign(last, { to: outage.to, open: outage.open });
+  }
+  return merged;
+}
+
 /** Group `downtimes`, oldest first, into incidents: {from, to, downS}, where `downS` is the sum of their lengths. */
 export function incidents(downtimes) {
   const found = [];

@@ -1,7 +1,7 @@
 // The strip that shows where a hierarchy ran and when it was down, over the last 24 hours or around one outage.
 import { html } from "./vendor/htm-preact-3.1.1.js";
 import { outageProblem } from "./health.js";
-import { backendOutages, incidents, outages, serviceSpans } from "./story.js";
+import { backendOutages, failureOutages, incidents, mergeOutages, outages, serviceSpans } from "./story.js";
 import { clock, duration, t } from "./words.js";
 
 const DAY_S = 86400;
@@ -13,13 +13,17 @@ export function recentHistory(model, hierarchy) {
   const end = model.stale ? model.status.time : model.live.now();
   const spans = serviceSpans(model.events, hierarchy, end);
   const lacksBackends = outageProblem(model.status, hierarchy) !== undefined;
-  const downtimes = [...outages(spans, hierarchy, end), ...backendOutages(model.events, hierarchy, spans, lacksBackends)]
-    .filter(({ to }) => to > end - DAY_S).sort((a, b) => a.from - b.from);
+  const isServing = ["healthy", "degraded"].includes(model.status.health?.services[hierarchy.name] ?? (hierarchy.verdict.tone === "ok" && "healthy"));
+  const failures = failureOutages(model.events, hierarchy, spans).filter(({ to }) => to > end - DAY_S);
+  // If the service works again, the event that ended its last failure has not arrived, so that failure's length is unknown.
+  const measured = failures.filter(({ to }) => to < end || !isServing);
+  const downtimes = mergeOutages([...outages(spans, hierarchy, end), ...measured, ...backendOutages(model.events, hierarchy, spans, lacksBackends)]).filter(({ to }) => to > end - DAY_S);
+  const isUnbroken = isServing && spans.length === 1 && !failures.length;
   const found = incidents(downtimes);
   const zoomed = model.zoom?.name === hierarchy.name ? found.find(({ from, to }) => from <= model.zoom.at && model.zoom.at <= to) : undefined;
   const margin = zoomed && Math.max(MIN_MARGIN_S, (zoomed.to - zoomed.from) / 4);
   const period = zoomed && { from: zoomed.from - margin, to: Math.min(end, zoomed.to + margin) };
-  return { end, spans, downtimes, lacksBackends, incidents: found, zoomed, period };
+  return { end, spans, downtimes, lacksBackends, isUnbroken, incidents: found, zoomed, period };
 }
 
 function ZoomButtons({ history, zoomTo }) {
@@ -41,7 +45,7 @@ export function Strip({ model, hierarchy, history }) {
   const downtimeMs = downtimes.reduce((sum, outage) => sum + (outage.to - outage.from) * 1000, 0);
   const ticks = (period ? [0, 0.5, 1] : [0, 0.25, 0.5, 0.75, 1]).map((share) => html`<span key=${share} style=${{ left: `${share * 100}%` }}>${share === 1 && to === end ? t("now") : clock(from + share * (to - from), Boolean(period))}</span>`);
   return html`<section class="ran" aria-labelledby="ran-h">
-    <div class="head"><h2 id="ran-h">${period ? t("ran-between", { from: clock(from), to: clock(to) }) : t("ran")}</h2><p class="soft">${downtimeMs ? t("without", { length: duration(downtimeMs) }) : spans.length === 1 && !history.lacksBackends && t("unbroken")}</p></div>
+    <div class="head"><h2 id="ran-h">${period ? t("ran-between", { from: clock(from), to: clock(to) }) : t("ran")}</h2><p class="soft">${downtimeMs ? t("without", { length: duration(downtimeMs) }) : history.isUnbroken && t("unbroken")}</p></div>
     <p class="vh">${spans.map((span) => t("ran-on", { node: span.node, from: clock(span.from), to: clock(span.to) })).join(" ")}</p>
     ${Object.keys(hierarchy.nodes).map((node) => html`<span class="soft name" key=${`name ${node}`}>${node}</span><div class="lane" aria-hidden="true" key=${node}>
       ${spans.filter((span) => span.node === node).map((span) => html`<i class="on" style=${place(span)}></i>`)}

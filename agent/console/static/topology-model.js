@@ -3,14 +3,14 @@
 // An element is {id, kind, label, state, text, facts, actions, wires}, and may have `children` and a `load` between 0 and 1.
 // `state` is a key of SEVERITY, `facts` are [name, value] pairs, and a wire is {node, inbound}: a connection to or from a node.
 // An element without current evidence has the state "unknown".
-import { isReachable, summary } from "./health.js";
+import { headline, isReachable, outageProblem, recoveringTags, summary } from "./health.js";
+import { legViews } from "./mirror-model.js";
 import { sh } from "./shell.js";
-import { bytes, clock, day, duration, isStalled, legText, t, verdictText } from "./words.js";
+import { bytes, clock, day, duration, t, verdictText } from "./words.js";
 
 const SEVERITY = { failed: 5, warning: 4, busy: 3, unknown: 2, ok: 1, idle: 0 };
 const TONES = { ok: "ok", warning: "warning", asks: "warning", moving: "busy", down: "failed", unknown: "unknown", off: "idle" };
 const RESOURCES = { ISP: "ok", ISU: "unknown", OSU: "idle", OSF: "failed", unknown: "unknown" };
-const LEGS = { "in-sync": "ok", copying: "busy", queued: "busy", waiting: "busy", paused: "warning", slow: "warning" };
 const BACKENDS = { up: "ok", down: "failed", closing: "busy", draining: "busy", drained: "idle" };
 const INSTANCES = { up: "ok", starting: "busy", stopping: "busy", down: "idle", failed: "failed", lost: "failed" };
 const HEALTH = { healthy: "ok", degraded: "warning", down: "failed" };
@@ -24,6 +24,8 @@ const worst = (states) => states.reduce((a, b) => (SEVERITY[b] > SEVERITY[a] ? b
 const findNode = (status, name) => status.nodes.find((node) => node.name === name);
 const time = (at) => at && `${day(at)} ${clock(at)}`;
 const unique = (values) => [...new Set(values)];
+/** Return whether the owner is starting a hierarchy. The phase alone stays "starting" after a failed start. */
+const isStartingOnOwner = ({ owner, nodes, verdict }) => ["stopped", "starting"].includes(verdict.id) && nodes[owner].phase === verdict.id;
 const command = (text) => ({ type: "command", text });
 
 /** Return the votes of a voter as [hierarchy, vote] pairs. */
@@ -141,8 +143,11 @@ function routeElement({ status, topology }, hierarchy, address, route) {
   const isCorrect = route.state === "active" && (route.node || isLocated ? route.node === owner : resource?.state === "ISP");
   // A mismatch that another node has read may date from before a takeover.
   const isCurrent = isReachable(findNode(status, owner)) && ["ISP", "OSF"].includes(resource?.state) && (isCorrect || address.read_by === owner);
+  // The resource is in service only while the owner's latest reading is correct, so a mismatch then predates the update of the route.
+  const isMoving = !isCorrect && route.state !== "unknown" && (resource?.state === "ISP" ? isCurrent : resource?.state !== "OSF" && isStartingOnOwner(hierarchy));
   let [state, text] = [isCorrect ? "ok" : "failed", t(route.state === "unknown" ? "unknown" : `topo-route-${route.state}`, { target })];
-  if (!isCurrent) [state, text] = ["unknown", address.read_by ? t("topo-last-known", { text }) : text];
+  if (isMoving) [state, text] = ["busy", t("topo-route-moving", { owner })];
+  else if (!isCurrent) [state, text] = ["unknown", address.read_by ? t("topo-last-known", { text }) : text];
   else if (!isCorrect && route.state === "active") text = t("topo-route-astray", { target, owner });
   return element("route", `${address.tag}:${route.table}`, route.table, state, text, {
     wires: route.node ? [{ node: route.node }] : [],
@@ -171,9 +176,9 @@ function serviceElement(evidence, hierarchy) {
   const { tone, title } = summary(evidence.status, hierarchy);
   const views = (evidence.topology?.addresses ?? []).filter((view) => view.hierarchy === name);
   const children = unique(views.map(({ address }) => address)).map((address) => addressElement(evidence, hierarchy, views.filter((view) => view.address === address)));
-  let text = verdictText("headline", verdict);
-  if (tone === "down" && verdict.tone !== "down") text = title;
-  else if (tone === "warning") text += `${t("comma")}${t("health-degraded")}`;
+  let text = headline(evidence.status, hierarchy);
+  if (outageProblem(evidence.status, hierarchy)) text = title;
+  else if (tone === "warning" && !recoveringTags(hierarchy)) text += `${t("comma")}${t("health-degraded")}`;
   return element("service", name, name, TONES[tone], text, {
     children, wires: owner && !children.length ? [{ node: owner }] : [],
     facts: [...verdict.why.map((reason) => [t("topo-reason"), verdictText("why", reason)]), ...verdict.advice.map((advice) => [t("todo"), verdictText("advice", advice)])],
@@ -181,22 +186,30 @@ function serviceElement(evidence, hierarchy) {
   });
 }
 
-const legWithLag = (leg) => (leg.lag_s && leg.state !== "copying" ? t("topo-lag", { state: legText(leg), lag: duration(leg.lag_s * 1000) }) : legText(leg));
+/** Return the state and the text of the replica on `node` if the source has not reported on it. */
+function unreportedLeg(status, hierarchy, node) {
+  const { owner, nodes } = hierarchy;
+  if (!owner) return ["idle", t("topo-not-in-service")];
+  const change = isStartingOnOwner(hierarchy) ? "starting" : nodes[owner]?.phase === "stopping" && "stopping";
+  return change && isReachable(findNode(status, node)) ? ["busy", t(change)] : ["unknown", t("unknown")];
+}
 
-/** Return one element for each replica of a mirror other than the source. A report from a former or lost source is ignored. */
-function mirrorElements({ status, mirrors }, hierarchy, { tag, nodes }) {
+/** Return one element for each replica of a mirror other than the source. */
+function mirrorElements(evidence, hierarchy, { tag, nodes }) {
   const { owner } = hierarchy;
-  const report = mirrors?.find((mirror) => mirror.tag === tag && mirror.owner === owner && isReachable(findNode(status, owner)));
+  const report = evidence.mirrors?.find((mirror) => mirror.tag === tag && mirror.owner === owner);
   const source = report?.nodes[owner]?.details;
+  const views = report ? legViews(evidence, report) : [];
   return Object.keys(nodes).filter((node) => node !== owner).map((node) => {
     const isListed = hierarchy.in_sync.includes(node);
-    const leg = source?.legs.find((candidate) => candidate.node === node && (candidate.state !== "in-sync" || (isListed && isReachable(findNode(status, node)))));
-    const [state, text] = leg ? [isStalled(leg) ? "warning" : LEGS[leg.state] ?? "failed", legWithLag(leg)] : owner ? ["unknown", t("unknown")] : ["idle", t("topo-not-in-service")];
+    const view = views.find((candidate) => candidate.leg.node === node);
+    const leg = view?.leg;
+    const [state, text] = view ? [view.state, view.text] : unreportedLeg(evidence.status, hierarchy, node);
     const missing = leg?.lag_bytes ?? leg?.bytes_left;
     return element("mirror", `${tag}:${node}`, tag, state, text, {
       note: owner ? `${owner} → ${node}` : node, load: leg?.state === "copying" && leg.percent !== null ? leg.percent / 100 : undefined,
       wires: owner ? [{ node: owner, inbound: true }, { node }] : [],
-      facts: [[t("copy-of"), t(isListed ? "whole" : "lacks")], [t("topo-mode"), source?.mode], [t("topo-missing"), missing && bytes(missing)], [t("topo-error"), leg?.why || report?.nodes[owner]?.trouble]],
+      facts: [[t("copy-of"), t(isListed ? "whole" : "lacks")], [t("topo-mode"), source?.mode], [t("topo-missing"), missing && bytes(missing)], [t("topo-error"), leg?.why || report?.nodes[owner]?.trouble || report?.nodes[node]?.trouble]],
       actions: [...(leg ? [{ type: leg.state === "paused" ? "resume" : "pause", tag, node }] : []), command(sh`kage mirror status ${tag}`)],
     });
   });
@@ -264,7 +277,7 @@ function forget(item) {
   for (const node of Object.keys(item.taps ?? {})) item.taps[node] = "unknown";
 }
 
-/** Return the topology for `evidence`: {status, topology, mirrors, pools, instances, stale}. All but `status` may be missing.
+/** Return the topology for `evidence`: {status, topology, mirrors, mirrorsOutdated, pools, instances, stale}. All but `status` may be missing.
  * `faults` lists the elements that need attention, worst first, without the children of a failed element.
  * A service that is not known to run needs attention too. */
 export function buildTopology(evidence) {

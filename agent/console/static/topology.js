@@ -27,7 +27,7 @@ const reports = {}; // The latest response to each report, with its arrival time
 function usePolling(model) {
   const { status } = model;
   const resources = status.hierarchies.flatMap((hierarchy) => hierarchy.resources);
-  const needed = { topology: true, mirrors: resources.some(({ replicated }) => replicated), pools: resources.some(({ kit }) => kit === "haproxy"), instances: status.pools?.length };
+  const needed = { topology: true, pools: resources.some(({ kit }) => kit === "haproxy"), instances: status.pools?.length };
   const names = Object.keys(needed).filter((name) => needed[name]);
   const changes = JSON.stringify([names, status.node, status.nodes.map(({ standing, comm }) => [standing, comm]), status.hierarchies.map(({ owner, verdict }) => [owner, verdict.id])]);
   useEffect(() => {
@@ -48,9 +48,9 @@ function usePolling(model) {
 }
 
 /** Build the topology from the current reports. A report that has not been refreshed is no longer evidence. */
-function currentTopology({ status, stale }) {
+function currentTopology({ status, stale, mirrors, mirrorsOutdated }) {
   const recent = Object.entries(reports).filter(([, { at }]) => stale || performance.now() - at < MAX_REPORT_AGE_MS);
-  return buildTopology({ status, stale, ...Object.fromEntries(recent.map(([name, { report }]) => [name, report])) });
+  return buildTopology({ status, stale, mirrors, mirrorsOutdated, ...Object.fromEntries(recent.map(([name, { report }]) => [name, report])) });
 }
 
 /** Return the label of an action's button, and the function that runs the action. */

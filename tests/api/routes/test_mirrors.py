@@ -74,6 +74,15 @@ def test_hung_node_does_not_hide_details_of_other_nodes(
     )
 
 
+def test_peer_timeout_limits_wait_for_hung_peer(agent: FakeAgent, client: AgentClient) -> None:
+    agent.details["db-02"] = None
+    (mirror,) = client._get("/v1/mirrors?peer_timeout_ms=50", list[MirrorReport])
+    assert mirror.leg("db-02") is not None
+    assert mirror.nodes["db-02"].trouble == "no response within 0.05 s"
+    with pytest.raises(ApiError, match="not an integer from 0 to 6000"):
+        client._get("/v1/mirrors?peer_timeout_ms=6001", list[MirrorReport])
+
+
 @pytest.mark.parametrize(
     ("text", "trouble"),
     [
