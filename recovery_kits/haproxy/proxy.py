@@ -5,6 +5,8 @@ Invariants:
   indefinitely for the rest of an incomplete line.
 - The running configuration is identified by the fingerprint that HAProxy reports, and not by the file on
   disk, which HAProxy may not have loaded. A random token after the fingerprint identifies each load.
+- During a reload, the old and the new worker process share the admin socket, and either may receive a
+  command. A reload is therefore complete only when the old process has stopped listening.
 - If HAProxy's state cannot be determined, the kit kills HAProxy, which guarantees that it serves no clients.
 """
 
@@ -15,9 +17,10 @@ import os
 import pwd
 import re
 import secrets
+import signal
 import tempfile
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -29,7 +32,7 @@ from recovery_kits.haproxy.configuration import USER, ProxyInstance
 from recovery_kits.haproxy.setup import ProxySetup
 from recovery_kits.haproxy.updates.server_state import EMPTY_STATE, render_state_file
 from recovery_kits.linux import processes
-from recovery_kits.linux.sockets import listening
+from recovery_kits.linux.sockets import listening, listens_on_path
 
 PROGRAM = "haproxy"
 _MEMORY_DIRECTORY = "/dev/shm"  # noqa: S108 (unlike a disk, it cannot hang)
@@ -102,10 +105,8 @@ class Proxy:
         """Kill the worker processes that reloads have replaced, and with them their connections."""
         # The master's `show proc` is not used, because the master does not respond just after a reload.
         async with asyncio.timeout(_OLD_WORKERS_TIMEOUT_S):
-            match = _CURRENT_WORKER.search(await self.execute("show info"))
-        if match is None:
-            raise OSError("HAProxy did not report the PID of its worker process")
-        await asyncio.to_thread(self._kill_all_but, int(match[1]))
+            worker = await self._current_worker()
+        await asyncio.to_thread(self._kill_all_but, worker)
 
     async def check_config(self, content: bytes) -> None:
         """Validate a configuration with `haproxy -c`. Raise CommandFailed if it is invalid."""
@@ -127,10 +128,10 @@ class Proxy:
         await self._tools.start(*argv)
 
     async def reload(self, setup: ProxySetup) -> None:
-        """Reload HAProxy without dropping connections, and return once its new worker process is listening.
+        """Reload HAProxy without dropping connections, and return once only its new worker is listening.
 
         Raise CommandFailed if HAProxy rejects the configuration, or TimeoutError if the new worker process
-        does not start. In both cases, the previous one keeps serving.
+        does not take over. In both cases, the previous one keeps serving.
         """
         description = _new_description(setup)
         content = setup.render(description)
@@ -139,11 +140,10 @@ class Proxy:
         state = await asyncio.to_thread(
             render_state_file, await self.execute("show servers state"), setup.pools
         )
+        old_worker = await self._current_worker()
         await asyncio.to_thread(self._write_config, content, state)
-        await _send_command(self._instance.master_socket, "reload")
-        async with asyncio.timeout(_RELOAD_TIMEOUT_S):
-            while await self._running_description() != description:  # noqa: ASYNC110 (HAProxy does not signal a reload)
-                await asyncio.sleep(_POLL_INTERVAL_S)
+        await _wait_during_reload(lambda: asyncio.to_thread(self._signal_reload, old_worker))
+        await _wait_during_reload(lambda: self._is_replaced(old_worker, description))
 
     async def record(self, setup: ProxySetup) -> None:
         """Write the files of a setup that was applied through the Runtime API, so that they match HAProxy."""
@@ -202,6 +202,18 @@ class Proxy:
         match = _RUNNING_DESCRIPTION.search(info)
         return match[1] if match else ""
 
+    async def _current_worker(self) -> int:
+        """Return the PID of the worker process that responds on the admin socket."""
+        if (match := _CURRENT_WORKER.search(await self.execute("show info"))) is None:
+            raise OSError("HAProxy did not report the PID of its worker process")
+        return int(match[1])
+
+    async def _is_replaced(self, old_worker: int, description: str) -> bool:
+        """Return whether `description` has been loaded, and `old_worker` has closed the admin socket."""
+        if await self._running_description() != description:
+            return False
+        return not await asyncio.to_thread(listens_on_path, old_worker, self._instance.admin_socket)
+
     async def _switch_frontend(
         self, command: str, opposite: str, expected_closed: Collection[HostPort]
     ) -> bool:
@@ -218,9 +230,22 @@ class Proxy:
                 return True
         return False
 
+    def _signal_reload(self, worker: int) -> bool:
+        """Tell the master of `worker` to reload. Return False if it is still finishing the previous reload.
+
+        The master's socket is not used, because it can stop responding permanently: it serves ten clients,
+        and may never release one whose command went to an old worker that was frozen or exiting.
+        """
+        master = _master_of(worker)
+        for process in processes.running(PROGRAM, self._is_own):
+            if process.pid == master and processes.has_signal_handler(master, signal.SIGUSR2):
+                processes.send_signal(process, PROGRAM, signal.SIGUSR2)
+                return True
+        return False
+
     def _kill_all_but(self, worker: int) -> None:
         """Kill the processes of this instance, except for the current `worker` and the master."""
-        master = int(Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[1])
+        master = _master_of(worker)
 
         def is_old(process: processes.Process) -> bool:
             return process.pid not in {worker, master} and self._is_own(process)
@@ -257,11 +282,24 @@ def _new_description(setup: ProxySetup) -> str:
     return f"{setup.fingerprint} {secrets.token_hex(4)}"
 
 
+def _master_of(worker: int) -> int:
+    return int(Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[1])
+
+
 def _worker_uids() -> list[int]:
     """Return the UID of HAProxy's worker processes in a list, or [] if the haproxy user does not exist."""
     with suppress(KeyError):
         return [pwd.getpwnam(USER).pw_uid]
     return []
+
+
+async def _wait_during_reload(condition: Callable[[], Awaitable[bool]]) -> None:
+    """Poll `condition` until it holds, because HAProxy does not report the progress of a reload."""
+    deadline_s = time.monotonic() + _RELOAD_TIMEOUT_S
+    while not await condition():
+        if time.monotonic() >= deadline_s:
+            raise TimeoutError(f"the reload did not finish within {_RELOAD_TIMEOUT_S:g} s")
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def _send_command(socket: Path, command: str) -> str:

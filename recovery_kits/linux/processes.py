@@ -84,6 +84,13 @@ def user_of(process: Path) -> int | None:
     return next(int(line.split()[1]) for line in lines if line.startswith("Uid:"))
 
 
+def has_signal_handler(pid: int, number: signal.Signals) -> bool:
+    """Return whether the process `pid` has a handler for a signal. Raise OSError if it has exited."""
+    lines = (_PROC / str(pid) / "status").read_text(errors="replace").splitlines()
+    handled = next(int(line.split()[1], 16) for line in lines if line.startswith("SigCgt:"))
+    return bool(handled >> (number - 1) & 1)
+
+
 def kill_all(name: str, matches: ProcessFilter, timeout_s: float, users: Collection[int] = ()) -> None:
     """Send SIGKILL to every process that `running` finds for these arguments, and wait until all have exited.
 

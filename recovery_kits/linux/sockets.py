@@ -21,6 +21,7 @@ from recovery_kits.linux.netlink import DUMP, request
 
 _PROC = Path("/proc")
 _ESTABLISHED = "01"
+_UNIX_LISTEN = b"00010000"  # the flags of a listening socket in /proc/net/unix
 _SOCK_DIAG, _BY_FAMILY, _TCP_LISTEN = 4, 20, 10  # NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and TCP_LISTEN
 _DIAG_REQUEST = struct.Struct("=BBxxI48x")  # family, protocol, state mask; no address or port filter
 _DIAG_RESPONSE = struct.Struct("!4xH2x16s")  # the socket's local port and address
@@ -113,6 +114,21 @@ def listening_ports() -> set[int]:
     return {port for _, port in _listeners()}
 
 
+def listens_on_path(pid: int, path: Path) -> bool:
+    """Return whether the process `pid` holds a listening Unix socket whose address begins with `path`.
+
+    A server may bind to a temporary name with a suffix and then rename the file, which does not change the
+    address. Return False if the process has exited or cannot be inspected.
+    """
+    # The fields are: number, references, protocol, flags, type, state, inode and address.
+    rows = (line.split(maxsplit=7) for line in (_PROC / "net" / "unix").read_bytes().splitlines()[1:])
+    return any(
+        _holds_socket(_PROC / str(pid), fields[6].decode())
+        for fields in rows
+        if len(fields) == 8 and fields[3] == _UNIX_LISTEN and fields[7].startswith(bytes(path))
+    )
+
+
 def _listeners() -> Iterator[tuple[bytes, int]]:
     """Yield the packed address and the port of each listening TCP socket.
 
@@ -150,13 +166,21 @@ def _find_holder(inode: str, uid: int) -> PortHolder:
     """Find the process that has the socket `inode` open. Return only the UID if that process is not
     visible.
     """
-    wanted = Path(f"socket:[{inode}]")
     for process in _PROC.iterdir():  # `Path.glob` would raise an error if a process exits during the scan.
-        with suppress(OSError):  # The process has exited or belongs to another user.
-            if process.name.isdigit() and any(_links_to(file, wanted) for file in (process / "fd").iterdir()):
+        with suppress(OSError):  # The process has exited.
+            if process.name.isdigit() and _holds_socket(process, inode):
                 name = (process / "comm").read_text(errors="replace").strip()
                 return PortHolder(uid, int(process.name), name)
     return PortHolder(uid)
+
+
+def _holds_socket(process: Path, inode: str) -> bool:
+    """Return whether the process with the given /proc directory is known to have the socket `inode` open."""
+    wanted = Path(f"socket:[{inode}]")
+    try:
+        return any(_links_to(descriptor, wanted) for descriptor in (process / "fd").iterdir())
+    except OSError:  # The process has exited or belongs to another user.
+        return False
 
 
 def _links_to(descriptor: Path, target: Path) -> bool:

@@ -16,6 +16,7 @@ from contextlib import closing
 from dataclasses import replace
 from ipaddress import ip_network
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -179,6 +180,26 @@ def test_removed_backend_can_return_before_it_is_deleted(balancer: Balancer, mem
     balancer.configure(members[0].at, members[1].at)
     balancer.attend_until(lambda: http_get(balancer.at) == "app-02")
     assert balancer.worker() == worker
+
+
+def test_only_new_worker_receives_commands_after_reload(balancer: Balancer, members: Members) -> None:
+    balancer.parameters["raw"] = ("global: grace 1s",)  # The old worker is slow to stop, as on a busy host.
+    old_worker = balancer.start(members[0].at)
+    worker = balancer.start(members[0].at, queue_within_ms=999)
+    assert {balancer.worker() for _ in range(100)} == {worker} != {old_worker}
+
+
+def test_reloads_in_quick_succession_need_no_master_socket(
+    balancer: Balancer, members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Without these delays, a reload begins while HAProxy's master is still finishing the previous one.
+    monkeypatch.setattr("recovery_kits.haproxy.proxy._POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("recovery_kits.haproxy.proxy.Proxy.check_config", AsyncMock())
+    workers = [balancer.start(members[0].at)]
+    for timeout_ms in range(900, 910):
+        admin_socket_path(balancer.tools).with_name("master").unlink(missing_ok=True)
+        workers.append(balancer.start(members[0].at, queue_within_ms=timeout_ms))
+    assert len(set(workers)) == len(workers)
 
 
 def test_reload_grace_limits_old_connections(balancer: Balancer, members: Members) -> None:
