@@ -283,7 +283,11 @@ def _new_description(setup: ProxySetup) -> str:
 
 
 def _master_of(worker: int) -> int:
-    return int(Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[1])
+    try:
+        stat = Path(f"/proc/{worker}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError) as error:
+        raise OSError(f"its worker process {worker} has exited") from error
+    return int(stat.rpartition(")")[2].split()[1])
 
 
 def _worker_uids() -> list[int]:

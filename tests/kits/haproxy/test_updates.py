@@ -202,6 +202,18 @@ def test_reloads_in_quick_succession_need_no_master_socket(
     assert len(set(workers)) == len(workers)
 
 
+def test_reload_reports_that_worker_has_exited(
+    balancer: Balancer, members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    balancer.start(members[0].at)
+    unused_pid = 2**22  # Linux allocates only lower PIDs.
+    monkeypatch.setattr(
+        "recovery_kits.haproxy.proxy.Proxy._current_worker", AsyncMock(return_value=unused_pid)
+    )
+    with pytest.raises(KitError, match=f"its worker process {unused_pid} has exited"):
+        balancer.start(members[0].at, queue_within_ms=999)
+
+
 def test_reload_grace_limits_old_connections(balancer: Balancer, members: Members) -> None:
     balancer.parameters["reload_grace_ms"] = 1_000
     balancer.start(members[0].at, protocol="tcp", check="http")
