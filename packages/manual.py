@@ -25,6 +25,7 @@ ENVIRONMENT = {
     "KAGE_CONSOLE_PORT": "The port of the first node's web console, instead of 7441. `kage demo` sets it.",
     "KAGE_LANG": "Set to ja to show events, timelines and the first lines of the status in Japanese.",
     "KAGE_SOCKET": "The default for --socket.",
+    "KAGE_STATE_DIR": "The default for --state-dir.",
     "NO_COLOR": "Disables colour output on a terminal.",
 }
 
