@@ -117,12 +117,15 @@ async function refreshMirrors() {
   isFetchingMirrors = false;
   if (mirrors) model.set({ mirrors, mirrorsAt: performance.now() });
 }
-function refreshReports() {
-  refreshMirrors();
+function refreshScreenReports() {
   if (!model.status || model.stale || model.signedOut) return;
   for (const name of SCREEN_REPORTS[model.screen] ?? []) {
     fetchReport(`/v1/${name}`).then((report) => model.set({ [name]: report.tasks ?? report }), () => { /* The next poll retries. */ });
   }
+}
+function refreshReports() {
+  refreshMirrors();
+  refreshScreenReports();
 }
 
 function connect(session) {
@@ -140,7 +143,7 @@ function connect(session) {
   });
   model.live.run();
   setInterval(() => { if (model.stale) draw(); }, 1000); // While connected, the stream's keepalives trigger these redraws.
-  setInterval(refreshReports, POLL_INTERVAL_MS);
+  setInterval(refreshScreenReports, POLL_INTERVAL_MS);
   setInterval(refreshMirrors, MIRROR_POLL_INTERVAL_MS);
 }
 
