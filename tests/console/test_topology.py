@@ -171,6 +171,9 @@ def test_model_tells_route_that_is_being_switched_from_wrong_route(model: Model)
     assert describe(model, build_scene(2, scenes.route_astray), route) == astray
     assert describe(model, build_scene(2, starting, scenes.route_astray), route) == astray
     assert describe(model, build_scene(2, earlier, start_failed), route)[0] == "unknown"
+    unchecked = build_scene(2, earlier)  # No check would ever end the transition.
+    unchecked["status"]["hierarchies"][0]["resources"][1]["checked"] = False
+    assert describe(model, unchecked, route) == astray
 
 
 def test_model_calls_no_node_standby_while_service_has_no_owner(model: Model) -> None:

@@ -136,15 +136,16 @@ function quorumElement({ status }) {
 /** Return a route. Only the owner checks the routes periodically, so a route that it cannot vouch for is shown as last known. */
 function routeElement({ status, topology }, hierarchy, address, route) {
   const { owner } = hierarchy;
-  const resource = hierarchy.resources.find(({ tag }) => tag === address.tag)?.nodes[owner];
+  const { nodes, checked = true } = hierarchy.resources.find(({ tag }) => tag === address.tag) ?? {};
+  const resource = nodes?.[owner];
   const target = route.node || route.target;
   // No target is attributed to an owner that has not reported its ENIs. The result of the owner's check then decides.
   const isLocated = topology.nodes.some(({ name, instance }) => name === owner && instance);
   const isCorrect = route.state === "active" && (route.node || isLocated ? route.node === owner : resource?.state === "ISP");
   // A mismatch that another node has read may date from before a takeover.
   const isCurrent = isReachable(findNode(status, owner)) && ["ISP", "OSF"].includes(resource?.state) && (isCorrect || address.read_by === owner);
-  // The resource is in service only while the owner's latest reading is correct, so a mismatch then predates the update of the route.
-  const isMoving = !isCorrect && route.state !== "unknown" && (resource?.state === "ISP" ? isCurrent : resource?.state !== "OSF" && isStartingOnOwner(hierarchy));
+  // If the resource is in service, a mismatch usually predates the update of the route. Otherwise the next check, if there is one, fails the resource.
+  const isMoving = !isCorrect && route.state !== "unknown" && (resource?.state === "ISP" ? isCurrent && checked : resource?.state !== "OSF" && isStartingOnOwner(hierarchy));
   let [state, text] = [isCorrect ? "ok" : "failed", t(route.state === "unknown" ? "unknown" : `topo-route-${route.state}`, { target })];
   if (isMoving) [state, text] = ["busy", t("topo-route-moving", { owner })];
   else if (!isCurrent) [state, text] = ["unknown", address.read_by ? t("topo-last-known", { text }) : text];
