@@ -118,7 +118,7 @@ def test_history_is_reloaded_when_service_changes_without_local_event(node: Node
     show(node, scenes.build_scene(2, scenes.resyncing))
     window = ConsolePage(browser, node, locale="en-GB")
     window.page.wait_for_function(HAS_LOADED_HISTORY)
-    with window.page.expect_request("**/v1/history/timelines*"):
+    with window.page.expect_request("**/v1/history/timelines*", timeout=20_000):  # Before the next poll.
         show(node, scenes.build_scene(2))
     window.page.close()
     assert window.errors == []

@@ -19,6 +19,8 @@ pytestmark = pytest.mark.slow
 
 NOW = status().time
 
+POLL_EVERY_SECOND = "{ const set = setInterval; setInterval = (run, ms) => set(run, Math.min(ms, 1000)); }"
+
 
 def history(*entries: tuple[float, str, str, dict[str, Any]]) -> list[EventView]:
     """Return an event of groupware for each entry: (seconds ago, node, kind, other fields)."""
@@ -121,6 +123,23 @@ def test_strip_counts_overlapping_failures_once_and_claims_nothing_without_their
     window = ConsolePage(browser, node, locale="en-GB")
     window.page.wait_for_selector(".ran .on", state="attached")
     assert window.page.locator(".ran .head p").text_content() == summary
+    window.page.close()
+
+
+def test_strip_learns_of_failure_and_manual_restart_on_another_node(node: Node, browser: Any) -> None:
+    restart = {"tag": "cyde_5_0", "action": "restore", "outcome": "ok"}
+    events = history(
+        (7_200, "db-01", "in-service", {}),
+        (600, "db-01", "resource-failed", {"tag": "cyde_5_0"}),
+        (570, "db-01", "action-finished", restart),
+    )
+    node.agent.stored_events = events[:1]
+    window = ConsolePage(browser, node, locale="en-GB")
+    window.page.add_init_script(POLL_EVERY_SECOND)
+    window.page.reload()
+    window.page.wait_for_selector(".ran .on", state="attached")
+    node.agent.stored_events = events  # Neither the status nor the stream reveals these events.
+    window.wait_for("30 s of downtime")
     window.page.close()
 
 

@@ -244,13 +244,22 @@ def _state_after(event: EventView, kind: str, failed: set[str]) -> tuple[str, st
         failed.add(event.tag)
         in_maintenance = event.severity == "info"
         return PLANNED if in_maintenance else FAILURE, f"{event.tag}: {event.text}"
-    if event.kind == "resource-recovered" and event.tag in failed:
+    if _is_repair(event) and event.tag in failed:
         failed.remove(event.tag)
         return (UP, "") if not failed else (kind, "")
     if event.kind in _STOP_EVENTS and kind != OFF:
         failed.clear()
         return _STOP_EVENTS[event.kind], event.text
     return kind, ""
+
+
+def _is_repair(event: EventView) -> bool:
+    """Return whether `event` shows that its resource works again.
+
+    A failed resource that an operator stops and starts has no `resource-recovered` event.
+    """
+    is_restored = (event.kind, event.action, event.outcome) == ("action-finished", "restore", "ok")
+    return is_restored or event.kind == "resource-recovered"
 
 
 def _cluster_spans(changes: Sequence[_StateChange]) -> Iterator[_Span]:

@@ -16,6 +16,7 @@ const SCREENS = { overview: Overview, topology: Topology, history: History, data
 const SCREEN_REPORTS = { overview: ["instances", "tasks"], pools: ["instances", "pools"], nodes: ["instances"] };
 const DEBOUNCE_MS = 300; // Events arrive in bursts.
 const POLL_INTERVAL_MS = 5000;
+const HISTORY_POLL_INTERVAL_MS = 30000; // An event on another node may change nothing in the streamed status.
 const MAX_EVENTS = 1000;
 const MIRROR_SCREENS = new Set(["overview", "topology", "data"]);
 const MIRROR_POLL_INTERVAL_MS = 2000;
@@ -104,7 +105,7 @@ function refreshHistory() {
       const since = model.live.now() - 30 * 86400;
       const [history, moves, { drills }] = await Promise.all([fetchReport(`/v1/history/events?limit=${MAX_EVENTS}&since=${since}`), fetchReport("/v1/history/timelines?limit=10"), fetchReport("/v1/drills")]);
       model.set({ events: history.events, timelines: moves.timelines, drills });
-    } catch { /* The next event, or a switch to another node, triggers a retry. */ }
+    } catch { /* The next event or poll retries. */ }
   }, DEBOUNCE_MS);
 }
 let isFetchingMirrors = false;
@@ -145,6 +146,7 @@ function connect(session) {
   setInterval(() => { if (model.stale) draw(); }, 1000); // While connected, the stream's keepalives trigger these redraws.
   setInterval(refreshScreenReports, POLL_INTERVAL_MS);
   setInterval(refreshMirrors, MIRROR_POLL_INTERVAL_MS);
+  setInterval(() => { if (!model.stale && !model.signedOut && !document.hidden) refreshHistory(); }, HISTORY_POLL_INTERVAL_MS);
 }
 
 function route() {

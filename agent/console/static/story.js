@@ -4,6 +4,9 @@ const INCIDENT_GAP_S = 60; // Outages that are closer together form one incident
 export const START_KINDS = new Set(["in-service", "adopted"]);
 const STOP_KINDS = new Set(["out-of-service", "ownership-lost", "fencing-myself"]);
 
+/** Return whether `event` shows that its resource works again. A resource that an operator restarts has no `resource-recovered` event. */
+const isRepair = ({ kind, action, outcome }) => kind === "resource-recovered" || (kind === "action-finished" && action === "restore" && outcome === "ok");
+
 /** Return the periods in which `hierarchy` was in service until `to`, as {node, from, to}.
  * If the hierarchy is still running, the last period ends at `to`. */
 export function serviceSpans(events, hierarchy, to) {
@@ -17,7 +20,7 @@ export function serviceSpans(events, hierarchy, to) {
     if (event.kind === "peer-alive" && current?.node === event.peer) current.lost = undefined;
     if ((event.hierarchy || hierarchy.name) !== hierarchy.name || !nodes.includes(event.node)) continue; // An event without a hierarchy applies to the whole node.
     if (event.kind === "resource-failed" && current?.node === event.node) current.failed ??= event.time;
-    if (["resource-recovered", "in-service"].includes(event.kind) && current?.node === event.node) current.failed = undefined;
+    if ((isRepair(event) || event.kind === "in-service") && current?.node === event.node) current.failed = undefined;
     if (START_KINDS.has(event.kind) && current?.node !== event.node) {
       close(current?.lost ?? event.time);
       current = { node: event.node, from: event.time };
@@ -66,7 +69,7 @@ export function backendOutages(events, hierarchy, spans, isOngoing) {
 /** Return the events in which a resource that clients depend on failed or recovered, or `hierarchy` started with all resources working. */
 function failureChanges(events, { name, resources }) {
   const isOptional = (tag) => resources.some((resource) => resource.tag === tag && resource.failover === false) && !resources.some(({ depends_on }) => depends_on.includes(tag));
-  return events.filter(({ hierarchy, kind, tag }) => hierarchy === name && (START_KINDS.has(kind) || (["resource-failed", "resource-recovered"].includes(kind) && tag && !isOptional(tag))));
+  return events.filter((event) => event.hierarchy === name && (START_KINDS.has(event.kind) || ((event.kind === "resource-failed" || isRepair(event)) && event.tag && !isOptional(event.tag))));
 }
 
 /** Return the parts of `spans` in which a resource had failed, from its failed check until its recovery or the end of the span.
@@ -80,8 +83,8 @@ export function failureOutages(events, hierarchy, spans) {
     let from = null;
     for (const { kind, tag, time } of changes.filter((event) => event.node === node && span.from <= event.time && event.time <= span.to)) {
       if (kind === "resource-failed") failed.add(tag);
-      else if (kind === "resource-recovered") failed.delete(tag);
-      else failed.clear();
+      else if (START_KINDS.has(kind)) failed.clear();
+      else failed.delete(tag);
       if (failed.size) from ??= time;
       else if (from !== null) { found.push({ node, from, to: time }); from = null; }
     }

@@ -97,6 +97,18 @@ def test_local_recovery_is_outage_with_failure_reason() -> None:
     assert view.spans[0].why == "db: quick-check exited with 1"
 
 
+def test_outage_ends_when_operator_has_restarted_failed_resource() -> None:
+    view = compute_availability(
+        *RUNNING,
+        make_event(A, 100, "resource-failed", "gone", tag="db"),
+        make_event(A, 110, "action-finished", tag="db", action="remove", outcome="ok"),
+        make_event(A, 120, "action-finished", tag="db", action="restore", outcome="failed"),
+        make_event(A, 125, "action-finished", tag="web", action="restore", outcome="ok"),
+        make_event(A, 130, "action-finished", tag="db", action="restore", outcome="ok"),
+    )
+    assert spans(view) == [(100, 30, "failure")]
+
+
 def test_outage_ending_after_report_period_is_clipped_and_has_end_time() -> None:
     failed = make_event(A, DAY_S - 60, "resource-failed", "gone", tag="db")
     (span,) = compute_availability(
