@@ -104,7 +104,7 @@ def test_recovery_of_optional_resource_is_no_outage(node: Node, browser: Any) ->
     )
     window = ConsolePage(browser, node, locale="en-GB")
     window.wait_for(english("page.unbroken"))
-    window.page.locator("#headline").get_by_text("but degraded: batch failed").wait_for()
+    assert "but degraded: batch failed" in window.page.locator("#headline").text_content()
     window.page.close()
 
 
@@ -139,7 +139,8 @@ def test_strip_learns_of_failure_and_manual_restart_on_another_node(node: Node, 
     window.page.reload()
     window.page.wait_for_selector(".ran .on", state="attached")
     node.agent.stored_events = events  # Neither the status nor the stream reveals these events.
-    window.wait_for("30 s of downtime")
+    window.wait_for("of downtime")
+    assert window.page.locator(".ran .head p").text_content() == "30 s of downtime"
     window.page.close()
 
 
