@@ -182,7 +182,7 @@ def missing_packages(packages: Sequence[str], known_by: Mapping[str, Sequence[st
         )
 
     return [
-        package.replace("python3-", f"{PYTHON}-")
+        f"{PYTHON}-dev" if package == "python3-dev" else package  # Only the headers are versioned.
         for package in packages
         if not all(map(exists, known_by[package]))
     ]

@@ -240,6 +240,11 @@ def test_every_target_has_lock_files_and_detectable_debian_packages(target: str)
     assert {*needs.debian, *needs.optional} <= set(TABLE["known-by"])
 
 
+def test_only_python_headers_get_a_versioned_package_name() -> None:
+    absent = {"python3-dev": ["/absent"], "python3-pysyncobj": ["/absent"]}
+    assert prepare.missing_packages(list(absent), absent) == [f"{prepare.PYTHON}-dev", "python3-pysyncobj"]
+
+
 def test_demo_needs_no_compiler_emulator_or_documentation_tools() -> None:
     needs = prepare.resolve_dependencies(TABLE, ["demo"], root=True)
     assert needs.debian == ("iproute2", "mount", "nftables", "util-linux")
