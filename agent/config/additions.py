@@ -2,7 +2,8 @@
 
 An agent rejects a file with a key, kit or notice kind that it does not know. A change that introduces one is
 therefore rejected while an older node is in the cluster (`ChangeValidator.check_readable_everywhere`).
-Register every addition to the file's syntax in one of the tables below.
+Register every addition to the file's syntax in one of the tables below, with the number that
+`agent.core.protocol_version.CURRENT_VERSION` has at that time.
 """
 
 from __future__ import annotations
@@ -58,6 +59,10 @@ NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "rule.*": {"balancers": 3, "cookies": 3},
     "resource": {"health-check": 3},
 }
+# New values of existing keys, as (key, value) by table. Tables are named as in `NEW_KEYS`.
+NEW_VALUES: Mapping[str, Mapping[tuple[str, str], int]] = {
+    "pool.*": {("check", "grpc"): 3},
+}
 _WILDCARD_HOSTS = 3  # `*.example.com` in the `hosts` of a rule.
 # The kinds that the `notices` key of a destination can name.
 NEW_NOTICE_KINDS: Mapping[str, int] = {
@@ -76,17 +81,19 @@ NEW_NOTICE_KINDS: Mapping[str, int] = {
 
 
 def find_additions(document: dict[str, Any]) -> dict[str, int]:
-    """Return each new key, kit or notice kind in `document`, with the protocol version that can read it."""
+    """Return each new key, value, kit or notice kind in `document`, with its protocol version."""
     found = dict[str, int]()
     for name, where, table in _named_tables(document):
         found |= {
             show_key((*where, key)): since for key, since in NEW_KEYS.get(name, {}).items() if key in table
         }
+        for (key, value), since in NEW_VALUES.get(name, {}).items():
+            given = table.get(key)
+            if value in (given if isinstance(given, list) else [given]):
+                found[f'{key} = "{value}"'] = since
         if name.startswith("kit ") and (kit := name.removeprefix("kit ")) in NEW_KITS:
             found[f'kit = "{kit}"'] = NEW_KITS[kit]
     for where, pool in find_tables(document, "pool.*"):
-        if pool.get("check") == "grpc":
-            found['check = "grpc"'] = 3
         if any(map(is_named_member, pool.get("members", ()))):
             found[f"a DNS name in {show_key((*where, 'members'))}"] = 3
     for _, rule in find_tables(document, "rule.*"):
@@ -99,7 +106,7 @@ def find_additions(document: dict[str, Any]) -> dict[str, int]:
 
 def _named_tables(document: dict[str, Any]) -> Iterator[tuple[str, KeyPath, dict[str, Any]]]:
     """Yield the tables that may contain additions, each with its name in `NEW_KEYS` and its path."""
-    for pattern in NEW_KEYS:
+    for pattern in {**NEW_KEYS, **NEW_VALUES}:
         yield from ((pattern, *found) for found in find_tables(document, pattern))
     for pattern in ("hierarchy.*.resource.*", "pool.*.resource.*"):
         for where, resource in find_tables(document, pattern):

@@ -41,8 +41,8 @@ from agent.core.messages import (
     TrustReplica,
 )
 
-FIRST_VERSION = 1  # the version of the first release, whose heartbeats announce none
-CURRENT_VERSION = 3  # the version of this agent
+FIRST_VERSION = 1  # the version of release 0.1.0, whose heartbeats announce none
+CURRENT_VERSION = 4  # the version of this agent; releases 0.2.0 and 0.3.0 have versions 2 and 3
 MAINTENANCE_VERSION = 2  # the first version that supports maintenance
 # The first version that reads an extended lease from the arbiter's record (`authority.extended_lease`).
 EXTENDED_LEASE_VERSION = 2

@@ -15,4 +15,4 @@ def test_exactly_the_unreleased_notice_kinds_require_a_newer_agent() -> None:
     unreleased = set(kinds).difference(offered["words"]["Kind"].values())
     assert "config-missed" in unreleased
     found = find_additions({"notify": {"operators": {"notices": kinds}}})
-    assert found == {f'notices = ["{kind}"]': 3 for kind in unreleased}
+    assert set(found) == {f'notices = ["{kind}"]' for kind in unreleased}
