@@ -154,6 +154,8 @@ class StartAction:
     action: Action
     limit_ms: int
     most_ms: int = 0  # maximum total time; if it does not exceed `limit_ms`, progress extends nothing
+    # Whether this restore follows a move that can be undone; see `policy.rollback`.
+    after_optional_move: bool = False
 
 
 @dataclass(frozen=True)

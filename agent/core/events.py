@@ -84,6 +84,8 @@ class ActionFinished:
     # True if another `ActionFinished` follows immediately and no deadline has passed. Decisions are then
     # deferred until the last event of the batch.
     more: bool = False
+    # For a failure: whether the application is running, and answers its health check with an error.
+    responds: bool = False
 
 
 @dataclass(frozen=True)

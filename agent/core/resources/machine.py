@@ -430,7 +430,13 @@ class HierarchyMachine:
             record.activity = Activity.UNKNOWN
         timeout, max_total = action_timeout_ms(spec.limits, action), max_total_ms(spec.limits, action)
         return StartAction(
-            record.running.id, self.spec.name, spec.tag, action, limit_ms=timeout, most_ms=max_total
+            record.running.id,
+            self.spec.name,
+            spec.tag,
+            action,
+            limit_ms=timeout,
+            most_ms=max_total,
+            after_optional_move=action is Action.RESTORE and self.state.arrival is not None,
         )
 
     def notify(
