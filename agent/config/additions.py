@@ -56,6 +56,7 @@ NEW_KEYS: Mapping[str, Mapping[str, int]] = {
         "keep_alive_timeout": 3,
         "send_proxy": 3,
     },
+    "resource health-check": {"start_timeout": 4},
     "rule.*": {"balancers": 3, "cookies": 3},
     "resource": {"health-check": 3},
 }
@@ -112,4 +113,6 @@ def _named_tables(document: dict[str, Any]) -> Iterator[tuple[str, KeyPath, dict
         for where, resource in find_tables(document, pattern):
             for path, table in ((where, resource), *find_tables(resource, "node.*", where)):
                 yield "resource", path, table
+                for found in find_tables(table, "health-check", path):
+                    yield "resource health-check", *found
                 yield f"kit {resource.get('kit')}", path, table

@@ -47,6 +47,7 @@ class ResourceSetup:
     kit: str
     parameters: Mapping[NodeId, Any]
     health_checks: Mapping[NodeId, HealthCheckTable] = field(default_factory=dict)  # Empty if it has none.
+    has_start_timeouts: bool = False  # Whether its `timeouts` table limits a restore or recovery explicitly.
 
 
 @dataclass(frozen=True, kw_only=True)

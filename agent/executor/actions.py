@@ -25,6 +25,7 @@ from agent.core.ids import ActionId, Instant, Tag
 from agent.executor.activity import ActivityLog
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthMonitor
+from agent.executor.probe import Symptom
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
@@ -34,6 +35,9 @@ CANCEL_TIMEOUT_S = (
 BATCH_THRESHOLD = (
     8  # If at least this many more results are queued, the core defers its decision until later ones.
 )
+# The time to find out whether an unhealthy application is still running. If it does not respond, the kit's
+# check may hang as well, and must not hold up the recovery.
+DIAGNOSIS_TIMEOUT_S, HUNG_DIAGNOSIS_TIMEOUT_S = 10.0, 1.0
 # The maximum length of a failure detail in characters, and how many of those are taken from its start.
 MAX_DETAIL_CHARS, DETAIL_HEAD_CHARS = 2_000, 200
 
@@ -64,6 +68,7 @@ class _RunningAction:
     deadline_s: float = math.inf  # The time at which the action times out.
     took_ms: int = 0  # Set when the action finishes or times out.
     progress: str = ""  # The kit's most recent progress message.
+    responds: bool = False  # See `ActionFinished`.
 
     def start_timer(self, now_s: float) -> None:
         """Record the action's start time and set its deadline."""
@@ -188,7 +193,7 @@ class ActionRunner:
         if request.action is Action.CHECK and monitor is not None and monitor.first_result is not None:
             # The health check has its own timeout, so this wait does not count toward the kit's.
             await asyncio.wait([monitor.first_result, cancelled], return_when=asyncio.FIRST_COMPLETED)
-        work = _perform(kit, request.action, monitor, partial(self.record_progress, request.tag))
+        work = _perform(kit, request, monitor, partial(self.record_progress, request.tag))
         with time_budget(request.limit_ms / 1_000):
             task = asyncio.create_task(work, name=f"kit of {request.tag}")
         try:
@@ -200,6 +205,10 @@ class ActionRunner:
                 await asyncio.wait([task], timeout=CANCEL_TIMEOUT_S)
         finally:
             task.cancel()  # This matters if the agent exits while the action is running.
+        if monitor is not None:
+            may_run = task.done() and not cancelled.done() and _needs_diagnosis(task, request.action, monitor)
+            monitor.runs_unhealthy = may_run and await _diagnose(kit, running, monitor)
+            running.responds = monitor.runs_unhealthy and monitor.probe.symptom.is_response
         self._queued_results += 1
         await self._yield_to_loop()
         self._queued_results -= 1
@@ -228,7 +237,11 @@ class ActionRunner:
         more = self._queued_results >= BATCH_THRESHOLD
         detail = _truncate(self._redact(detail))
         self._activity.add_result(request.tag, request.action, outcome, why=detail, took_ms=running.took_ms)
-        self._on_finished(ActionFinished(self._clock_ms(), request.id, outcome, detail, fault, more))
+        self._on_finished(
+            ActionFinished(
+                self._clock_ms(), request.id, outcome, detail, fault, more, responds=running.responds
+            )
+        )
 
 
 async def _wait_until_deadline(running: _RunningAction, *futures: asyncio.Future[Any]) -> None:
@@ -242,6 +255,50 @@ async def _wait_until_deadline(running: _RunningAction, *futures: asyncio.Future
         done, _ = await asyncio.wait(futures, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
         if done:
             return
+
+
+def _needs_diagnosis(task: asyncio.Task[Check], action: Action, monitor: HealthMonitor) -> bool:
+    """Return whether a finished action has failed in a way that may leave the application running."""
+    if monitor.probe.tracked or monitor.probe.settings.kind not in {"http", "https"}:
+        return False
+    is_start = action in {Action.RESTORE, Action.RECOVER}
+    if task.cancelled():
+        return is_start
+    if (error := task.exception()) is not None:
+        return is_start and not isinstance(error, WorksInPart | Unanswered)
+    return task.result().health is Health.FAILED and (is_start or monitor.check.health is Health.FAILED)
+
+
+async def _diagnose(kit: Kit[Any], running: _RunningAction, monitor: HealthMonitor) -> bool:
+    """Return whether the application is running and only its health check fails. A doubt counts as False."""
+    probe = monitor.probe
+
+    async def runs_unhealthy() -> bool:
+        if running.request.action is not Action.CHECK and (await probe.run()).health is not Health.FAILED:
+            return False
+        if probe.symptom is Symptom.OTHER:
+            return False
+        try:
+            async with asyncio.timeout(None if probe.symptom.is_response else HUNG_DIAGNOSIS_TIMEOUT_S):
+                return (
+                    not kit.can_check(kit.parameters) or (await _call(kit, Action.CHECK)).health is Health.OK
+                )
+        except WorksInPart:
+            return True
+        except (Exception, SystemExit) as error:  # noqa: BLE001 (a third-party kit may raise any exception)
+            _log.info(
+                "%s: cannot determine whether the application is running: %r", running.request.tag, error
+            )
+            return False
+
+    task = asyncio.create_task(runs_unhealthy(), name=f"diagnosis of {running.request.tag}")
+    awaited: list[asyncio.Future[Any]] = [task, running.cancelled]
+    try:
+        await asyncio.wait(awaited, timeout=DIAGNOSIS_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        task.cancel()
+    await asyncio.wait([task], timeout=CANCEL_TIMEOUT_S)
+    return task.done() and not task.cancelled() and task.result()
 
 
 def _exception_notes(task: asyncio.Task[Check]) -> list[str]:
@@ -264,14 +321,15 @@ def _truncate(detail: str) -> str:
 
 
 async def _perform(
-    kit: Kit[Any], action: Action, monitor: HealthMonitor | None, report_progress: Callable[[str], None]
+    kit: Kit[Any], request: StartAction, monitor: HealthMonitor | None, report_progress: Callable[[str], None]
 ) -> Check:
     """Execute an action of a kit, together with the resource's health check if that applies to the action."""
+    action = request.action
     try:
         if monitor is not None and action is Action.CHECK and monitor.in_service:
             return await _check_with(kit, monitor)
         if monitor is not None and action in {Action.RESTORE, Action.RECOVER} and not monitor.probe.tracked:
-            return await _start_and_wait(kit, action, monitor, report_progress)
+            return await _start_and_wait(kit, request, monitor, report_progress)
         return await _call(kit, action)
     except SystemExit as error:  # Otherwise, asyncio would propagate SystemExit and terminate the agent.
         raise RuntimeError(f"the kit called sys.exit({error.code!r})") from error
@@ -286,12 +344,17 @@ async def _check_with(kit: Kit[Any], monitor: HealthMonitor) -> Check:
 
 
 async def _start_and_wait(
-    kit: Kit[Any], action: Action, monitor: HealthMonitor, report_progress: Callable[[str], None]
+    kit: Kit[Any], request: StartAction, monitor: HealthMonitor, report_progress: Callable[[str], None]
 ) -> Check:
     """Restore or recover a resource, and wait for its health check to pass.
 
     An inconclusive health check does not keep the resource out of service. It raises an alarm instead.
     """
+    action = request.action
+    is_restart = action is Action.RECOVER and monitor.runs_unhealthy and not monitor.dependency_may_recover
+    wait = partial(
+        monitor.wait_until_passing, report_progress, is_clean_start=is_restart or request.after_optional_move
+    )
     try:
         if action is Action.RECOVER and await _needs_restart(kit, monitor):
             await _call(kit, _STOP_FOR_RESTART[kit.kind])
@@ -299,9 +362,10 @@ async def _start_and_wait(
         else:
             await _call(kit, action)
     except WorksInPart:
-        await monitor.wait_until_passing(report_progress)
+        if (health := await wait()).health is Health.FAILED:
+            return health
         raise
-    health = await monitor.wait_until_passing(report_progress)
+    health = await wait()
     if health.health is Health.UNKNOWN:
         raise WorksInPart(kit.tools.tag, action.value, health.why)
     return health

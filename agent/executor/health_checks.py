@@ -8,6 +8,8 @@ Invariants:
   it, and a resource that fails it must still be stopped. It counts only while the resource is in service.
 - The check of a `track` resource runs on every node. Its failure makes the node ineligible
   (`agent.core.policy.tracking`), and never counts as a failure of the resource.
+- A failed resource that is left in service is healthy again only when its health check passes.
+- The default start timeout never shortens a start that may include crash recovery.
 - However many checks are due at once, the event loop can serve heartbeats between the starts of any two.
 """
 
@@ -17,18 +19,21 @@ import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from agent.config.toml.durations import format_duration
 from agent.core.context import NodeContext
 from agent.core.enums import Action, Health
 from agent.core.events import Event, Suspected, Tracked
-from agent.core.ids import Tag
+from agent.core.ids import Instant, Tag
 from agent.core.messages import shorten_reason
 from agent.core.model import TrackResult
+from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, ResourceRecord
-from agent.executor.probe import Probe
+from agent.executor.probe import Probe, Symptom
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Check
 
 START_POLL_INTERVAL_S = 0.25  # The longest pause between checks while a restore or recovery waits for one.
+DEFAULT_START_TIMEOUT_MS = 30_000  # This leaves half a minute to detect the failure and to fail over.
 
 _PASSIVE_ACTIONS = (Action.CHECK, Action.REASSERT)
 _NO_RESULT = Check.unknown("the health check has no result yet")
@@ -43,6 +48,10 @@ class Verdict:
     check: Check = _NO_RESULT
     _failures: int = 0
     _successes: int = 0
+
+    def presume_failure(self) -> None:
+        """Let the next failure count at once, because the resource is already known to have failed."""
+        self._failures = self.fall
 
     def record(self, result: Check) -> None:
         """Count the result of one check. Until a check has passed, fewer than `fall` failures are UNKNOWN."""
@@ -63,6 +72,9 @@ class HealthMonitor:
     def __init__(self, probe: Probe) -> None:
         self.probe = probe
         self.in_service = False
+        # Whether the last action found the application running, with only its health check failing.
+        self.runs_unhealthy = False
+        self.dependency_may_recover = False  # Whether a dependency may still be recovering from a crash.
         self.task: asyncio.Task[None] | None = None
         self.verdict = self._new_verdict()
         # Resolved when the running monitor has its first result, or is stopped.
@@ -74,18 +86,41 @@ class HealthMonitor:
         check = self.verdict.check
         return Check.unknown(check.why) if self.probe.tracked and check.health is Health.FAILED else check
 
-    async def wait_until_passing(self, report_progress: Callable[[str], None]) -> Check:
-        """Repeat the check until it no longer fails, and return that result. The caller sets the timeout."""
-        report_progress(f"waiting for the health check of {self.probe.settings.target}")
-        result = _NO_RESULT
+    async def wait_until_passing(
+        self, report_progress: Callable[[str], None], *, is_clean_start: bool = False
+    ) -> Check:
+        """Repeat the check until it no longer fails or its start timeout expires, and return the last result.
+
+        `is_clean_start` means that the application has no crash to recover from. The caller limits the wait
+        if no start timeout applies.
+        """
+        progress = f"waiting for the health check of {self.probe.settings.target}"
+        report_progress(progress)
+        clock, result, failing_s = asyncio.get_running_loop().time, _NO_RESULT, 0.0
+        previous_s = clock()
         try:
-            while (result := await self.probe.run()).health is Health.FAILED:  # noqa: ASYNC110 (it polls)
+            while (result := await self.probe.run()).health is Health.FAILED:
+                if (timeout_ms := self._start_timeout_ms(is_clean_start=is_clean_start)) is not None:
+                    failing_s += clock() - previous_s
+                    if failing_s * 1_000 >= timeout_ms:
+                        return Check.failed(
+                            f"{result.why} (start timeout of {format_duration(timeout_ms)} exceeded)"
+                        )
+                if self.probe.settings.start_timeout_ms is not None:
+                    report_progress(progress)  # The start timeout may be longer than that of the action.
+                previous_s = clock()
                 await asyncio.sleep(min(self.probe.settings.interval_ms / 1_000, START_POLL_INTERVAL_S))
         except asyncio.CancelledError as cancelled:
             cancelled.add_note(result.why)
             raise
         self.verdict = self._new_verdict(result)
         return result
+
+    def _start_timeout_ms(self, *, is_clean_start: bool) -> int | None:
+        """Return the start timeout toward which the most recent failure counts, or None if there is none."""
+        probe = self.probe
+        is_definite = is_clean_start and probe.symptom is Symptom.ERROR and not probe.has_start_timeouts
+        return probe.settings.start_timeout_ms or (DEFAULT_START_TIMEOUT_MS if is_definite else None)
 
     async def check_once(self) -> None:
         """Run the check without an agent, and count its result as if the resource were in service."""
@@ -144,6 +179,10 @@ class HealthChecks:
                 if (monitor := self._monitors.get(tag)) is None:
                     continue
                 self._records[tag] = record
+                if record.running is not None and record.running.action is Action.RECOVER:
+                    monitor.dependency_may_recover = _dependency_may_recover(
+                        machine, tag, record.running.since
+                    )
                 monitor.in_service = machine.state.goal is Goal.UP and _is_running(record)
                 if (monitor.in_service or monitor.probe.tracked) is (monitor.task is not None):
                     continue
@@ -152,6 +191,8 @@ class HealthChecks:
                     continue
                 if monitor.verdict.check is _NO_RESULT:
                     monitor.first_result = asyncio.get_running_loop().create_future()
+                    if record.failed_why:
+                        monitor.verdict.presume_failure()
                 monitor.task = self._group.create_task(self._run(tag, monitor), name=f"health check {tag}")
 
     def abandon(self) -> None:
@@ -182,7 +223,17 @@ class HealthChecks:
 
 
 def _is_running(record: ResourceRecord) -> bool:
-    """Return whether a resource is active, and no action is starting or stopping it."""
-    return record.activity is Activity.ACTIVE and (
+    """Return whether a resource is active or has failed in place, and is not being started or stopped."""
+    has_failed = record.activity is Activity.UNKNOWN and record.probed and bool(record.failed_why)
+    return (record.activity is Activity.ACTIVE or has_failed) and (
         record.running is None or record.running.action in _PASSIVE_ACTIONS
+    )
+
+
+def _dependency_may_recover(machine: HierarchyMachine, tag: Tag, at: Instant) -> bool:
+    """Return whether a dependency failed so recently that its silent recovery may still cause errors."""
+    return any(
+        at - failed_at < machine.spec_of(dependency).limits.recover_ms
+        for dependency in machine.dependencies(tag)
+        for failed_at in machine.state.resources[dependency].recoveries
     )

@@ -14,6 +14,8 @@ import os
 import ssl
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from enum import Enum, auto
+from http import HTTPStatus
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -37,12 +39,35 @@ _DISK_TIMEOUT_S = 2.0
 _WRONG_STATUS, _WRONG_BODY = "the status is", "the body of the response does not contain the text"
 
 
+class Symptom(Enum):
+    """The way in which a health check has failed. Only HTTP distinguishes an error from a slow start."""
+
+    ERROR = auto()  # The response has a wrong status or body.
+    UNAVAILABLE = auto()  # The response has the status 503, which a starting application also sends.
+    HUNG = auto()  # The HTTP request has timed out.
+    OTHER = auto()
+
+    @property
+    def is_response(self) -> bool:
+        """Return whether the application has responded."""
+        return self in {Symptom.ERROR, Symptom.UNAVAILABLE}
+
+
 class Probe:
     """The health check of one resource on this node."""
 
-    def __init__(self, settings: HealthCheckTable, tools: Tools, *, tracked: bool = False) -> None:
+    def __init__(
+        self,
+        settings: HealthCheckTable,
+        tools: Tools,
+        *,
+        tracked: bool = False,
+        has_start_timeouts: bool = False,
+    ) -> None:
         self.settings, self._tools = settings, tools
         self.tracked = tracked  # Whether the check belongs to a `track` resource.
+        self.has_start_timeouts = has_start_timeouts  # See `ResourceSetup`.
+        self.symptom = Symptom.OTHER  # The symptom of the most recent failure.
         self._endpoint = settings.endpoint
         self._request = _http_request(settings) if settings.kind in {"http", "https"} else b""
         self._disk = BlockingRunner("the disk", timeout_s=_DISK_TIMEOUT_S)
@@ -50,7 +75,11 @@ class Probe:
 
     def is_same_check(self, other: Probe) -> bool:
         """Return whether another probe of this resource has the same configuration."""
-        return (self.settings, self.tracked) == (other.settings, other.tracked)
+        return (self.settings, self.tracked, self.has_start_timeouts) == (
+            other.settings,
+            other.tracked,
+            other.has_start_timeouts,
+        )
 
     async def run(self) -> Check:
         """Run the check once, and return its result with a reason that names the check's target."""
@@ -80,19 +109,24 @@ class Probe:
             async with asyncio.timeout(settings.timeout_ms / 1_000):
                 return await (self._run_command(settings.command) if settings.command else self._connect())
         except TimeoutError:
-            return Check.failed(f"timed out after {format_duration(settings.timeout_ms)}")
+            symptom = Symptom.HUNG if self._request else Symptom.OTHER
+            return self._fail(f"timed out after {format_duration(settings.timeout_ms)}", symptom)
         except ssl.SSLCertVerificationError as error:
             self._tls = None  # The CA file may be replaced before the next check.
             return Check.unknown(f"the server's certificate is not trusted: {error.verify_message}")
         except (BadResponseError, CommandFailed, ssl.SSLError) as error:
-            return Check.failed(str(error))
+            return self._fail(str(error))
         except (MemoryError, RuntimeError) as error:  # The host has run out of memory or threads.
             return Check.unknown(f"cannot run it on this host: {error!r}")
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno else str(error) or "the connection was closed"
             if settings.command or is_resource_exhaustion(error):
                 return Check.unknown(f"cannot run it on this host: {reason}")
-            return Check.failed(reason)
+            return self._fail(reason)
+
+    def _fail(self, reason: str, symptom: Symptom = Symptom.OTHER) -> Check:
+        self.symptom = symptom
+        return Check.failed(reason)
 
     async def _run_command(self, command: tuple[str, ...]) -> Check:
         await self._tools.run(*command, env={"KAGE_TAG": self._tools.tag, "KAGE_NODE": self._tools.node})
@@ -114,11 +148,12 @@ class Probe:
 
     def _evaluate(self, response: Response) -> Check:
         statuses, text = self.settings.status, self.settings.expect
+        symptom = Symptom.UNAVAILABLE if response.status == HTTPStatus.SERVICE_UNAVAILABLE else Symptom.ERROR
         if response.status not in (statuses or _HEALTHY_STATUSES):
             expected = " or ".join(map(str, statuses)) or "200 to 399"
-            return Check.failed(f"{_WRONG_STATUS} {response.status} instead of {expected}")
+            return self._fail(f"{_WRONG_STATUS} {response.status} instead of {expected}", symptom)
         if text is not None and text.encode() not in response.body:
-            return Check.failed(f"{_WRONG_BODY} {text}")
+            return self._fail(f"{_WRONG_BODY} {text}", symptom)
         return Check.ok()
 
     async def _load_tls(self) -> str:
@@ -138,7 +173,12 @@ NO_PROBES: Mapping[Tag, Probe] = MappingProxyType({})
 def build_probes(config: Config, kits: Mapping[Tag, Kit[Any]]) -> dict[Tag, Probe]:
     """Return a probe for each resource in `kits` that has a health check in `config`."""
     return {
-        tag: Probe(checks[NodeId(kit.tools.node)], kit.tools, tracked=kit.kind == TRACK_KIT)
+        tag: Probe(
+            checks[NodeId(kit.tools.node)],
+            kit.tools,
+            tracked=kit.kind == TRACK_KIT,
+            has_start_timeouts=config.resources[tag].has_start_timeouts,
+        )
         for tag, kit in kits.items()
         if (checks := config.resources[tag].health_checks)
     }

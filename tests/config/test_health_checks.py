@@ -59,6 +59,7 @@ def test_key_cannot_be_name_of_kit_parameter() -> None:
         (TRACK, "the track kit needs a health check"),
         (f"{TRACK}health-check = {{}}\nfailover = false", "always moves its hierarchy"),
         (f'{POOL}kit = "track"\nhealth-check = {{}}', "a pool cannot use it"),
+        (f'{TRACK}health-check.start_timeout = "1s"\n', "does not wait for its health check"),
     ],
 )
 def test_invalid_health_check_is_rejected(text: str, error: str) -> None:
@@ -98,3 +99,9 @@ def test_additions_are_found_by_table_and_by_kit(monkeypatch: pytest.MonkeyPatch
         "cluster.port": 4,
         "hierarchy.app.resource.db.node.a.info": 5,
     }
+
+
+@pytest.mark.parametrize("key", ["health-check.start_timeout", "node.a.health-check.start_timeout"])
+def test_start_timeout_needs_protocol_version_4(key: str) -> None:
+    config = load(f'{BASE}health-check.port = 1\n{key} = "1min"\n')
+    assert config.new_syntax[f"hierarchy.app.resource.db.{key}"] == 4

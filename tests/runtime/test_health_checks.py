@@ -11,6 +11,7 @@ from agent.comm import comm
 from agent.core.enums import Phase, ResourceState
 from agent.core.ids import Tag
 from agent.core.state import Activity
+from agent.executor import health_checks
 from agent.runtime.agent import Agent
 from tests.support.health_server import HealthServer, health_server, response
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
@@ -236,3 +237,42 @@ async def test_standby_awaits_exclusive_check_only_while_its_server_responds(
             on_b.reply = b"not HTTP\r\n\r\n"
             await until(lambda: "failed: the status is" not in reason())
             assert not _awaits_check(a.agent.config, spec, PEER, reason())
+
+
+@on_loop
+async def test_standby_takes_over_if_errors_outlast_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(health_checks, "DEFAULT_START_TIMEOUT_MS", 100)
+    async with health_server() as on_a, health_server() as on_b:
+        text = web_config(tmp_path, settings=f"{health_check(on_a)}node.b.health-check.port = {on_b.port}\n")
+        async with running_node(tmp_path / "a", ME, text) as a, running_node(tmp_path / "b", PEER, text) as b:
+            await until(lambda: phase(a) is Phase.RUNNING)
+            on_a.reply = response(500)
+            await until(lambda: phase(b) is Phase.RUNNING)
+            assert calls(tmp_path) == ["restore", "recover", "remove"]
+
+
+@pytest.mark.parametrize("cause", ["timeouts.restore", "timeouts.recover", "dependency"])
+@on_loop
+async def test_restart_outlasts_default_start_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    monkeypatch.setattr(health_checks, "DEFAULT_START_TIMEOUT_MS", 100)
+    async with health_server() as server:
+        settings = health_check(server) + ("" if cause == "dependency" else f'{cause} = "5min"\n')
+        settings += 'depends_on = ["db"]\n[hierarchy.app.resource.db]\nkit = "generic"\nid = "db"\n'
+        settings += "".join(
+            f'{key} = "{tmp_path}/web.sh"\n' for key in ("restore", "remove", "recover", "quick_check")
+        )
+        async with running_node(tmp_path / "a", ME, web_config(tmp_path, settings=settings)) as a:
+            await until(lambda: phase(a) is Phase.RUNNING)
+            if cause == "dependency":
+                (tmp_path / "a.db").unlink()
+            server.reply = response(500)
+            await until(lambda: "recover" in calls(tmp_path))
+            await more_checks(server)
+            running = a.node_context.machines[NAME].state.resources[WEB].running
+            assert running is not None
+            assert running.action.value == "recover"
+            server.reply = response(200)

@@ -71,6 +71,7 @@ class ConfigurableKit(Protocol):
 
 Kits = Mapping[str, type[ConfigurableKit]]
 _COMMON_KEYS = parameters_of(ResourceTable)
+_START_TIMEOUTS = frozenset({"restore", "recover", "restore_most"})
 
 
 @dataclass(frozen=True)
@@ -95,6 +96,7 @@ class ResourceDraft:
     leads: tuple[Network, ...]
     notes: tuple[str, ...]
     health_checks: HealthChecks
+    has_start_timeouts: bool = False
 
     @property
     def is_tracked(self) -> bool:
@@ -140,6 +142,7 @@ class ResourceDraft:
             kit=self.settings.kit,
             parameters=self.parameters,
             health_checks=self.health_checks,
+            has_start_timeouts=self.has_start_timeouts,
         )
 
 
@@ -188,6 +191,7 @@ def read_resource(
             kit.Parameters, table, overrides, where=where, nodes=nodes, problems=problems, common=_COMMON_KEYS
         )
     depends_on = read_key(ResourceTable, "depends_on", table, where=where, problems=problems) or ()
+    limits = table.get("limits")
     return ResourceDraft(
         tag=tag,
         where=where,
@@ -209,6 +213,7 @@ def read_resource(
         leads=_collect(kit.leads, parameters) if kit else (),
         notes=_collect(kit.notes, parameters) if kit else (),
         health_checks=health_checks,
+        has_start_timeouts=isinstance(limits, dict) and not _START_TIMEOUTS.isdisjoint(limits),
     )
 
 
@@ -224,6 +229,11 @@ def _check_track(table: Table, where: KeyPath, problems: Problems) -> None:
         problems.add(
             where,
             f"the track kit needs a health check. Add a [{show_key((*where, health_check.KEY))}] table.",
+        )
+    if isinstance(check := table.get(health_check.KEY), dict) and "start_timeout" in check:
+        problems.add(
+            (*where, health_check.KEY, "start_timeout"),
+            "the start of a track resource does not wait for its health check. Remove this key.",
         )
     if table.get("failover") is False:
         problems.add((*where, "failover"), "a track resource always moves its hierarchy. Remove this key.")

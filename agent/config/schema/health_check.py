@@ -112,6 +112,16 @@ class HealthCheckTable:
     timeout_ms: Annotated[
         int, Meta(description="A check that takes longer than this has failed.", ge=10, le=60_000)
     ] = 2_000
+    start_timeout_ms: Annotated[
+        int | None,
+        Meta(
+            description="How long every restore or recovery waits for the check to pass, also after a crash. "
+            "By default, the resource's `timeouts` apply. If those are not set either, 30 s of HTTP error "
+            "responses other than 503 fail a switchover or the restart of a running application.",
+            ge=100,
+            le=86_400_000,
+        ),
+    ] = None
     fall: Annotated[
         int,
         Meta(

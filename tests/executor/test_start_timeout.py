@@ -1,0 +1,147 @@
+"""Tests of a health check's start timeout, and of the report that a failed application still responds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from agent.config.schema.health_check import HealthCheckTable
+from agent.core.effects import StartAction
+from agent.core.enums import Action, Outcome
+from agent.core.events import ActionFinished
+from agent.core.ids import ActionId, HierarchyId
+from agent.executor import actions, health_checks
+from agent.executor.actions import ActionRunner
+from agent.executor.health_checks import HealthMonitor
+from agent.executor.probe import Probe
+from agent.system.clock import boottime_ms
+from recovery_kits.contract import Check, KitError, WorksInPart
+from tests.support.fake_kit import TAG, Behaviour, FakeKit, forever, raising, returning
+from tests.support.health_server import HealthServer, health_server, response
+from tests.support.waiting import on_loop, until
+
+RUNNING, CRASHED = returning(Check.ok()), returning(Check.failed("not running"))
+CLOSED = b""  # The server closes the connection without a response.
+
+
+@pytest.fixture(autouse=True)
+def short_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health_checks, "DEFAULT_START_TIMEOUT_MS", 20)
+    monkeypatch.setattr(health_checks, "START_POLL_INTERVAL_S", 0.01)
+
+
+@dataclass
+class Application:
+    server: HealthServer
+    kit: FakeKit
+    monitor: HealthMonitor
+    runner: ActionRunner
+    results: list[ActionFinished]
+
+    async def run(self, action: Action, limit_ms: int = 20_000, **options: Any) -> tuple[Outcome, bool]:
+        if action is Action.CHECK:
+            await self.monitor.check_once()
+        self.runner.start(StartAction(ActionId(1), HierarchyId("app"), TAG, action, limit_ms, **options))
+        await self.runner.wait_until_idle()
+        return self.results[-1].outcome, self.results[-1].responds
+
+
+@asynccontextmanager
+async def application(behave: Behaviour = RUNNING, **settings: Any) -> AsyncIterator[Application]:
+    async with health_server(500) as server, asyncio.TaskGroup() as group:
+        kit, results = FakeKit(behave), list[ActionFinished]()
+        table = HealthCheckTable(port=server.port, **{"timeout_ms": 30_000, **settings})
+        monitor = HealthMonitor(Probe(table, kit.tools))
+        runner = ActionRunner(group, boottime_ms, results.append, monitor_of=lambda _tag: monitor)
+        runner.use({TAG: kit})
+        yield Application(server, kit, monitor, runner, results)
+
+
+@pytest.mark.parametrize("behave", [RUNNING, raising(WorksInPart(TAG, "any", "degraded"))])
+@pytest.mark.parametrize("reply", [response(500), response(404), response(200, "down")])
+@on_loop
+async def test_restart_fails_early_on_error_responses(reply: bytes, behave: Behaviour) -> None:
+    async with application(behave, expect="ok") as app:
+        app.server.reply = reply
+        assert await app.run(Action.CHECK) == (Outcome.FAILED, True)
+        assert await app.run(Action.RECOVER) == (Outcome.FAILED, True)
+        assert "start timeout of 20ms" in app.results[-1].detail
+
+
+@on_loop
+async def test_restart_of_hung_application_fails_early_on_error_responses() -> None:
+    async with application(timeout_ms=500) as app:
+        app.server.reply = None
+        assert await app.run(Action.CHECK) == (Outcome.FAILED, False)
+        app.server.reply = response(500)
+        assert await app.run(Action.RECOVER) == (Outcome.FAILED, True)
+
+
+@pytest.mark.parametrize(("reply", "responds"), [(response(503), True), (CLOSED, False)])
+@on_loop
+async def test_restart_without_definite_error_gets_full_timeout(reply: bytes, responds: bool) -> None:
+    async with application() as app:
+        await app.run(Action.CHECK)
+        app.server.reply = reply
+        assert await app.run(Action.RECOVER, 200) == (Outcome.TIMED_OUT, responds)
+
+
+@pytest.mark.parametrize(("behave", "reply"), [(CRASHED, response(500)), (RUNNING, CLOSED)])
+@on_loop
+async def test_start_after_crash_gets_full_timeout(behave: Behaviour, reply: bytes) -> None:
+    async with application(behave) as app:
+        app.server.reply = reply
+        assert await app.run(Action.CHECK) == (Outcome.FAILED, False)
+        app.kit.behave, app.server.reply = RUNNING, response(500)
+        assert await app.run(Action.RECOVER, 200) == (Outcome.TIMED_OUT, True)
+
+
+@on_loop
+async def test_restore_fails_early_only_after_optional_move() -> None:
+    async with application() as app:
+        assert await app.run(Action.RESTORE, after_optional_move=True) == (Outcome.FAILED, True)
+        assert await app.run(Action.RESTORE, 200) == (Outcome.TIMED_OUT, True)
+
+
+@on_loop
+async def test_explicit_start_timeout_replaces_action_timeout_for_any_failure() -> None:
+    async with application(start_timeout_ms=1_200) as app:
+        app.server.reply = CLOSED
+        assert await app.run(Action.RESTORE, 1_000, most_ms=20_000) == (Outcome.FAILED, False)
+
+
+@on_loop
+async def test_failed_recover_script_reports_that_application_responds() -> None:
+    async def behave(kit: FakeKit) -> Check:
+        if kit.called[-1] == "recover":
+            raise KitError(TAG, "recover", "exit code 1")
+        return Check.ok()
+
+    async with application(behave) as app:
+        assert await app.run(Action.RECOVER) == (Outcome.FAILED, True)
+
+
+@pytest.mark.parametrize("behave", [forever, raising(SystemExit(1)), returning(None)])
+@on_loop
+async def test_broken_kit_check_does_not_hide_failure(
+    monkeypatch: pytest.MonkeyPatch, behave: Behaviour
+) -> None:
+    monkeypatch.setattr(actions, "DIAGNOSIS_TIMEOUT_S", 0.05)
+    async with application(behave) as app:
+        assert await app.run(Action.CHECK) == (Outcome.FAILED, False)
+
+
+@on_loop
+async def test_cancellation_interrupts_diagnosis(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actions, "DIAGNOSIS_TIMEOUT_S", 3_600)
+    async with application(forever) as app:
+        check = asyncio.create_task(app.run(Action.CHECK))
+        await until(lambda: bool(app.kit.called))
+        app.runner.cancel(ActionId(1))
+        assert await check == (Outcome.FAILED, False)
+        assert app.kit.cancelled == 1
