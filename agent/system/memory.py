@@ -1,10 +1,15 @@
-"""Process memory settings: disabling core dumps, and returning freed memory to the operating system."""
+"""Process memory settings: core dumps, protection against memory pressure, and releasing freed memory."""
 
 from __future__ import annotations
 
 import ctypes
+import os
+import resource
+from pathlib import Path
 
-_PR_SET_DUMPABLE = 4  # From linux/prctl.h.
+_PR_SET_DUMPABLE, _PR_SET_IO_FLUSHER = 4, 57  # From linux/prctl.h.
+# From linux/mman.h. MCL_ONFAULT locks only the pages that are touched, not every mapped page.
+_MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From malloc.h.
 _LARGE_BYTES = 272 * 1024  # Above the 256 KiB that asyncio allocates and frees for each socket read.
 
@@ -12,6 +17,43 @@ _LARGE_BYTES = 272 * 1024  # Above the 256 KiB that asyncio allocates and frees 
 def disable_core_dumps() -> None:
     """Disable core dumps of this process. Programs that it executes are not affected."""
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0)
+
+
+def lock_memory() -> None:
+    """Keep every page that this process touches in RAM. A child does not inherit this. Raises OSError."""
+    _call_libc("mlockall", _MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT)
+
+
+def protect_from_memory_pressure() -> list[str]:
+    """Protect a process on which a block device's writes depend, and return the settings that were refused.
+
+    The kernel frees memory by writing dirty pages, so such a process must not be killed or paged out, and its
+    own allocations must not wait for writeback (PR_SET_IO_FLUSHER in prctl(2)). The process must bound its
+    memory use. The settings need CAP_SYS_RESOURCE.
+    """
+    settings = {
+        "protection from the OOM killer": lambda: Path("/proc/self/oom_score_adj").write_bytes(b"-1000"),
+        "the I/O flusher state": lambda: _call_libc("prctl", _PR_SET_IO_FLUSHER, 1, 0, 0, 0),
+        "locked memory": _lock_memory_without_limit,
+    }
+    refused = []
+    for name, apply in settings.items():
+        try:
+            apply()
+        except (OSError, ValueError) as error:  # setrlimit reports a missing privilege as ValueError.
+            refused.append(f"{name} ({error})")
+    return refused
+
+
+def _lock_memory_without_limit() -> None:
+    """Lock the memory only if no limit applies, because an allocation beyond the limit would fail."""
+    resource.setrlimit(resource.RLIMIT_MEMLOCK, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+    lock_memory()
+
+
+def _call_libc(name: str, *arguments: int) -> None:
+    if getattr(ctypes.CDLL(None, use_errno=True), name)(*map(ctypes.c_ulong, arguments)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def tune_malloc() -> None:

@@ -6,12 +6,10 @@ the caller.
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import os
 
-# From linux/mman.h. MCL_ONFAULT locks only the pages that are touched, not every mapped page.
-_MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
+from agent.system.memory import lock_memory
 
 _RESET_ON_FORK = os.SCHED_RESET_ON_FORK  # Child processes and new threads start at normal priority.
 
@@ -23,9 +21,10 @@ def enable_realtime() -> list[str]:
     permitted.
     """
     refused = []
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT) != 0:
-        refused.append(f"locked memory ({os.strerror(ctypes.get_errno())})")
+    try:
+        lock_memory()
+    except OSError as error:
+        refused.append(f"locked memory ({error.strerror})")
     try:
         os.sched_setscheduler(0, os.SCHED_RR | _RESET_ON_FORK, os.sched_param(1))
     except OSError as error:

@@ -12,6 +12,7 @@ import socket
 import syslog
 from pathlib import Path
 
+from agent.system.memory import protect_from_memory_pressure
 from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
@@ -28,8 +29,11 @@ def main(sock: socket.socket, name: str) -> None:
     null = os.open(os.devnull, os.O_RDWR)
     for descriptor in (0, 1, 2):
         os.dup2(null, descriptor)
+    if refused := protect_from_memory_pressure():
+        syslog.syslog(f"{name}: the relay runs without {', '.join(refused)}")
     try:
-        reason = relay(sock, name)
+        with sock:  # The kernel must see the end of the connection even if syslog blocks.
+            reason = relay(sock, name)
     except OSError as error:
         reason = f"the relay failed: {error}"
     if reason:

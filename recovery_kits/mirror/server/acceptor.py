@@ -25,7 +25,7 @@ import ssl
 import syslog
 from pathlib import Path
 
-from agent.system.memory import disable_core_dumps
+from agent.system.memory import disable_core_dumps, protect_from_memory_pressure
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.server import connection, expiry, identity
@@ -57,6 +57,8 @@ class Acceptor:
 
         The agent then starts another listener.
         """
+        if refused := protect_from_memory_pressure():
+            syslog.syslog(f"{self._export.name}: the disk server runs without {', '.join(refused)}")
         try:
             asyncio.run(self._serve(listeners))
         except BaseExceptionGroup as errors:

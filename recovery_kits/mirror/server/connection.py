@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.system.atomic_file import replace_file
+from agent.system.memory import protect_from_memory_pressure
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import Flag
 from recovery_kits.mirror.server import handshake, identity
@@ -35,6 +36,7 @@ def spawn(sock: socket.socket, export: Export, option: Option | None) -> int:
     try:
         identity.set_process_name(identity.CONNECTION_NAME)
         gc.freeze()  # the collector would otherwise copy the listener's pages
+        protect_from_memory_pressure()  # A fork loses the memory lock. The listener has logged any refusal.
         _release_other_sockets(sock)
         _serve(sock, export, option)
     except ConnectionError:
