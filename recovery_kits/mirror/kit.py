@@ -401,7 +401,9 @@ class MirrorKit(Kit[MirrorParameters]):
     async def _disconnect(self) -> None:
         """Disconnect the NBD devices of all targets, including nodes that have left the hierarchy."""
         nodes = (*self._spec.peers, *former_peers(self._spec))
-        await asyncio.gather(*(Link(self._spec, node, self._relays).disconnect() for node in nodes))
+        await asyncio.gather(
+            *(Link(self._spec, node, self._relays, self._unsent).disconnect() for node in nodes)
+        )
 
     def _local_disk_failure(self, state: ArrayState) -> str:
         """Return a message if the local disk has failed, has bad blocks or hangs, and otherwise ""."""

@@ -25,6 +25,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
+from agent.system.blocking import BlockingRunner
 from recovery_kits.linux.exhaustion import list_matching
 from recovery_kits.mirror.nbd import genetlink
 from recovery_kits.mirror.nbd.genetlink import Message, attribute, attributes, nested, u32, u64
@@ -40,6 +41,9 @@ _USED_FLAGS = Flag.HAS_FLAGS | Flag.READ_ONLY | Flag.FLUSH | Flag.FUA
 _TIMEVAL_BYTES = 16
 _BLOCK_DEVICES = Path("/sys/block")
 _EVENT_BYTES = 65_536
+# asyncio's shared thread pool may be full of calls that wait for the mirror that a request would unblock.
+# Each request has a shorter timeout of its own.
+_NETLINK = BlockingRunner("the NBD driver", timeout_s=3_600.0, max_pending=256)
 
 T = TypeVar("T")
 
@@ -187,7 +191,7 @@ async def _run_in_thread(timeout_s: float, subject: str, request: Callable[[], T
     """Run a blocking netlink request in a worker thread. Raises NbdError on failure or after `timeout_s`."""
     try:
         async with asyncio.timeout(timeout_s):
-            return await asyncio.to_thread(request)
+            return await _NETLINK.run(request)
     except TimeoutError:
         raise NbdError(
             subject,

@@ -84,7 +84,7 @@ class LegController:
 
     def __init__(self, node: str, context: LegContext) -> None:
         self.node, self._context = node, context
-        self.link = Link(context.spec, node, context.relays)
+        self.link = Link(context.spec, node, context.relays, context.unsent)
         self._lag = LagTracker(node, context.spec, context.unsent)
         self.paused = False  # An operator has paused replication to this target.
         self.must_reattach = False  # The leg must be detached and attached again.

@@ -3,10 +3,14 @@
 Invariants:
 - The device is found by its identifier, so a device that does not belong to this mirror is never touched.
 - The kernel gets a connection only after the caller has validated the leg through the `Session`.
+- A disconnect does not wait for the target. The kernel cannot disconnect a device while it is sending a
+  request, and an async relay reads nothing while its backlog is full, so such a relay is killed. In sync
+  mode, the kernel's request timeout ends the send.
 """
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import socket
 from contextlib import suppress
@@ -19,6 +23,7 @@ from recovery_kits.mirror.nbd.io_stats import IoCounters, read_io_counters
 from recovery_kits.mirror.nbd.negotiation import Session, negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.launcher import RelayLauncher
+from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
 
 # Requests on a dead connection wait for the agent's decision, because md fails a leg at the first I/O error.
@@ -26,6 +31,8 @@ _DEAD_CONNECTION_TIMEOUT_S = 24 * 3_600
 # An async relay delays replies on purpose, so the agent, not the kernel, decides when the target has stalled.
 _ASYNC_REQUEST_TIMEOUT_S = 3_600
 _PROBE_BYTES = 4_096
+# At a disconnect, an async relay has this long to answer the remaining requests before it is killed.
+_RELAY_GRACE_S, _RELAY_POLL_INTERVAL_S = 0.5, 0.05
 
 
 def former_peers(spec: MirrorSpec) -> list[str]:
@@ -43,8 +50,14 @@ def request_timeout_s(spec: MirrorSpec) -> int:
 class Link:
     """Manages the NBD device and the network connection from the source to one target's disk server."""
 
-    def __init__(self, spec: MirrorSpec, node: str, relays: RelayLauncher) -> None:
-        """Create the link without connecting. Connections that use TLS or async mode go through `relays`."""
+    def __init__(
+        self, spec: MirrorSpec, node: str, relays: RelayLauncher, unsent: UnsentWrites | None = None
+    ) -> None:
+        """Create the link without connecting. Connections that use TLS or async mode go through `relays`.
+
+        `unsent` tracks the mirror's async relays, if it can have any.
+        """
+        self._unsent = unsent
         self.node, self._spec, self._relays = node, spec, relays
         self._addresses = spec.peers.get(node, ())  # a former peer has none
         self._path_index = spec.preferred_path
@@ -153,8 +166,27 @@ class Link:
         """Disconnect the leg's NBD device, if there is one. Its waiting requests fail."""
         self.find_device()
         if self.index is not None:
-            await devices.disconnect(self.index)
+            index = self.index
+            # This comes first, because a blocked disconnect also blocks the host's other NBD commands.
+            await self._kill_blocking_relay()
+            disconnecting = asyncio.ensure_future(devices.disconnect(index))
+            try:
+                while not (await asyncio.wait({disconnecting}, timeout=_RELAY_GRACE_S))[0]:
+                    await self._kill_blocking_relay()  # md may have sent another request meanwhile.
+                await disconnecting
+            finally:
+                disconnecting.cancel()
         self._record_server(is_current=False)
+
+    async def _kill_blocking_relay(self) -> None:
+        """Kill the async relay if it leaves requests unanswered. Any other relay may deliver its backlog."""
+        if self._unsent is None or (self._spec.mode == "sync" and self.node not in self._unsent):
+            return
+        for _ in range(round(_RELAY_GRACE_S / _RELAY_POLL_INTERVAL_S)):
+            if not self.io_counters().in_flight:
+                return
+            await asyncio.sleep(_RELAY_POLL_INTERVAL_S)
+        await self._unsent.abandon(self.node)
 
     def probe(self) -> None:
         """Read one block through the kernel's device, and block until the target answers. Raises OSError.

@@ -24,13 +24,16 @@ from typing import Any
 from uuid import UUID
 
 from agent.system.atomic_file import replace_file
+from agent.system.blocking import BlockingRunner
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.operator_settings import NewerFormatError, parse_state_file
 from recovery_kits.mirror.relay.backlog import LagReport, is_record_locked, read_marked_regions
+from recovery_kits.mirror.relay.termination import kill_relays
 
 _NO_RECORD = ""  # Stored instead of a relay's directory name if the target needs a full resync.
 _POLL_INTERVAL_S = 0.1
 _DRAIN_STALL_TIMEOUT_S = 15.0  # A relay whose backlog has not changed for this long is considered stuck.
+_KILL_TIMEOUT_S = 5.0  # Finding a relay in /proc normally takes milliseconds.
 
 
 class UnsentWrites:
@@ -41,6 +44,7 @@ class UnsentWrites:
         self._leg = ""  # The UUID of this node's leg.
         self._nodes = dict[str, str]()  # The name of the relay's directory, by target.
         self._unknown_keys = dict[str, Any]()  # Unknown keys of the state file, preserved for later releases.
+        self._killer = BlockingRunner("/proc", timeout_s=_KILL_TIMEOUT_S)
 
     def __contains__(self, node: str) -> bool:
         return node in self._nodes
@@ -141,6 +145,13 @@ class UnsentWrites:
             return False
         await self.clear(node)
         return True
+
+    async def abandon(self, node: str) -> None:
+        """Kill the relays to `node`. Their write records stay valid. A failure is only logged."""
+        try:
+            await self._killer.run(lambda: kill_relays(self._node_directory(node)))
+        except OSError as error:
+            self._log(f"{node}: cannot kill the relay that waits for this target: {error}")
 
     def _is_relay_running(self, node: str) -> bool:
         name = self._nodes[node]

@@ -1,0 +1,77 @@
+"""Tests on real kernels that the source of an encrypted mirror does not wait for a target that hangs."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from tests.lab.disk import DiskFault
+from tests.lab.guest import poll_until
+from tests.lab.lab import DEFAULT_GUEST, NODES, VmLab
+from tests.lab.mirror_lab import SERVER_PROCESSES, MirrorLab, count_differing_blocks, live_pids
+from tests.lab.writes import TIMEOUT_S
+
+pytestmark = pytest.mark.cluster
+
+SOURCE, TARGET = NODES
+DEVICE = "/dev/md/dir1"
+PF_MEMALLOC_NOIO = 0x80000  # The process flag that PR_SET_IO_FLUSHER sets; see linux/sched.h.
+# The small writes keep md's metadata unchanged, so the large write reaches the socket, which cannot hold it.
+APPLICATION = """
+import mmap, os, sys, threading, time
+file, last = os.open(sys.argv[1], os.O_WRONLY | os.O_DIRECT), time.monotonic()
+def write(length, offset):
+    block = mmap.mmap(-1, length)
+    block.write(os.urandom(length))
+    os.pwrite(file, block, offset)
+def checkpoint():
+    while not os.path.exists("/run/hung") or time.monotonic() - last < 0.5:
+        time.sleep(0.05)
+    write(2 << 20, 1 << 20)
+large = threading.Thread(target=checkpoint)
+large.start()
+while large.is_alive():
+    write(512, 0)
+    last = time.monotonic()
+    print("written", flush=True)
+    time.sleep(0.02)
+"""
+
+
+@pytest.fixture(scope="module", params=["async", pytest.param("sync", marks=pytest.mark.long)])
+def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
+    """Provide a mirror without a filesystem that is in service, with both replicas in sync."""
+    with VmLab(NODES, disk_mb=16, kind=DEFAULT_GUEST) as lab:
+        lab.start()
+        mirror = MirrorLab(lab, tls=True, mode=request.param, lag_within_ms=1_000, bitmap_chunk_kib=4_096)
+        mirror.set_up_without_resync()
+        yield mirror
+
+
+def test_relay_and_disk_server_are_protected_from_memory_pressure(mirror: MirrorLab) -> None:
+    source, target = (mirror.lab.guests[node] for node in NODES)
+    processes = [(source, source.run("pgrep", "--oldest", "--full", "mirror/relay").strip())]
+    processes += [(target, pid) for name in SERVER_PROCESSES for pid in live_pids(target, name)]
+    assert len(processes) == 3
+    for guest, pid in processes:
+        assert guest.read(f"/proc/{pid}/oom_score_adj") == "-1000\n"
+        assert int(guest.read(f"/proc/{pid}/stat").rpartition(")")[2].split()[6]) & PF_MEMALLOC_NOIO
+        assert int(guest.read(f"/proc/{pid}/status").partition("VmLck:")[2].split()[0]) > 0
+
+
+def test_large_write_completes_while_target_hangs_and_target_rejoins(mirror: MirrorLab) -> None:
+    source, target = (mirror.lab.guests[node] for node in NODES)
+    application = source.spawn(sys.executable, "-I", "-S", "-c", APPLICATION, DEVICE, log="application")
+    poll_until(lambda: application.output.count("written") > 20, TIMEOUT_S, "the application writes")
+    source.run("touch", "/run/hung")
+    target.data.set_fault(DiskFault.HANG)
+    try:
+        assert application.wait(6 * mirror.dead_after_ms / 1_000) == 0
+        assert mirror.requested_sets(SOURCE)[-1] == [SOURCE]
+    finally:
+        target.data.set_fault(DiskFault.NONE)
+    mirror.wait_requested_set(SOURCE, NODES)
+    assert mirror.leg(SOURCE)["last_resync"]["kind"] == "union"
+    assert count_differing_blocks(mirror.lab) == 0
