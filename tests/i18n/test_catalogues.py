@@ -101,11 +101,13 @@ FAMILIES = {
     "pool-mode-": [each.value for each in Mode],
     "aws-": [*MESSAGE_SUFFIXES.values()],
 }
+# Stored events and older peers still use these ids, so they remain in the catalogues.
+NO_LONGER_EMITTED = {"halt-no-start"}
 
 
 def test_message_calls_match_catalogue_ids_and_placeholders_exactly() -> None:
     calls, known = list(message_calls()), texts().phrase
-    assert {id_ for id_, _, _ in calls} == set(known)
+    assert {id_ for id_, _, _ in calls} == set(known) - NO_LONGER_EMITTED
     for id_, facts, where in calls:
         assert set(re.findall(r"{(\w+)}", known[id_])) == facts, where
         assert "id" not in facts, where

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from agent.api.mirrors import MirrorDetails
 
 from agent.api.reports import (
     AnswerReport,
@@ -22,6 +21,7 @@ from agent.api.reports import (
     StatusReport,
     TimelineReport,
 )
+from agent.api.reports.mirrors import MirrorDetails
 from agent.cli.main import main
 from tests.api.fake_agent import FakeAgent, served
 from tests.api.mirror_reports import TAG, mirrored

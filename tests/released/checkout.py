@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
-# The commits of the releases, oldest first. Each has a directory of recordings next to this file.
-RELEASED = ("cb45064", "7f8967e2")
-FIRST_RELEASE, *LATER_RELEASES = RELEASED  # The first has no peer RPC, pools or configuration history.
+# The version of each release by commit, oldest first. Each has a directory of recordings next to this file.
+VERSIONS = {"cb45064": "0.1.0", "7f8967e2": "0.2.0", "6b329d11": "0.3.0"}
+RELEASED = tuple(VERSIONS)
+FIRST_RELEASE, *LATER_RELEASES = RELEASED  # 0.1.0 has no peer RPC, pools or configuration history.
 _PATHSPECS = (".", ":(exclude)tests")  # A release's code runs with the current `tests.released`.
 
 

@@ -16,15 +16,15 @@ from types import ModuleType
 from typing import Any
 
 import msgspec
-from agent.api.endpoints import Endpoints
-from agent.api.metrics import metrics
-from agent.api.mirrors import MirrorReport
-from agent.api.offered import operations
-from agent.config.reader import parameters_of
 
+from agent.api.analysis.prometheus import render_metrics
 from agent.api.reports import StatusReport
+from agent.api.reports.mirrors import MirrorReport
+from agent.api.routes.cluster import ClusterEndpoints
+from agent.api.routes.table import operations
 from agent.cli import exits
 from agent.cli.parser import build_parser
+from agent.config.toml.reader import parameters_of
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Outcome, PathState, PeerStanding, Phase, Reason, ResourceState
 from recovery_kits import contract
@@ -118,14 +118,16 @@ def _subcommands(name: str, parser: ArgumentParser) -> Iterator[tuple[str, Tree]
 
 def _routes() -> list[str]:
     agent = FakeAgent()
-    return [f"{operation.method} {operation.path}" for operation in operations(agent, Endpoints(agent))]
+    return [
+        f"{operation.method} {operation.path}" for operation in operations(agent, ClusterEndpoints(agent))
+    ]
 
 
 def _metrics() -> Tree:
     """Return the label names of each metric of a node that is the source of a mirror."""
     status, mirror = plain(filled(StatusReport)), filled(MirrorReport)
     (of_mirror,) = mirror.nodes.values()
-    text = metrics(
+    text = render_metrics(
         filled(StatusReport), [type(mirror)(**{
             **{name: getattr(mirror, name) for name in mirror.__struct_fields__},
             "nodes": {status["node"]: _as_source(of_mirror)},

@@ -55,4 +55,6 @@ def filled(kind: Any) -> Any:
         names = [field.name for field in fields(kind)]
     else:
         names = kind._fields if issubclass(kind, tuple) else kind.__struct_fields__
-    return kind(**{name: next(samples(hints[name], name)) for name in names})
+    # A field that nests the type in itself is left empty.
+    empty = {name: get_origin(hints[name])() for name in names if kind in get_args(hints[name])}
+    return kind(**empty, **{name: next(samples(hints[name], name)) for name in names if name not in empty})

@@ -14,9 +14,10 @@ from agent.cli.parser.introspection import iter_subcommands
 from agent.config.load import load
 from recovery_kits.registry import kits
 from tests.released.answers import answers
-from tests.released.checkout import RELEASED, ROOT, recorded
+from tests.released.checkout import LATER_RELEASES, RELEASED, ROOT, recorded
 from tests.released.offered import breaking_changes, offered
 from tests.released.plain import missing, plain
+from tests.released.recorders.messages import message_ids
 
 HERE = Path(__file__).parent
 # A mirror that a release created stays unencrypted. A new mirror is encrypted.
@@ -94,6 +95,12 @@ def test_released_configuration_files_keep_meaning_and_digest(commit: str, name:
     assert digest in {config.digest, config.text_digest}, (
         "by which its agents tell whether peers have the same"
     )
+
+
+@pytest.mark.parametrize("commit", LATER_RELEASES)
+def test_released_message_ids_keep_their_placeholders(commit: str) -> None:
+    """Stored events and older peers still use these ids, and supply only these values."""
+    assert missing(message_ids(), recorded(commit, "messages.json")) == []
 
 
 def test_removed_changed_and_newly_required_names_are_reported() -> None:

@@ -13,8 +13,6 @@ import msgspec
 import pytest
 
 from agent.api.reports import DrillReport
-from agent.arbiters.cluster_identity import Fingerprints
-from agent.arbiters.contract import Record
 from agent.comm.codec import (
     UnreadableMessage,
     decode_heartbeat,
@@ -22,84 +20,23 @@ from agent.comm.codec import (
     encode_heartbeat,
     encode_message,
 )
-from agent.core.effects import DurableState
 from agent.core.ids import NodeId
-from agent.core.messages import Register, RpcRequest, RpcResponse
-from agent.core.state import NodeState
-from agent.pools.reports import Order, PoolShown
-from agent.reconfig import apply, joint_restart
-from agent.reconfig.active import SavedConfig
-from agent.reconfig.history import PendingVersion, Version
-from agent.runtime import notice_replication, readiness, result
-from agent.services import approvals, drill_store, drills, explain, what_if
+from agent.core.messages import RpcRequest, RpcResponse
+from agent.reconfig import joint_restart
+from agent.services import what_if
 from agent.services.pools import messages
-from agent.services.pools.hooks import HookRecord
-from agent.storage.notice_log import LoggedNotice, decode_notice, encode_notice
-from recovery_kits.haproxy.discovery import DiscoveredBackend
-from recovery_kits.haproxy.runtime_state import Drain, Placement, RuleOverride
+from agent.storage.notice_log import decode_notice, encode_notice
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.offered import breaking_changes
 from tests.released.plain import missing
+from tests.released.recorders.formats import FORMATS
+from tests.released.recorders.rpc import methods
 from tests.released.schema import schema
 
 pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
 
 
-class _DecodedState(what_if._StateResponse, frozen=True):
-    """The response of the topic "state", whose last field the planner decodes in a second step."""
-
-    state: NodeState
-
-
-# The current type of each recorded format. The keys never change.
-TYPES: dict[str, Any] = {
-    "state.db": DurableState,
-    "events.jsonl": LoggedNotice,
-    "configurations.json": list[Version],
-    "waiting.json": PendingVersion,
-    "accepted.json": SavedConfig,
-    "pools.json": messages.DesiredState,
-    "errand-POOL.json": HookRecord,
-    "drills/NAME.json": DrillReport,
-    "left running": tuple[Register, ...],
-    "arbiter record": Record,
-    "arbiter marks": Fingerprints,
-    "haproxy members": dict[str, DiscoveredBackend],
-    "haproxy drains": dict[str, Drain],
-    "haproxy rules": dict[str, RuleOverride],
-    "haproxy placed": dict[str, Placement],
-    "configuration request": apply.ConfigRequest,
-    "configuration response": apply.ConfigResponse,
-    "drill request": drills._DrillRequest,
-    "events request": notice_replication._NoticesRequest,
-    "events response": notice_replication._NoticesResponse,
-    "explain response": explain.Explanation,
-    "pool-agree request": messages.DesiredState,
-    "pool-agree response": messages.ReplicationResponse,
-    "pool-order request": Order,
-    "pool-order response": result._WireResult,
-    "pool-report request": messages.WorkerReport,
-    "pool-report response": messages.Assignment,
-    "pool-show response": list[PoolShown],
-    "readiness response": list[readiness.StandbyCheck],
-    "relied-on request": str,
-    "relied-on response": list[readiness._Fingerprint],
-    "state response": _DecodedState,
-    "task-answer request": approvals.Decision,
-    "task-answer response": result._WireResult,
-    "tasks response": list[approvals.Task],
-}
-METHODS = {
-    method.topic: method
-    for method in (
-        apply.CONFIGURATION, joint_restart.NEED, joint_restart.STOP, drill_store.REPORTS, drills.DRILL,
-        explain.EXPLAIN, notice_replication.EVENTS, what_if.STATE, readiness.CHECK_READINESS,
-        readiness.GET_FINGERPRINTS, approvals.ANSWER, approvals.LIST, messages.AGREE, messages.ORDER,
-        messages.REPORT, messages.SHOW,
-    )
-}  # fmt: skip
-
-# The JSON fields that were added since the last release, by topic. Earlier releases ignore them.
+# The JSON fields that were added to released topics. Releases that lack a field ignore it.
 ADDED_FIELDS = {
     "pool-agree": {"maintenance", "waited_ms"},
     "pool-order": {"why", "vacate"},
@@ -140,41 +77,39 @@ def bodies(commit: str) -> dict[str, bytes]:
 
 
 def test_every_recorded_format_has_a_current_type(commit: str) -> None:
-    assert set(recorded(commit, "formats.json")) <= set(TYPES)
+    assert set(recorded(commit, "formats.json")) <= set(FORMATS)
 
 
-@pytest.mark.parametrize("name", TYPES)
-def test_format_keeps_its_schema_and_decodes_without_loss(commit: str, name: str) -> None:
-    recording = recorded(commit, "formats.json")[name]
-    assert list(breaking_changes(schema(TYPES[name]), recording["schema"])) == []
-    assert losses(recording["sample"].encode(), TYPES[name]) == []
+def test_formats_keep_their_schemas_and_decode_without_loss(commit: str) -> None:
+    for name, recording in recorded(commit, "formats.json").items():
+        assert list(breaking_changes(schema(FORMATS[name]), recording["schema"])) == [], name
+        assert losses(recording["sample"].encode(), FORMATS[name]) == [], name
 
 
 def test_rpc_topics_keep_their_names(commit: str) -> None:
-    assert set(recorded(commit, "rpc.json")["calls"]) <= set(METHODS)
+    assert set(recorded(commit, "rpc.json")["calls"]) <= set(methods())
 
 
-@pytest.mark.parametrize("topic", METHODS)
-def test_rpc_method_reproduces_recorded_bytes(commit: str, topic: str) -> None:
-    method, found = METHODS[topic], bodies(commit)
-    for codec, body in (
-        (method.request, found[f"{topic} request"]),
-        (method.response, found[f"{topic} response"]),
-    ):
-        assert without_additions(topic, codec.encode(codec.decode(body))) == body
+def test_rpc_methods_reproduce_recorded_bytes(commit: str) -> None:
+    for name, body in bodies(commit).items():
+        topic, part = name.split()
+        codec = getattr(methods()[topic], part)
+        assert without_additions(topic, codec.encode(codec.decode(body))) == without_additions(topic, body), (
+            f"The {name} has changed. If older agents can ignore a new field, list it in ADDED_FIELDS."
+        )
 
 
 def test_worker_poll_shares_the_topic_of_worker_reports(commit: str) -> None:
     report = bodies(commit)["pool-report request"]
     assert (messages.POLL.topic, messages.POLL.request.encode(None)) == ("pool-report", b"")
     encoded = messages.POLL.response.encode(messages.POLL.response.decode(report))
-    assert without_additions("pool-report", encoded) == report
+    assert without_additions("pool-report", encoded) == without_additions("pool-report", report)
 
 
 def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
     for name, body in bodies(commit).items():
-        if name in TYPES and name != "state response":
-            assert losses(body, TYPES[name]) == [], name
+        if name in FORMATS and name != "state response":
+            assert losses(body, FORMATS[name]) == [], name
 
 
 def test_plan_snapshot_decodes_without_loss(commit: str) -> None:

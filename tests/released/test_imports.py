@@ -9,7 +9,7 @@ from importlib import import_module
 import pytest
 
 from agent._moved import MODULES, NAMES
-from tests.released.checkout import RELEASED, ROOT, checkout, recorded
+from tests.released.checkout import LATER_RELEASES, RELEASED, ROOT, VERSIONS, checkout, recorded
 
 # Internal modules whose content was spread over several others.
 WITHOUT_SUCCESSOR = {
@@ -18,23 +18,25 @@ WITHOUT_SUCCESSOR = {
     "recovery_kits.ebs.advice",
     "recovery_kits.eni.advice",
 }
-# Internal classes and functions of 7f8967e2 that have no successor with the same meaning and signature.
+# Internal classes and functions that have no successor with the same meaning and signature, by release.
 REMOVED_INTERNALS = {
-    "agent.api.contract": {"AgentFacade"},
-    "agent.cli.mirror_snapshot": {"beyond"},
-    "agent.cli.troubles": {"of_balancers", "troubles", "whole"},
-    "agent.runtime.applying": {"Difference"},
-    "agent.runtime.judging": {"lines"},
-    "agent.runtime.pools.wire": {"Done"},
-    "agent.runtime.reloaded": {"Reloaded"},
-    "agent.runtime.succession": {"why_unfit"},
-    "agent.runtime.tasks": {"Taken", "TaskResult"},
-    "recovery_kits.mirror.disk": {"signatures"},
-    "recovery_kits.mirror.nbd.negotiation": {"introduce", "receive"},
-    "recovery_kits.mirror.relay.behind": {"Behind", "Command", "Request"},
-    "recovery_kits.mirror.relay.speed": {"Speed"},
-    "recovery_kits.mirror.server.door": {"Door"},
-    "recovery_kits.mirror.server.listener": {"ClientSlot", "server_command"},
+    "0.2.0": {
+        "agent.api.contract": {"AgentFacade"},
+        "agent.cli.mirror_snapshot": {"beyond"},
+        "agent.cli.troubles": {"of_balancers", "troubles", "whole"},
+        "agent.runtime.applying": {"Difference"},
+        "agent.runtime.judging": {"lines"},
+        "agent.runtime.pools.wire": {"Done"},
+        "agent.runtime.reloaded": {"Reloaded"},
+        "agent.runtime.succession": {"why_unfit"},
+        "agent.runtime.tasks": {"Taken", "TaskResult"},
+        "recovery_kits.mirror.disk": {"signatures"},
+        "recovery_kits.mirror.nbd.negotiation": {"introduce", "receive"},
+        "recovery_kits.mirror.relay.behind": {"Behind", "Command", "Request"},
+        "recovery_kits.mirror.relay.speed": {"Speed"},
+        "recovery_kits.mirror.server.door": {"Door"},
+        "recovery_kits.mirror.server.listener": {"ClientSlot", "server_command"},
+    },
 }
 
 
@@ -54,16 +56,17 @@ def test_every_released_module_imports(commit: str) -> None:
     assert missing <= WITHOUT_SUCCESSOR
 
 
-def test_released_names_resolve_unless_listed_as_removed() -> None:
+@pytest.mark.parametrize("commit", LATER_RELEASES)
+def test_released_names_resolve_unless_listed_as_removed(commit: str) -> None:
     missing: dict[str, set[str]] = {}
-    for path, defined in recorded("7f8967e2", "modules.json").items():
+    for path, defined in recorded(commit, "modules.json").items():
         if path.endswith("__main__"):
             continue
         module = import_module(path)
         for name in (*defined["classes"], *defined["functions"]):
             if not name.startswith("_") and not hasattr(module, name):
                 missing.setdefault(path, set()).add(name)
-    assert missing == REMOVED_INTERNALS
+    assert missing == REMOVED_INTERNALS.get(VERSIONS[commit], {})
 
 
 def test_former_and_current_paths_are_one_module() -> None:

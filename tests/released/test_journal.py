@@ -17,21 +17,29 @@ from tests.released.checkout import FIRST_RELEASE, RELEASED, release_environment
 from tests.released.plain import missing
 
 HERE = Path(__file__).parent
-pytestmark = pytest.mark.parametrize("commit", RELEASED)
+FORMER_CHECKSUMS = RELEASED[:2]  # 0.3.0 changed how the checksum of a decision is computed.
 
 
+@pytest.mark.parametrize("commit", RELEASED)
 def test_events_are_written_with_the_released_tags_and_fields(commit: str) -> None:
     _, *lines = (HERE / commit / "state/journal/every-event.jsonl").read_bytes().splitlines()
     for line in lines:
         assert missing(json.loads(encode_entry(decode_entry(line)[0], [])), json.loads(line)) == []
 
 
+@pytest.mark.parametrize("commit", RELEASED[len(FORMER_CHECKSUMS) :])
+def test_replay_compares_decisions_of_release_with_the_same_checksum_format(commit: str) -> None:
+    assert NOT_COMPARABLE not in list(replay(HERE / commit / "state/journal/journal-0.jsonl"))
+
+
+@pytest.mark.parametrize("commit", FORMER_CHECKSUMS)
 def test_replay_states_once_that_decisions_cannot_be_compared(commit: str) -> None:
     lines = list(replay(HERE / commit / "state/journal/journal-0.jsonl"))
     assert [number for number, line in enumerate(lines) if line == NOT_COMPARABLE] == [1]
     assert not [line for line in lines if DIFFERENT in line]
 
 
+@pytest.mark.parametrize("commit", FORMER_CHECKSUMS)
 def test_released_replay_refuses_a_current_journal(commit: str, tmp_path: Path) -> None:
     """A release cannot compute the current checksums, and would report every decision as different."""
     header, *lines = (HERE / commit / "state/journal/journal-0.jsonl").read_bytes().splitlines()

@@ -33,7 +33,8 @@ pytestmark = pytest.mark.slow
 
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")
 released = pytest.mark.parametrize("commit", RELEASED)
-# The programs below use the releases' names. `agent._moved` resolves top-level names for the current code,
+NBDKIT_RELEASES = RELEASED[:2]  # The disk servers of 0.1.0 and 0.2.0 run nbdkit.
+# The programs below use the names of 0.2.0. `agent._moved` resolves top-level names for later code,
 # but not keyword arguments, so `run` substitutes these.
 RENAMED_KEYWORDS = {"limit_s=": "timeout_s=", '"behind":': '"async_directory":'}
 
@@ -76,7 +77,8 @@ TARGET = """
 import asyncio, json, sys
 from pathlib import Path
 try:
-    from recovery_kits.mirror.server.leg_server import Export, Server, serving
+    from recovery_kits.mirror.server.leg_server import Export, Server
+    from recovery_kits.mirror.server.processes import serving
 except ImportError:  # the first release
     from recovery_kits.mirror.server import Export, Server, serving
 
@@ -138,7 +140,7 @@ asyncio.run(main())
 
 def run(program: str, *arguments: str, commit: str | None) -> str:
     """Run `program` with the code of the release `commit`, or the current code if None. Return its stdout."""
-    if commit is None:
+    if commit not in RELEASED[:2]:
         for former, current in RENAMED_KEYWORDS.items():
             program = program.replace(former, current)
     where = {"PYTHONPATH": str(ROOT)} if commit is None else release_environment(commit)
@@ -159,7 +161,8 @@ def place(tmp_path: Path) -> Iterator[NbdSandbox]:
 
 
 def listener_of(commit: str) -> Path:
-    require(program("nbdkit"))  # The listeners of both releases run it.
+    if commit in NBDKIT_RELEASES:
+        require(program("nbdkit"))
     (listener,) = (checkout(commit) / "recovery_kits" / "mirror").rglob(LISTENER.name)
     return listener
 
@@ -224,7 +227,7 @@ def test_writes_replicate_between_a_released_node_and_a_current_one(
     assert place.image.read_bytes()[: 16 * 4_096] == bytes([20]) * 16 * 4_096
 
 
-@released
+@pytest.mark.parametrize("commit", NBDKIT_RELEASES)
 def test_idle_released_server_is_replaced_after_an_upgrade_in_place(
     commit: str, place: NbdSandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:

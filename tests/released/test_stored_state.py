@@ -26,7 +26,6 @@ from agent.storage.replay import replay
 from agent.storage.state import Store
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.replication.unsent import UnsentWrites
-from recovery_kits.mirror.server.export import Export
 from recovery_kits.route.cache import SearchCache as Tables
 from recovery_kits.route53.records import DnsRecord, RecordSnapshot
 from tests.released.checkout import FIRST_RELEASE, LATER_RELEASES, RELEASED, recorded, release_environment
@@ -198,7 +197,8 @@ async def main():
     unsent = Unsent(folder / "dir1.owed.json", folder / "run", print)
     await settings.load(print)
     await unsent.load(UUID(sys.argv[2]))
-    print(settings.now.paused, settings.now.resync_limit, end=" ")
+    current = settings.now if hasattr(settings, "now") else settings.current  # 0.3.0 renamed it.
+    print(current.paused, current.resync_limit, end=" ")
     print(unsent.undrained, "db-02" in unsent, "db-03" in unsent)
 
 asyncio.run(main())
@@ -225,10 +225,7 @@ def test_release_reads_current_mirror_state_after_downgrade(release: str, tmp_pa
     assert (done.stdout, done.stderr) == (f"('db-02',) 50000000 {leg} True False\n", "")
 
 
-def test_names_of_objects_created_by_release_are_unchanged(
-    commit: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Export, "text", Export.to_json, raising=False)  # The recorder uses the released name.
+def test_names_of_objects_created_by_release_are_unchanged(commit: str) -> None:
     assert missing(names(), recorded(commit, "found.json")) == []
 
 

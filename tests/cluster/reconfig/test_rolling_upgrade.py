@@ -10,11 +10,11 @@ import pytest
 from tests.cluster.cluster import MAX_OUTAGE_S, RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import CONFIG, HIERARCHY, NODES
 from tests.machines.settings import Settings, overlay
-from tests.released.checkout import FIRST_RELEASE, RELEASED
+from tests.released.checkout import FIRST_RELEASE, RELEASED, VERSIONS
 
 pytestmark = pytest.mark.cluster
 
-# Released agents read only the original spellings of keys, and the example uses the preferred ones.
+# Agents before 0.3.0 read only the original spellings of keys, and the example uses the preferred ones.
 ORIGINAL_SPELLINGS: Settings = {
     f"{RESOURCE}.cyde_5_0.timeouts": None,
     f"{RESOURCE}.cyde_5_0.limits": {
@@ -132,9 +132,9 @@ def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, re
             check_peer_rpc(dark, node)
             apply_change(dark, node, failure_timeout)
         respelled = dark.api("db-02").config().text.replace("limits", "timeouts")
-        rejection = dark.api("db-02").apply_config(respelled, dry_run=True)
-        assert not rejection.accepted
-        assert "requires a newer agent than db-01" in rejection.text
+        response = dark.api("db-02").apply_config(respelled, dry_run=True)
+        assert response.accepted == (VERSIONS[release] != "0.2.0"), response.text
+        assert response.accepted or "requires a newer agent than db-01" in response.text
     assert "unreadable" not in dark.status("db-01").counters.dropped
     for to, asked_at in (("db-02", "db-02"), ("db-01", "db-01"), ("db-02", "db-01"), ("db-01", "db-02")):
         switch_over(dark, to, asked_at)

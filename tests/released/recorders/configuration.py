@@ -11,18 +11,18 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from agent.cli.bundle import bundle_up
-from agent.runtime.drillbook import DrillBook
-from agent.runtime.pools.agreeing import Agreement
-from agent.runtime.pools.wire import Book
-from agent.runtime.store import Store
-
 from agent.arbiters import documents
 from agent.arbiters.contract import Record
+from agent.cli.setup.bundle import create_bundle
 from agent.comm.keys import Keyring
 from agent.config.load import load
-from agent.core.effects import Durable
-from agent.runtime import kept, versions
+from agent.core.effects import DurableState
+from agent.reconfig import active
+from agent.reconfig import history as versions
+from agent.services.drill_store import DrillStore
+from agent.services.pools.messages import DesiredState
+from agent.services.pools.replication import StateReplicator
+from agent.storage.state import Store
 from recovery_kits.registry import kits
 from tests.released.recorders.formats import encode_sample
 from tests.released.recorders.wire import KEYS
@@ -34,9 +34,9 @@ CONFIG = Path(__file__).parents[1] / "files" / "bucket.toml"
 def write_configuration(state: Path) -> None:
     """Write the active configuration and keys, the history, the pending-restart marker and a backup."""
     config = replace(load(CONFIG, kits()), source=Path("/etc/kagemusha/cluster.toml"))
-    kept.keep(state, config, 1_795_000_000.5)
-    Keyring(KEYS).keep(state / kept.KEYS)
-    history = versions.Versions(state / versions.HISTORY)
+    active.save_config(state, config, 1_795_000_000.5)
+    Keyring(KEYS).save(state / active.SAVED_KEYS_FILE)
+    history = versions.Versions(state / versions.HISTORY_FILE)
     history.load()
     first = versions.Version(number=1, digest="d1", text="# first", time=1_794_000_000.5, node="db-01")
     second = versions.Version(
@@ -45,21 +45,21 @@ def write_configuration(state: Path) -> None:
     history.add(first)
     history.add(second)
     history.save()
-    versions.await_restart(state, versions.Expected(second, "applied to all nodes"))
+    versions.save_pending_restart(state, versions.PendingVersion(second, "applied to all nodes"))
     with tempfile.TemporaryDirectory() as scratch:
-        Keyring(KEYS).keep(key_file := Path(scratch) / "cluster.key")
-        (state / "backup.tar.gz").write_bytes(bundle_up(replace(config, key_file=key_file), state))
+        Keyring(KEYS).save(key_file := Path(scratch) / "cluster.key")
+        (state / "backup.tar.gz").write_bytes(create_bundle(replace(config, key_file=key_file), state))
 
 
 async def write_services(state: Path) -> None:
     """Write the pool state, a drill report and a state.db with every field set."""
-    agent: Any = SimpleNamespace(state_dir=state, colleagues=SimpleNamespace(answer=lambda *_: None))
-    await Agreement(agent)._keep(filled(Book))
+    agent: Any = SimpleNamespace(state_dir=state, rpc=SimpleNamespace(register=lambda *_: None))
+    await StateReplicator(agent)._adopt(filled(DesiredState))
     picture = state / "drills" / "20261201-120000-node-lost.svg"
-    await DrillBook(agent).keep(picture, "<svg/>", encode_sample("drills/NAME.json"))
+    await DrillStore(agent).save(picture, "<svg/>", encode_sample("drills/NAME.json"))
     store = Store(state / "state.db", "0.1.0")
     await store.load()
-    await store.save(filled(Durable), "a-boot")
+    await store.save(filled(DurableState), "a-boot")
     await store.close()
 
 

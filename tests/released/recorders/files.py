@@ -13,21 +13,20 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from agent.config.arbiter import ArbiterTable, DynamoDbParameters, S3Parameters
-from agent.config.classes import ClassTable
-from agent.config.console import ConsoleTable, ConsoleUserTable
-from agent.config.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
-from agent.config.health import HealthTable
-from agent.config.instances import InstancesTable
-from agent.config.notify import KINDS, NotifyTable
-from agent.config.pools import PoolTable
-from agent.config.reader import parameters_of
-from agent.config.rules import RuleTable
-from agent.config.watchdogs import WatchdogSetup
-
 import agent
 from agent.config.load import load
 from agent.config.model import AwsSetup, SelfFenceTable
+from agent.config.resolve.managed_pools import InstancesTable
+from agent.config.schema.arbiter import ArbiterTable, DynamoDbParameters, S3Parameters
+from agent.config.schema.balancer_pools import PoolTable
+from agent.config.schema.console import ConsoleTable, ConsoleUserTable
+from agent.config.schema.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
+from agent.config.schema.health import HealthTable
+from agent.config.schema.health_check import HealthCheckTable
+from agent.config.schema.notify import KINDS, NotifyTable
+from agent.config.schema.request_classes import ClassTable
+from agent.config.schema.rules import RuleTable
+from agent.config.schema.watchdog import WatchdogSetup
 from agent.config.tables import (
     ClusterTable,
     ConfirmTable,
@@ -36,6 +35,7 @@ from agent.config.tables import (
     PathTable,
     ResourceTable,
 )
+from agent.config.toml.reader import parameters_of
 from recovery_kits.registry import BUILT_IN, kits
 from tests.released.plain import plain
 
@@ -54,6 +54,7 @@ FIXED: Mapping[str, tuple[Any, ...]] = {
     "hierarchy.*.confirm_failover": (ConfirmTable,),
     "hierarchy.*.resource.*": (ResourceTable, *(kits()[kind].Parameters for kind in BUILT_IN)),
     "hierarchy.*.resource.*.limits": (LimitsTable,),
+    "hierarchy.*.resource.*.health-check": (HealthCheckTable,),
     "pool.*": (PoolTable, InstancesTable),
     "health.*": (HealthTable,),
     "rule.*": (RuleTable,),
@@ -69,7 +70,10 @@ def main(folder: Path) -> None:
     if lacking := sorted(
         keys() - {key for path in inputs.values() for key in used(tomllib.loads(path.read_text()))}
     ):
-        sys.exit(f"no file of tests/released/files has {', '.join(lacking)}")
+        sys.exit(
+            "Set each of these keys in one of the files in tests/released/files, other than bucket.toml, "
+            f"so that the next release records its meaning: {', '.join(lacking)}"
+        )
     inputs |= {path.parent.name: path for path in (ROOT / "examples").glob("*/cluster.toml")}
     shutil.rmtree(folder / "files", ignore_errors=True)
     (folder / "files").mkdir()

@@ -8,60 +8,113 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from agent.arbiters.marks import Marks
-from agent.pools.shown import Order, PoolShown
-from agent.runtime.kept import KeptConfig
-from agent.runtime.noticelog import LoggedNotice
-from agent.runtime.pools import wire
-from agent.runtime.pools.errands import Begun
-from agent.runtime.versions import Expected, Version
-from recovery_kits.haproxy.finding import Found
-from recovery_kits.haproxy.serving import Drain, Placed, Switch
 
 from agent.api.reports import DrillReport
+from agent.arbiters.cluster_identity import Fingerprints
 from agent.arbiters.contract import Record
-from agent.core.effects import Durable
+from agent.comm import removal
+from agent.core.effects import DurableState
 from agent.core.messages import Register
-from agent.runtime import applying, drilling, explaining, history, planning, readiness, tasks
+from agent.core.state import NodeState
+from agent.executor import standby_records
+from agent.pools.reports import Order, PoolShown
+from agent.reconfig import apply, forced_quorum
+from agent.reconfig.active import SavedConfig
+from agent.reconfig.history import PendingVersion, Version
+from agent.runtime import known_shortfalls, notice_replication, readiness, result
+from agent.services import (
+    approvals,
+    drill_cleanup,
+    drills,
+    explain,
+    inspection,
+    sign_outs,
+    topology,
+    what_if,
+)
+from agent.services.pools import messages, override_sync
+from agent.services.pools.hooks import HookRecord
+from agent.storage.notice_log import LoggedNotice
+from recovery_kits.container.kit import MainProcess
+from recovery_kits.haproxy import runtime_state
+from recovery_kits.haproxy.discovery import DiscoveredBackend
+from recovery_kits.haproxy.runtime_state import Drain, Placement, RuleOverride
+from recovery_kits.haproxy.updates import member_names
 from tests.released.samples import samples
 from tests.released.schema import schema
 
+
+class _DecodedState(what_if._StateResponse, frozen=True):
+    """The response of the topic "state", whose last field the planner decodes in a second step."""
+
+    state: NodeState
+
+
+# The current type of each recorded format. The keys never change.
 FORMATS: dict[str, Any] = {
-    "state.db": Durable,
+    "state.db": DurableState,
     "events.jsonl": LoggedNotice,
     "configurations.json": list[Version],
-    "waiting.json": Expected,
-    "accepted.json": KeptConfig,
-    "pools.json": wire.Book,
-    "errand-POOL.json": Begun,
+    "waiting.json": PendingVersion,
+    "accepted.json": SavedConfig,
+    "pools.json": messages.DesiredState,
+    "errand-POOL.json": HookRecord,
     "drills/NAME.json": DrillReport,
     "left running": tuple[Register, ...],
     "arbiter record": Record,
-    "arbiter marks": Marks,
-    "haproxy members": dict[str, Found],
+    "arbiter marks": Fingerprints,
+    "haproxy members": dict[str, DiscoveredBackend],
     "haproxy drains": dict[str, Drain],
-    "haproxy rules": dict[str, Switch],
-    "haproxy placed": dict[str, Placed],
-    "configuration request": applying._Asked,
-    "configuration response": applying._Told,
-    "drill request": drilling._DrillRequest,
-    "events request": history._AskedEvents,
-    "events response": history._News,
-    "explain response": explaining.Explanation,
-    "pool-agree request": wire.Book,
-    "pool-agree response": wire.Agreed,
+    "haproxy rules": dict[str, RuleOverride],
+    "haproxy placed": dict[str, Placement],
+    "configuration request": apply.ConfigRequest,
+    "configuration response": apply.ConfigResponse,
+    "drill request": drills._DrillRequest,
+    "events request": notice_replication._NoticesRequest,
+    "events response": notice_replication._NoticesResponse,
+    "explain response": explain.Explanation,
+    "pool-agree request": messages.DesiredState,
+    "pool-agree response": messages.ReplicationResponse,
     "pool-order request": Order,
-    "pool-order response": wire.Done,
-    "pool-report request": wire.WorkerReport,
-    "pool-report response": wire.Orders,
+    "pool-order response": result._WireResult,
+    "pool-report request": messages.WorkerReport,
+    "pool-report response": messages.Assignment,
     "pool-show response": list[PoolShown],
-    "readiness response": list[readiness.StandbyLook],
+    "readiness response": list[readiness.StandbyCheck],
     "relied-on request": str,
-    "relied-on response": list[readiness._Fact],
-    "state response": planning._NodeTold,
-    "task-answer request": tasks.Given,
-    "task-answer response": tasks.Taken,
-    "tasks response": list[tasks.Task],
+    "relied-on response": list[readiness._Fingerprint],
+    "state response": _DecodedState,
+    "task-answer request": approvals.Decision,
+    "task-answer response": result._WireResult,
+    "tasks response": list[approvals.Task],
+    "sign-outs.json": sign_outs._Entries,
+    "drill undo records": list[drill_cleanup.Undo],
+    "standby record": standby_records._Record,
+    "container main process": MainProcess,
+    "haproxy member addresses": member_names._Addresses,
+    "haproxy replicated overrides": runtime_state._Replicated,
+    "removal notice": removal._Notice,
+    "balancer-overrides request": override_sync.Pull,
+    "balancer-overrides response": str,
+    "check-access request": str,
+    "check-access response": list[str],
+    "connections response": bool,
+    "drill-undo request": drill_cleanup._UndoRequest,
+    "force-quorum request": forced_quorum._ForceRequest,
+    "force-quorum response": forced_quorum._ForceResponse,
+    "kit-samples request": list[str],
+    "kit-samples response": dict[str, inspection.KitSample],
+    "protocol-version response": int,
+    "resource-activity request": inspection.ActivityQuery,
+    "resource-activity response": inspection.Activity,
+    "shortfalls request": known_shortfalls._Announcement,
+    "sign-outs request": sign_outs._Entries,
+    "sign-outs response": sign_outs._Entries,
+    "takeover-needs request": str,
+    "takeover-needs response": readiness._OwnerNeeds,
+    "topology response": topology.NodeFacts,
+    "worker-maintenance request": Order,
+    "worker-maintenance response": result._WireResult,
 }
 
 

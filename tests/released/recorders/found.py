@@ -7,13 +7,12 @@ import json
 import sys
 from pathlib import Path
 
-from recovery_kits.mirror.place import Place
-
 from agent.comm.keys import Keyring
 from agent.fencing import guardian
 from recovery_kits.lb_health import responder
 from recovery_kits.mirror.md.array import array_uuid
 from recovery_kits.mirror.server.listener import Export
+from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.route53.records import owner_name
 from tests.released.recorders.stored import in_aws
 from tests.released.recorders.wire import KEYS, PEER
@@ -24,7 +23,7 @@ CLUSTER, TAG = "shop", "mirror-dir1"
 def names() -> dict[str, str]:
     """Of a cluster called shop."""
     uuid = array_uuid(CLUSTER, TAG)
-    place = Place(
+    place = MirrorSpec(
         tag=TAG, node="db-01", uuid=uuid, name="dir1", disk="/dev/nvme1n1", port=10809,
         own_addresses=("10.0.3.4",), peers={PEER: ("10.0.6.4",)}, dead_after_ms=2_000, slow_after_ms=500,
         runtime=Path("/run/kagemusha/mirror"),
@@ -35,7 +34,7 @@ def names() -> dict[str, str]:
         "a mirror's array": str(uuid),
         "a mirror's device": place.device,
         "the kernel's device of another node's copy": place.identifier(PEER),
-        "the server of a copy": export.text(),
+        "the server of a copy": export.to_json(),
         "a mirror's first secret": Keyring(KEYS).secrets(f"mirror {TAG}")[0].hex(),
         "the owner of a DNS record": owner_name("groupware.example.com", "A"),
         "a vote in DynamoDB": aws["dynamodb"]["Item"]["id"]["S"],

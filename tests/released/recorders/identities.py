@@ -8,12 +8,11 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from agent.runtime.health import PolicySubject
-from agent.runtime.tasks import number_of
-
 from agent.config.load import parse
 from agent.core.enums import Reason
 from agent.core.ids import HierarchyId, NodeId
+from agent.services.approvals import task_number
+from agent.services.health_policies import PolicySubject
 from recovery_kits.registry import kits
 
 CLUSTER = """
@@ -67,10 +66,10 @@ def identities() -> dict[str, Any]:
     return {
         "voters": {name: voter_identity(text) for name, text in voter_configurations().items()},
         "task numbers": {
-            "failover": number_of("db-02", "groupware", "db-01", 123_456),
-            "scheduled event": number_of("db-01", "instance-event-0123456789abcdef0"),
-            "pool change": number_of("pool", "shop", "app-01", None),
-            "health policy": number_of(
+            "failover": task_number("db-02", "groupware", "db-01", 123_456),
+            "scheduled event": task_number("db-01", "instance-event-0123456789abcdef0"),
+            "pool change": task_number("pool", "shop", "app-01", None),
+            "health policy": task_number(
                 "health", "leak", PolicySubject(HierarchyId("shop"), NodeId("app-01"))
             ),
         },

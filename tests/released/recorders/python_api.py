@@ -29,9 +29,9 @@ MODULES = (
 SINGLE_NAMES = {
     "agent.cli.main": ["main"],
     "agent.config.errors": ["BadParameter", "ConfigError"],
-    "agent.config.hostports": ["HostPort"],
+    "agent.config.toml.host_port": ["HostPort"],
     "agent.config.load": ["load", "parse"],
-    "agent.config.values": ["Duration"],
+    "agent.config.toml.values": ["Duration"],
 }
 
 

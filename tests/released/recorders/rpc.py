@@ -6,85 +6,103 @@ import json
 import sys
 import zlib
 from dataclasses import replace
+from functools import cache
+from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import msgspec
-from agent.runtime.noticelog import LoggedNotice, encode_notice
-from agent.runtime.pools import wire
 
-from agent.comm.codec import Echoed, HeartbeatFrame, Known, encode_heartbeat, encode_letter
-from agent.core.messages import Command, Forward, Message, Question, Report, Told
-from agent.runtime import (
-    applying,
-    company,
-    drillbook,
-    drilling,
-    explaining,
-    history,
-    planning,
-    readiness,
-    tasks,
-)
+from agent.comm.codec import ChallengeEcho, HeartbeatFrame, KnownReport, encode_heartbeat, encode_message
+from agent.comm.rpc import EMPTY, Method
+from agent.core.messages import Command, Forward, Message, Report, RpcRequest, RpcResponse
+from agent.reconfig.joint_restart import VoteNeed
+from agent.runtime import notice_replication
+from agent.services import drill_store
+from agent.services.connections.replication import CONNECTIONS, Connection, Update
+from agent.storage.notice_log import LoggedNotice, encode_notice
 from tests.released.recorders.formats import FORMATS, encode_sample
+from tests.released.recorders.modules import ROOT
 from tests.released.samples import filled, samples
 
-TOPICS = (
-    applying.TOPIC, company.NEED, company.STOP, drillbook.TOPIC, drilling.TOPIC, explaining.TOPIC,
-    history.TOPIC, planning.TOPIC, readiness.LOOKED, readiness.RELIED_ON, tasks.ANSWER_TOPIC,
-    tasks.LIST_TOPIC, wire.AGREE, wire.ORDER, wire.REPORT, wire.SHOW,
-)  # fmt: skip
+
+@cache
+def methods() -> dict[str, Method[Any, Any]]:
+    """Return every RPC method of the agent by topic. Of two that share a topic, the first is returned."""
+    found = dict[str, Method[Any, Any]]()
+    for path in sorted((ROOT / "agent").rglob("*.py")):
+        if "= Method" in path.read_text():
+            module = import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
+            for value in vars(module).values():
+                if isinstance(value, Method):
+                    found.setdefault(value.topic, value)
+    return found
 
 
 def encode_body(name: str) -> bytes:
     """Encode the body of a request or response as its sender does."""
-    match name:
-        case "explain request":
-            return b"groupware"
-        case "need-vote request" | "stop-with request":
-            return b"db-02"
-        case "need-vote response":
-            return company.NEEDS_IT
-        case "drill response":
-            return b"the reason for the refusal"
-        case "drills response":
-            return drillbook._packed([msgspec.Raw(encode_sample("drills/NAME.json"))])
-        case "state response":
-            return zlib.compress(encode_sample(name), level=1)
-        case "events response":
-            notices = [
-                msgspec.Raw(encode_notice(msgspec.structs.replace(filled(LoggedNotice), later_kind="")))
-            ]
-            return msgspec.json.encode(history._News(0.5, notices, more=True))
-        case "drills request" | "pool-show request" | "readiness request" | "state request" | "tasks request":
-            return b""
-        case "stop-with response":
-            return b""
-        case _:
-            assert name in FORMATS, f"add {name} to the recorded formats"
-            return encode_sample(name)
+    topic, part = name.split()
+    if getattr(methods().get(topic), part, None) is EMPTY:
+        return b""
+    if name in (special := special_bodies()):
+        return special[name]
+    if name not in FORMATS:
+        sys.exit(
+            f'Add the type of "{name}" to FORMATS in tests/released/recorders/formats.py. If the body is not '
+            "JSON, add a sample to special_bodies() in rpc.py instead."
+        )
+    return encode_sample(name)
+
+
+@cache
+def special_bodies() -> dict[str, bytes]:
+    """Return a sample of each body that is not just the JSON of a type in `FORMATS`."""
+    notice = msgspec.Raw(encode_notice(msgspec.structs.replace(filled(LoggedNotice), later_kind="")))
+    connection = Connection(bytes([10, 1, 0, 10]), 5432, bytes([10, 0, 3, 21]), 40_000)
+    return {
+        "connections request": CONNECTIONS.request.encode(Update("ip-vip", [connection], [connection], True)),
+        "drill response": b"the reason for the refusal",
+        "drill-undo response": b"the reason for the refusal",
+        "drills response": drill_store.REPORTS.response.encode(
+            [msgspec.Raw(encode_sample("drills/NAME.json"))]
+        ),
+        "events response": msgspec.json.encode(notice_replication._NoticesResponse(0.5, [notice], more=True)),
+        "explain request": b"groupware",
+        "need-vote request": b"db-02",
+        "need-vote response": VoteNeed.NEEDS_IT.value,
+        "state response": zlib.compress(encode_sample("state response"), level=1),
+        "stop-with request": b"db-02",
+    }
 
 
 def encode_exchange(topic: str) -> dict[str, str]:
     """Encode the two messages of one call."""
-    request = Question(number=7, topic=topic, body=encode_body(f"{topic} request"))
-    response = Told(number=7, body=encode_body(f"{topic} response"))
-    return {"request": encode_letter(1, request).hex(), "response": encode_letter(2, response).hex()}
+    request = RpcRequest(number=7, topic=topic, body=encode_body(f"{topic} request"))
+    response = RpcResponse(number=7, body=encode_body(f"{topic} response"))
+    return {"request": encode_message(1, request).hex(), "response": encode_message(2, response).hex()}
 
 
 def main(folder: Path) -> None:
     """Write rpc.json."""
     forwards = [replace(filled(Forward), command=command) for command in samples(Command)]
-    messages = [filled(Report), *samples(Message), *forwards, Told(number=7, body=None)]
+    messages = [filled(Report), *samples(Message), *forwards, RpcResponse(number=7, body=None)]
     heartbeat = HeartbeatFrame(
-        sequence=1, challenge=b"\2" * 8, echoes=(Echoed(b"\3" * 8, 250),), leaving=True, version="0.1.0",
-        config_digest="d1", known=Known(99, 12), revision=4, opens=2, vocabulary=3, runs_ms=2_100,
-    )  # fmt: skip
+        sequence=1,
+        challenge=b"\2" * 8,
+        echoes=(ChallengeEcho(b"\3" * 8, 250),),
+        leaving=True,
+        version="0.1.0",
+        config_digest="d1",
+        known=KnownReport(99, 12),
+        revision=4,
+        opens=2,
+        vocabulary=3,
+        runs_ms=2_100,
+    )
     recording = {
-        "calls": {topic: encode_exchange(topic) for topic in sorted(TOPICS)},
-        "need-vote responses": [
-            body.decode() for body in (company.SPARES_IT, company.NEEDS_IT, company.CANT_STOP)
-        ],
-        "messages": [encode_letter(3, message).hex() for message in messages],
+        "calls": {topic: encode_exchange(topic) for topic in sorted(methods())},
+        "need-vote responses": [need.value.decode() for need in VoteNeed],
+        "messages": [encode_message(3, message).hex() for message in messages],
         "heartbeat": encode_heartbeat(heartbeat).hex(),
     }
     (folder / "rpc.json").write_text(json.dumps(recording, indent=1) + "\n")

@@ -15,21 +15,13 @@ from pathlib import Path
 from typing import Any, cast
 from unittest import mock
 
-from agent.config.arbiter import DynamoDbParameters, S3Parameters
-from agent.notify.position import Position
-from agent.runtime.codec import encode_entry, encode_header
-from agent.runtime.journal import Journal
-from agent.runtime.noticelog import NoticeLog
-from agent.runtime.store import Store
-from recovery_kits.mirror.unsent import Unsent
-from recovery_kits.route.memory import SearchMemory as Tables
-
 from agent.arbiters import documents
 from agent.arbiters.contract import Record
 from agent.arbiters.dynamodb import DynamoDbStore
 from agent.arbiters.s3 import S3Store
 from agent.aws import AwsSession
-from agent.core.effects import Durable, Effect, Failure, Kind, Notice, Persist, Severity, StartAction
+from agent.config.schema.arbiter import DynamoDbParameters, S3Parameters
+from agent.core.effects import DurableState, Effect, Failure, Kind, Notice, Persist, Severity, StartAction
 from agent.core.enums import Action, Outcome, Quorum, Reason
 from agent.core.events import (
     ActionFinished,
@@ -46,7 +38,14 @@ from agent.core.messages import BringInService, Command, Message, Recover, VoteR
 from agent.core.model import Cluster, CommPath, Hierarchy, Resource
 from agent.core.node import Node
 from agent.core.state import NodeState
+from agent.notify.cursor import PositionFile
+from agent.storage.journal import Journal
+from agent.storage.journal_codec import encode_entry, encode_header
+from agent.storage.notice_log import NoticeLog
+from agent.storage.state import Store
 from recovery_kits.mirror.operator_settings import OperatorSettings
+from recovery_kits.mirror.replication.unsent import UnsentWrites
+from recovery_kits.route.cache import SearchCache
 from recovery_kits.route53.records import Owner
 from tests.released.plain import plain
 from tests.released.recorders.wire import ME, NAME, PEER, REGISTER
@@ -54,7 +53,7 @@ from tests.released.samples import filled, samples
 
 TAG, MIRROR = Tag("ip-vip"), Tag("mirror-dir1")
 LEG = "5f3d2c1b-0a09-4807-8605-040302010000"
-DURABLE = Durable(
+DURABLE = DurableState(
     registers=(REGISTER,),
     failures=(Failure(hierarchy=NAME, tag=TAG, until=Instant(99_000), why="no such device"),),
     unfinished=(NAME,),
@@ -88,18 +87,18 @@ async def on_disk(state: Path) -> Any:
         for notice in notices():
             log.add(notice)
         await log.flush()
-    await Position(state / "notify", "ops").write(2)
+    await PositionFile(state / "notify", "ops").write(2)
     wishes = OperatorSettings(state / "kits" / "mirror" / f"{MIRROR}.json")
     await wishes.pause(PEER, paused=True)
     await wishes.limit(50_000_000)
     note = state / "kits" / "mirror" / f"{MIRROR}.owed.json"
     note.write_text(json.dumps({"leg": LEG, "nodes": {}}))  # as one that was settled
-    owed = Unsent(note, state / "run", print)
+    owed = UnsentWrites(note, state / "run", print)
     await owed.load()
-    await owed.everything("db-03")
-    await owed.known(PEER, Path("1a2b3c4d"))
-    tables = Tables(state / "kits" / "route" / "route-vip.json", "vip 10.1.0.10/32", lambda _: None)
-    await tables.keep("eni-0123456789abcdef0", "vpc-0123456789abcdef0", ("rtb-0123456789abcdef0",))
+    await owed.require_full_resync("db-03")
+    await owed.use_record(PEER, Path("1a2b3c4d"))
+    tables = SearchCache(state / "kits" / "route" / "route-vip.json", "vip 10.1.0.10/32", lambda _: None)
+    await tables.store("eni-0123456789abcdef0", "vpc-0123456789abcdef0", ("rtb-0123456789abcdef0",))
     return plain(list(log.all()))
 
 
@@ -136,7 +135,10 @@ def walk(directory: Path) -> None:
         hierarchies=(Hierarchy(name=HierarchyId("app"), nodes=(ME, PEER), resources=(vip,)),),
     )  # fmt: skip
     at = Instant(100_000)
-    node, journal = Node.starting(ME, cluster, Durable(), at, same_boot=False), Journal(directory, "0.1.0")
+    node, journal = (
+        Node.starting(ME, cluster, DurableState(), at, same_boot=False),
+        Journal(directory, "0.1.0"),
+    )
     waiting, runs = deque[Event](), False
     for step in range(400):
         at = Instant(at + 100)
@@ -148,9 +150,9 @@ def walk(directory: Path) -> None:
         elif step == 340:
             event = HeartbeatHeard(at, PEER, PathId("eni-0"), 5, Instant(at - 10))
         event = replace(event, at=at)
-        journal.before(node.state)
+        journal.before_step(node.state)
         effects = node.step(event)
-        journal.after(event, effects)
+        journal.after_step(event, effects)
         for effect in effects:
             answer, runs = answered(effect, at, runs=runs)
             waiting += [answer] if answer else []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import json
 import sys
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ from agent.config.tables import PRESETS
 from agent.core.authority.voter import DRIFT_PERCENT
 from agent.core.messages import Command, Message, Report
 from agent.core.model import Cluster
+from agent.core.protocol_version import CURRENT_VERSION
 from tests.released.class_names import released_name
 
 
@@ -68,16 +68,8 @@ def main(folder: Path) -> None:
         "times": times(),
     }
     (folder / "vocabulary.json").write_text(
-        json.dumps({"vocabulary": _newest(), **recorded}, indent=1) + "\n"
+        json.dumps({"vocabulary": CURRENT_VERSION, **recorded}, indent=1) + "\n"
     )
-
-
-def _newest() -> int:
-    """Of that version; the first release has no such module."""
-    try:
-        return int(importlib.import_module("agent.core.vocabulary").NEWEST)
-    except ModuleNotFoundError:
-        return 1
 
 
 if __name__ == "__main__":

@@ -12,15 +12,15 @@ from unittest import mock
 
 from agent.comm import channel
 from agent.comm.codec import (
-    Echoed,
+    ChallengeEcho,
     HeartbeatFrame,
-    Known,
+    KnownReport,
     encode_heartbeat,
-    encode_letter,
+    encode_message,
     encode_report,
 )
 from agent.comm.keys import Keyring
-from agent.comm.wire import Opener, Sealer, node_hash, path_hash
+from agent.comm.wire import FrameDecryptor, FrameEncryptor, node_hash, path_hash
 from agent.core.enums import Action, Phase, Reason, ResourceState
 from agent.core.ids import HierarchyId, NodeId, PathId, RequestId, Tag
 from agent.core.messages import (
@@ -36,12 +36,12 @@ from agent.core.messages import (
     Reply,
     Report,
     ResourceReport,
-    Stance,
     TakeOutOfService,
     TrustReplica,
     VoteRecord,
     VoteReply,
     VoteRequest,
+    VoteState,
 )
 from tests.released.plain import plain
 
@@ -53,7 +53,7 @@ REGISTER = Register(
     hierarchy=NAME, term=7, revision=3, owner=ME, previous=PEER, successor=THIRD, held=True, unattended=True,
     suspects=(PEER,), in_sync=(ME, THIRD),
 )  # fmt: skip
-STANCE = Stance(claims=7, gave_up=5, vote=VoteRecord(hierarchy=NAME, term=7, candidate=ME))
+STANCE = VoteState(claims=7, gave_up=5, vote=VoteRecord(hierarchy=NAME, term=7, candidate=ME))
 
 
 def hierarchy(
@@ -94,24 +94,45 @@ def every_word() -> Report:
 def heartbeats() -> list[dict[str, object]]:
     """Sealed datagrams of one life, in the order in which they were sent."""
     keyring = Keyring(KEYS)
-    sealer = Sealer(keyring, ME, LIFE)
+    sealer = FrameEncryptor(keyring, ME, LIFE)
     first = HeartbeatFrame(
         sequence=0, challenge=b"\1" * 8, echoes=(), leaving=False, version="0.1.0", config_digest="d1",
         known=None, revision=None,
     )  # fmt: skip
     full = HeartbeatFrame(
-        sequence=1, challenge=b"\2" * 8, echoes=(Echoed(b"\3" * 8, 250), Echoed(b"\4" * 8, 0)), leaving=False,
-        version="0.1.0", config_digest="d1", known=Known(99, 12), revision=4, report=encode_report(short()),
+        sequence=1,
+        challenge=b"\2" * 8,
+        echoes=(ChallengeEcho(b"\3" * 8, 250), ChallengeEcho(b"\4" * 8, 0)),
+        leaving=False,
+        version="0.1.0",
+        config_digest="d1",
+        known=KnownReport(99, 12),
+        revision=4,
+        report=encode_report(short()),
         keys=keyring.ids,
-    )  # fmt: skip
+    )
     long = HeartbeatFrame(
-        sequence=2, challenge=b"\5" * 8, echoes=(Echoed(b"\3" * 8, 99),), leaving=False, version="0.1.0",
-        config_digest="d1", known=Known(99, 12), revision=5, keys=keyring.ids,
-    )  # fmt: skip
+        sequence=2,
+        challenge=b"\5" * 8,
+        echoes=(ChallengeEcho(b"\3" * 8, 99),),
+        leaving=False,
+        version="0.1.0",
+        config_digest="d1",
+        known=KnownReport(99, 12),
+        revision=5,
+        keys=keyring.ids,
+    )
     last = HeartbeatFrame(
-        sequence=3, challenge=b"\6" * 8, echoes=(Echoed(b"\3" * 8, 99),), leaving=True, version="0.1.0",
-        config_digest="d1", known=Known(99, 12), revision=5, keys=keyring.ids,
-    )  # fmt: skip
+        sequence=3,
+        challenge=b"\6" * 8,
+        echoes=(ChallengeEcho(b"\3" * 8, 99),),
+        leaving=True,
+        version="0.1.0",
+        config_digest="d1",
+        known=KnownReport(99, 12),
+        revision=5,
+        keys=keyring.ids,
+    )
     says: list[tuple[str, HeartbeatFrame, Report | None]] = [
         ("the first: nothing is known of the peer, and there is no report", first, None),
         ("with a report on it", full, short()),
@@ -121,7 +142,7 @@ def heartbeats() -> list[dict[str, object]]:
     return [
         {
             "what": what,
-            "datagram": sealer.seal(node_hash(PEER), path_hash(PATH), encode_heartbeat(frame)).hex(),
+            "datagram": sealer.encrypt(node_hash(PEER), path_hash(PATH), encode_heartbeat(frame)).hex(),
             "frame": {name: value for name, value in plain(frame).items() if name != "report"},
             "report": plain(report),
         }
@@ -170,24 +191,26 @@ class Writer:
 
 async def connection() -> dict[str, object]:
     """What both ends said, whole; the letters are acknowledged by their numbers as agent.comm.inbox does."""
-    keyring, ends = Keyring(KEYS), channel.Ends(ME, PEER, PATH, LIFE)
+    keyring, ends = Keyring(KEYS), channel.Endpoints(ME, PEER, PATH, LIFE)
     to_client, to_server = asyncio.StreamReader(), asyncio.StreamReader()
     client_says, server_says = Writer(to_server), Writer(to_client)
     nonces = (b"\7" * 32, b"\x08" * 32)  # the server's, the client's
     with mock.patch.object(secrets, "token_bytes", side_effect=nonces):
         (_, server), client = await asyncio.gather(
-            channel.welcome(
+            channel.server_handshake(
                 to_server,
                 cast(asyncio.StreamWriter, server_says),
                 keyring,
-                opener=Opener(keyring, PEER, [ME]),
+                decryptor=FrameDecryptor(keyring, PEER, [ME]),
                 me=PEER,
                 path=PATH,
             ),
-            channel.greet(to_client, cast(asyncio.StreamWriter, client_says), keyring, ends=ends),
+            channel.client_handshake(
+                to_client, cast(asyncio.StreamWriter, client_says), keyring, endpoints=ends
+            ),
         )
     for number, letter in enumerate(letters(), start=1):
-        await client.send(encode_letter(number, letter))
+        await client.send(encode_message(number, letter))
         await server.receive()
         await server.send(number.to_bytes(8, "big"))
         await client.receive()
