@@ -28,6 +28,7 @@ CORRECTED = {  # Intentional changes that fix wrong defaults of a release.
     "kage: kage keygen: 5: file: default is gone",  # The default is now the configuration's key_file.
     "cluster.toml: hierarchy.*.resource.* MirrorParameters: tls: default: False became None",
     "cluster.toml: hierarchy.*.resource.* MirrorParameters: bitmap_chunk_kib: default: 64 became None",
+    "environment: KAGE_COMMAND is gone",  # It names a Python constant, and was recorded by mistake.
     *(  # The default of 60 s expired while a database was still recovering.
         f"kage: kage {verb}: --timeout: default is gone"
         for verb in ("in-service", "out-of-service", "recover", "confirm", "mirror force")

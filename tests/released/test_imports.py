@@ -8,9 +8,10 @@ from importlib import import_module
 
 import pytest
 
-from agent._moved import MODULES, NAMES
+from agent._moved import load_tables
 from tests.released.checkout import LATER_RELEASES, RELEASED, ROOT, VERSIONS, checkout, recorded
 
+MODULES, NAMES = load_tables()
 # Internal modules whose content was spread over several others.
 WITHOUT_SUCCESSOR = {
     *(f"agent.core.{name}" for name in ("commands", "endings", "mind", "verbs")),
@@ -104,3 +105,23 @@ def test_former_names_resolve_and_unknown_names_do_not() -> None:
 def test_former_import_works_as_the_first_import_of_a_program(statement: str) -> None:
     done = subprocess.run([sys.executable, "-c", statement], capture_output=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, b"")
+
+
+COUNT_READS = """
+import sys
+reads = []
+sys.addaudithook(lambda event, args: event == "open" and "_moved.json" in str(args[0]) and reads.append(1))
+from agent.config import parse
+import agent.cli.main, agent.daemon, recovery_kits.mirror.server.listener
+from recovery_kits.registry import BUILT_IN, kits
+[kits()[name] for name in BUILT_IN]
+print(len(reads))
+from agent.runtime.colleagues import Colleagues
+from agent.daemon import CannotStart
+print(len(reads))
+"""
+
+
+def test_tables_are_read_once_and_only_for_a_former_name() -> None:
+    done = subprocess.run([sys.executable, "-c", COUNT_READS], capture_output=True, timeout=60, check=False)
+    assert (done.stdout.split(), done.stderr) == ([b"0", b"1"], b"")
