@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from tests.released.checkout import ReleaseNotFoundError
-from tests.support import capabilities, reset_guard, suites
+from tests.support import aws_guard, capabilities, ports, reset_guard, suites
 from tests.support.logs import LOGS, failure_summary, host_pressure
 
 PR_SET_DUMPABLE = 4  # linux/prctl.h
@@ -33,6 +33,8 @@ os.environ.pop("PYTHONUNBUFFERED", None)  # Unbuffered output would hide a missi
 os.environ["PATH"] = capabilities.search_path()
 
 reset_guard.cover()  # Runs before any test, so that even a faulty test cannot reset the host.
+ports.enable_loopback()
+aws_guard.install()
 
 
 def pytest_configure(config: pytest.Config) -> None:

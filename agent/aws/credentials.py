@@ -14,7 +14,6 @@ Invariants:
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -30,7 +29,7 @@ from botocore.credentials import (
 
 from agent.aws.error_mapping import translate_errors
 from agent.aws.errors import CREDENTIALS_HINT, AwsError, AwsFault
-from agent.aws.metadata import require_no_role
+from agent.aws.metadata import DISABLED_HINT, is_imds_disabled, require_no_role
 from agent.aws.setup import CallLimits, new_session
 from agent.aws.timeouts import CALL_TIMEOUTS
 from agent.aws.transport import Transport
@@ -86,9 +85,8 @@ class CachedCredentials(Credentials):
                 frozen = loaded.get_frozen_credentials() if loaded else None
             if loaded is None or frozen is None:
                 text = "no AWS credentials were found"
-                raise AwsError(
-                    AwsFault.AUTH, "credentials", "NoCredentialsError", text=text, step=CREDENTIALS_HINT
-                )
+                step = DISABLED_HINT if is_imds_disabled() else CREDENTIALS_HINT
+                raise AwsError(AwsFault.AUTH, "credentials", "NoCredentialsError", text=text, step=step)
             self._loaded_at_s, self._cached = time.monotonic(), (loaded, frozen)
             return frozen
 
@@ -157,7 +155,7 @@ def _find_node_credentials() -> Credentials | None:
     if timeout_s > session.get_config_variable("metadata_service_timeout"):
         session.set_config_variable("metadata_service_timeout", math.ceil(timeout_s))
     credentials = session.get_credentials()
-    if credentials is None and os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() != "true":
+    if credentials is None and not is_imds_disabled():
         require_no_role(timeout_s)
     return credentials
 

@@ -22,12 +22,18 @@ T = TypeVar("T")
 
 ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"  # botocore also honours this variable.
 MODE_VARIABLE = f"{ENDPOINT_VARIABLE}_MODE"  # "IPv6" on an instance without IPv4; botocore honours it too.
+DISABLED_VARIABLE = "AWS_EC2_METADATA_DISABLED"
 DEFAULT_ENDPOINT, IPV6_ENDPOINT = "http://169.254.169.254", "http://[fd00:ec2::254]"
 OPERATION = "instance metadata"
 TOKEN_TTL_S = 60
 NOT_FOUND_CODE = "404"  # the `AwsError.code` for a metadata path that does not exist
 MAX_RESPONSE_BYTES = 65_536
 UNREACHABLE_HINT = "enable the metadata service (IMDSv2) of this EC2 instance"
+DISABLED_REASON = f"{DISABLED_VARIABLE}=true forbids requests to the instance metadata service"
+DISABLED_HINT = (
+    f"unset {DISABLED_VARIABLE}; for the agent, remove it from /etc/kagemusha/environment or the systemd "
+    "unit, and restart the agent"
+)
 DEVICE_HINT = "correct `device` for this node"
 
 
@@ -128,6 +134,11 @@ def read_metadata(names: Iterable[str], timeout_s: float) -> dict[str, str]:
     return _with_connection(timeout_s, read)
 
 
+def is_imds_disabled() -> bool:
+    """Return whether the environment forbids requests to IMDS, by the same rule as the AWS SDKs."""
+    return os.environ.get(DISABLED_VARIABLE, "").lower() == "true"
+
+
 def is_imds_reachable(timeout_s: float) -> bool:
     """Return whether the calling thread can open a TCP connection to IMDS within `timeout_s`.
 
@@ -136,7 +147,7 @@ def is_imds_reachable(timeout_s: float) -> bool:
     try:
         endpoint = urlsplit(_url())
         socket.create_connection((endpoint.hostname or "", endpoint.port or 80), timeout_s).close()
-    except (OSError, ValueError):
+    except (AwsError, OSError, ValueError):
         return False
     return True
 
@@ -177,6 +188,12 @@ def _with_connection(timeout_s: float, read: Callable[[http.client.HTTPConnectio
 
 
 def _url() -> str:
+    """Return the endpoint of IMDS, or raise AwsError if IMDS is disabled.
+
+    The error is inconclusive, like an outage of IMDS, so that it never stops or moves a running service.
+    """
+    if is_imds_disabled():
+        raise AwsError(AwsFault.NETWORK, OPERATION, "Disabled", text=DISABLED_REASON, step=DISABLED_HINT)
     use_ipv6 = os.environ.get(MODE_VARIABLE, "").lower() == "ipv6"
     return os.environ.get(ENDPOINT_VARIABLE) or (IPV6_ENDPOINT if use_ipv6 else DEFAULT_ENDPOINT)
 

@@ -9,7 +9,7 @@ import ctypes
 import os
 from collections.abc import Iterator
 
-from agent.aws.metadata import is_imds_reachable
+from agent.aws.metadata import DISABLED_HINT, DISABLED_REASON, is_imds_disabled, is_imds_reachable
 from agent.doctor.contract import DoctorVerdict, FactUnavailableError, ok, problem, require_fact
 
 _NOBODY_UID = 65_534
@@ -20,6 +20,8 @@ def unprivileged_user_reaches_imds(timeout_s: float) -> bool | FactUnavailableEr
 
     Return a FactUnavailableError if that cannot be tested. Blocks for at most twice `timeout_s`.
     """
+    if is_imds_disabled():
+        return FactUnavailableError(DISABLED_REASON, DISABLED_HINT)
     if not is_imds_reachable(timeout_s):
         return FactUnavailableError(
             "the instance metadata service (IMDS) did not respond",

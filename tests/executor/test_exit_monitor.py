@@ -19,7 +19,7 @@ from agent.core.ids import Tag
 from agent.executor.exit_monitor import ExitMonitor
 from agent.fencing.reset_scope import INITIAL_PID_NAMESPACE
 from agent.process.app_cgroup import AppCgroupMover
-from tests.support.capabilities import MOUNTS, needs
+from tests.support.capabilities import PROCESS_EVENTS, needs
 from tests.support.control_groups import apps
 from tests.support.in_process_agent import make_agent, notices_of_kind, read_config, running, write_config
 from tests.support.waiting import on_loop, until
@@ -27,7 +27,7 @@ from tests.support.waiting import on_loop, until
 __all__ = ["apps"]
 
 pytestmark = [
-    needs(MOUNTS),
+    needs(PROCESS_EVENTS),
     pytest.mark.skipif(
         Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE,
         reason="needs the initial PID namespace (the kernel reports no process exits in a container)",

@@ -12,6 +12,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import shutil
+import socket
 import subprocess
 from collections.abc import Callable
 from functools import cache, cached_property
@@ -22,6 +23,7 @@ import pytest
 _SBIN = ("/usr/local/sbin", "/usr/sbin", "/sbin")  # These directories are not in every user's PATH.
 _PROJECT = Path(__file__).parents[2]
 _NOBODY = 65534
+_NETLINK_CONNECTOR = 11
 _TIMEOUT_S = 120.0
 _MOUNT = "mount -t tmpfs tmpfs /mnt"
 # These operations are the ones from which tests.machines builds its machines and their network.
@@ -154,6 +156,15 @@ def _probe_not_a_node() -> str:
         return f"{state.parent} is not readable"
 
 
+def _probe_connector() -> str:
+    try:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_CONNECTOR) as connector:
+            connector.send(bytes(16))  # The kernel ignores this message, or refuses it in another namespace.
+    except OSError as error:
+        return str(error.strerror)
+    return ""
+
+
 NOT_A_NODE = Requirement("a host that is not a cluster node", _probe_not_a_node)
 # Root that can switch users and give files away, as it can in an ordinary container.
 ROOT = Requirement("root", _probe_root)
@@ -177,6 +188,9 @@ NAMESPACES = Requirement(
 USER_NAMESPACES = Requirement("unprivileged user namespaces", _probe_user_namespaces)
 LOOP_DEVICES = Requirement("loop devices", lambda: _attempt("losetup", "--find"), MOUNTS)
 CGROUPS = Requirement("a writable cgroup v2 hierarchy", _probe_cgroups, ROOT)
+PROCESS_EVENTS = Requirement(
+    "the process connector of the initial network namespace", _probe_connector, MOUNTS
+)
 OCF_AGENTS = installed("/usr/lib/ocf/resource.d/heartbeat")
 # The prerequisites of a private systemd instance, as in tests.systemd.
 SYSTEMD = Requirement(

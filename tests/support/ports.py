@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import socket
+import struct
 from itertools import count
 
 FIRST_PORT = 12_000
@@ -37,3 +39,13 @@ def _is_free(port: int) -> bool:
         except OSError:
             return False
         return True
+
+
+def enable_loopback() -> None:
+    """Bring the loopback interface up if it is down, as it is under `unshare --net`."""
+    get_flags, set_flags, up = 0x8913, 0x8914, 1  # SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP
+    ifreq = struct.Struct("16sH22x")
+    with socket.socket() as control:
+        _, flags = ifreq.unpack(fcntl.ioctl(control, get_flags, ifreq.pack(b"lo", 0)))
+        if not flags & up:
+            fcntl.ioctl(control, set_flags, ifreq.pack(b"lo", flags | up))

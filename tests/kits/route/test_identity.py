@@ -76,3 +76,13 @@ def test_interface_attached_after_agent_start_is_found(
     imds.profile = attached
     db_02.restore(interface=None, device="lo")
     assert targets(aws_server, world) == [db_02.interface] * 2
+
+
+def test_disabled_metadata_leaves_existing_route_unknown_and_names_the_remedy(
+    db_02: Node, imds: MetadataServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    db_02.restore()  # An explicit ENI needs no metadata.
+    assert db_02.check(interface=None, device="lo").health is Health.UNKNOWN
+    with pytest.raises(Unanswered, match="unset AWS_EC2_METADATA_DISABLED"):
+        db_02.restore(interface=None, device="lo")

@@ -1,0 +1,69 @@
+"""Tests that the suite hides the IMDS and credentials of its host, which a mock in a namespace plays."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.released.checkout import RELEASED, ROOT, checkout
+from tests.support import aws_guard
+from tests.support.capabilities import NAMESPACES, needs
+
+CLIENT = """
+import contextlib, botocore.session
+from agent.aws.metadata import AwsError, read_account
+with contextlib.suppress(AwsError):
+    read_account(30)
+print(getattr(botocore.session.Session().get_credentials(), "method", None), end="")
+"""
+HOST = """
+import http.server, json, os, subprocess, sys, threading
+from tests.support.ports import enable_loopback
+enable_loopback()
+requests = []
+
+class Imds(http.server.BaseHTTPRequestHandler):
+    def do_PUT(self):
+        requests.append(self.path)
+        self.send_error(403)
+
+def run_client():
+    requests.clear()
+    source = subprocess.check_output([sys.executable, "-c", sys.argv[1]], cwd=sys.argv[2], text=True)
+    return len(requests), source
+
+server = http.server.HTTPServer(("127.0.0.1", 0), Imds)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+os.environ["AWS_EC2_METADATA_SERVICE_ENDPOINT"] = f"http://127.0.0.1:{server.server_port}"
+os.environ.update(AWS_ACCESS_KEY_ID="AKIAHOST", AWS_SECRET_ACCESS_KEY="secret")
+del os.environ["AWS_SHARED_CREDENTIALS_FILE"]
+unguarded = run_client()
+import tests.conftest
+print(json.dumps([unguarded, run_client()]))
+"""
+
+
+@needs(NAMESPACES)
+@pytest.mark.parametrize("release", ["", *(pytest.param(name, marks=pytest.mark.slow) for name in RELEASED)])
+def test_child_process_reaches_neither_imds_nor_credentials_of_host(release: str, tmp_path: Path) -> None:
+    (tmp_path / ".aws").mkdir()
+    (tmp_path / ".aws/credentials").write_text("[default]\naws_access_key_id=A\naws_secret_access_key=B\n")
+    unshare = ("unshare", "--net", *(("--map-root-user",) if os.geteuid() else ()))
+    output = subprocess.check_output(
+        [*unshare, sys.executable, "-c", HOST, CLIENT, checkout(release) if release else ROOT],
+        cwd=ROOT,
+        env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)},
+        timeout=120,
+    )
+    assert json.loads(output) == [[1, "env"], [0, "None"]]
+
+
+def test_child_with_own_environment_gets_the_guard_and_keeps_its_settings() -> None:
+    own = {"AWS_CONFIG_FILE": "/mock"}
+    lines = subprocess.check_output(["env"], env=own, text=True, timeout=60).splitlines()
+    assert dict(line.split("=") for line in lines) == aws_guard.variables() | own
