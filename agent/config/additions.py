@@ -23,7 +23,13 @@ NEW_KITS: Mapping[str, int] = {
 # "resource" stands for the table of any resource, and "kit NAME" for those with that kit.
 NEW_KEYS: Mapping[str, Mapping[str, int]] = {
     "cluster": {"forced": 3},
-    "hierarchy.*": {"unverified_paths": 3, "waits_for": 3, "avoid": 3, "probe_exclude": 3},
+    "hierarchy.*": {
+        "unverified_paths": 3,
+        "waits_for": 3,
+        "avoid": 3,
+        "probe_exclude": 3,
+        "probe_include": 4,
+    },
     "kit haproxy": {
         "raw": 3,
         "reload_grace": 3,

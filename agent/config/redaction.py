@@ -49,7 +49,7 @@ _QUOTED_LENGTH = 56  # `values.show` truncates a long value to this many charact
 # The text keys of the built-in tables and kits that hold only names and identifiers, by class name.
 _SAFE_TEXT = {
     "ClusterTable": "name witnesses workers replaced forced",
-    "HierarchyTable": "nodes probe_exclude after waits_for avoid",
+    "HierarchyTable": "nodes probe_exclude probe_include after waits_for avoid",
     "ResourceTable": "kit depends_on",
     "HealthCheckTable": "path host expect tls_name",
     "PoolTable": "members members_by vpcs drained affinity_cookie tls_name check_path check_host "

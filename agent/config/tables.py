@@ -295,7 +295,16 @@ class HierarchyTable:
         tuple[str, ...],
         Meta(
             description="The tags of resources that standbys do not probe for instances that were started by "
-            "hand. List a resource whose check can pass on a standby, or is too costly to run there.",
+            "hand. List a resource whose check can pass on a standby, starts what it finds missing, or is "
+            "too costly to run there.",
+        ),
+    ] = ()
+    probe_include: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="The tags of `generic` resources that standbys also probe periodically and at "
+            "startup, instead of only when maintenance ends. List a resource whose `quick_check` tests only "
+            "the local instance and changes nothing.",
         ),
     ] = ()
     compare: Annotated[

@@ -138,7 +138,7 @@ class NodeContext:
         }
         # The number of resources that this node probes if it is a standby for all of its hierarchies.
         self.probed_resources = sum(
-            len(machine.standby_entries)
+            len([spec for spec, _ in machine.standby_entries if spec.probe_interval_ms])
             for machine in self.machines.values()
             if state.me in machine.spec.nodes
         )
@@ -199,7 +199,9 @@ class NodeContext:
         unfinished = [
             (name, hierarchy)
             for name, hierarchy in active
-            if hierarchy.past.in_part or hierarchy.goal is not Goal.PROBE
+            if (hierarchy.past.in_part or hierarchy.goal is not Goal.PROBE)
+            # A standby that is only checking an added resource has started nothing.
+            and not (hierarchy.goal is Goal.DOWN and hierarchy.arrived)
         ]
         self_fences = tuple(recent.remedy for recent in self.state.remedies)
         peer_versions = tuple(

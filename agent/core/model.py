@@ -45,8 +45,11 @@ class Resource:
     depends_on: tuple[Tag, ...] = ()
     limits: Limits = Limits()
     check_interval_ms: int = 10_000  # 0 if the resource cannot be checked (a script without quickCheck)
-    # The minimum interval between checks on a standby; 0 if there are none. See `resources.standby_probes`.
+    # The minimum interval between periodic checks on a standby, or 0. See `resources.standby_probes`.
     probe_interval_ms: int = 0
+    probed_on_demand: bool = False  # whether standbys probe it after maintenance even without that interval
+    # Whether its check may see another node's instance or have side effects, as a user's script may.
+    untrusted_check: bool = False
     check_failures: int = 2  # this many consecutive check timeouts count as a failure
     local_recovery: bool = True  # whether to try `recover` before a failover; False if the kit has none
     max_recoveries: int = 3  # more local recoveries than this within the window cause a failover
@@ -62,6 +65,11 @@ class Resource:
     tracked: bool = (
         False  # whether its health check determines each node's eligibility; see `policy.tracking`
     )
+
+    @property
+    def is_probed(self) -> bool:
+        """Return whether standbys probe the resource, periodically or only on demand."""
+        return self.probe_interval_ms > 0 or self.probed_on_demand
 
     @property
     def is_detectable(self) -> bool:

@@ -86,7 +86,8 @@ class ProbeFinding(Enum):
 
     ABSENT = "absent"
     STRAY = "stray"  # it runs, although the cluster did not start it
-    SUSPECTED = "suspected"  # it is treated as a stray, but its check may be reaching the owner's instance
+    SUSPECTED = "suspected"  # its check passes, but may be reaching the owner's instance
+    UNKNOWN = "unknown"  # its initial check was skipped or inconclusive, and it has not been probed since
     UNTESTED = "untested"  # it was just stopped or changed, and the next probe tests whether its check fails
     ALWAYS_PASSES = "always-passes"  # its check passes although it is stopped, so probes prove nothing
 
@@ -236,6 +237,10 @@ class StrayState:
 
     to_check: list[Tag] = field(default_factory=list)  # the resources that the current sweep must still probe
     to_stop: list[Tag] = field(default_factory=list)  # the resources that the current sweep must still stop
+    only_probes: bool = False  # whether the current sweep leaves running what it finds
+    # The resources that have worked on an owner since this agent started, and since maintenance last ended.
+    verified: list[Tag] = field(default_factory=list)
+    nodes_in_maintenance: tuple[NodeId, ...] = ()  # in the last step
     swept_at: Instant | None = None  # when the latest sweep started
     swept_term: int = 0  # the latest term in which this node swept before its own start
     # The strays for which a notice has been emitted, and whether that notice was an alarm.

@@ -88,6 +88,10 @@ def test_released_configuration_files_keep_meaning_and_digest(commit: str, name:
         recorded(commit, "files.json")[name],
     )
     digest = then.pop("digest")
+    for hierarchy in then["cluster"]["hierarchies"]:
+        for resource in hierarchy["resources"]:
+            if resource["kit"] == "generic":  # Periodic probes of scripts did harm, and are now opt-in.
+                resource["probe_interval_ms"] = 0
     assert [
         each
         for each in missing(without_wording(plain(config)), without_wording(then))

@@ -11,6 +11,7 @@ from agent.core.enums import Action, Fault, Outcome
 from agent.core.events import ActionFinished, KitAnswered
 from agent.core.ids import ActionId
 from tests.simulated.machine import Agent, Machine
+from tests.simulated.user_checks import UserChecks
 
 if TYPE_CHECKING:
     from tests.simulated.world import World
@@ -25,6 +26,7 @@ class Kits:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self.user_checks = UserChecks(world)
 
     def start_action(self, machine: Machine, agent: Agent, start: StartAction) -> None:
         """Start a resource action and schedule its completion.
@@ -35,6 +37,7 @@ class Kits:
         world = self._world
         world.actions.append((world.now, machine.name, start))
         agent.actions[start.id] = start
+        self.user_checks.on_start(machine, agent, start)
         if start.action in START_ACTIONS:
             machine.has_started_resources = True
             world.counts["restores and recoveries"] += 1
@@ -85,6 +88,7 @@ class Kits:
         start = agent.actions.pop(action, None)
         if start is None:
             return
+        outcome = outcome or self.user_checks.remote_outcome(machine, start)
         if (
             outcome is None
             and start.action is Action.CHECK

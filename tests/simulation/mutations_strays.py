@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.policy import strays
+from agent.core.policy import initial_probes, strays
 from agent.core.resources import standby_probes
 from tests.simulation.mutations import Patch, mutant
 
@@ -26,6 +26,18 @@ def owner_ignores_strays() -> list[Patch]:
             ),
         )
     ]
+
+
+@mutant
+def booting_standby_trusts_scripts() -> list[Patch]:
+    """Make a standby check every script at startup, and remove the resource unless the check fails."""
+    return [(initial_probes, "_is_foreign", lambda machine, spec, record: False)]
+
+
+@mutant
+def standby_stops_what_works_on_owner() -> list[Patch]:
+    """Make a standby stop every resource whose check passes, whatever the owner reports."""
+    return [(strays, "_stoppable", lambda machine, owner: list(machine.strays))]
 
 
 @mutant

@@ -16,6 +16,7 @@ from agent.core.policy import preconditions, reachability, reconcile, shutdown
 from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
 from agent.core.resources import action_results
 from tests.simulated.setting import Setting
+from tests.simulation import user_scripts
 
 PATHS = (PathId("eni-0"), PathId("eni-1"))
 # In parts per 10,000. Two clocks differ by at most 0.9 %, which is within the allowance of 1 %.
@@ -56,7 +57,7 @@ class Options:
         return self.cluster.heartbeat.dead_after_ms
 
 
-def generate(seed: int, *, scale: int = 0, max_faults: int = 25) -> Options:
+def generate(seed: int, *, scale: int = 0, max_faults: int = 25, scripts: bool = True) -> Options:
     """Generate the options for a seed, deterministically. If `scale` is 0, the seed also selects the time
     scale.
     """
@@ -111,6 +112,7 @@ def generate(seed: int, *, scale: int = 0, max_faults: int = 25) -> Options:
         loses_zones=seed % 7 in (4, 5),
     )
     cluster = _replicated(cluster) if options.mirrored else cluster
+    cluster = user_scripts.configure(cluster, seed) if scripts else cluster
     node_configs = dict.fromkeys(nodes[::2] if seed % 4 == 1 else (), _with_shorter_timeouts(cluster))
     return replace(options, cluster=cluster, setting=replace(options.setting, clusters=node_configs))
 

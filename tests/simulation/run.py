@@ -27,7 +27,7 @@ from tests.simulated.violation import ViolationError
 from tests.simulated.world import World
 from tests.simulation import faults as drawn
 from tests.simulation import options as options_of
-from tests.simulation import zone_faults
+from tests.simulation import user_scripts, zone_faults
 from tests.simulation.faults import FaultInjector, ScheduledFault
 from tests.simulation.options import Options
 from tests.simulation.random_script import RandomScript
@@ -68,6 +68,7 @@ def create_world(options: Options, checkers: Sequence[Callable[[World], Checker]
     script = RandomScript(options.seed, options.grant_ms, options.protocol_versions)
     script.always_passing = options.always_passing
     world = World(options.cluster, options.setting, script, checkers)
+    user_scripts.install(world, options.seed)
     for name in world.machines:
         world.at(world.random.randrange(world.grant_ms), world.start, name)
     if options.mirrored:

@@ -36,6 +36,8 @@ DETECTING_SEEDS = {
     "arbiter_written_unconditionally": 443,
     "identity_conflict_ignored": 87,
     "new_hierarchy_does_not_wait_for_peers": 87,
+    "booting_standby_trusts_scripts": 28,
+    "standby_stops_what_works_on_owner": 18,
 }
 
 
@@ -68,7 +70,7 @@ REGRESSION_SEEDS = {  # Seeds that once failed, each with the bug that it expose
 
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_previously_failing_seed_passes(seed: int) -> None:
-    chosen = options.generate(seed, scale=100)
+    chosen = options.generate(seed, scale=100, scripts=False)  # These seeds failed without user scripts.
     run.simulate(chosen, faults.generate(chosen))
 
 

@@ -94,7 +94,7 @@ def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
     assert draft.settings is not None, draft.name
     return Hierarchy(
         name=HierarchyId(draft.name),
-        resources=tuple(_with_probe_interval(draft, resource) for resource in sorted_resources(draft)),
+        resources=tuple(_with_probes(draft, resource) for resource in sorted_resources(draft)),
         nodes=tuple(NodeId(node) for node in draft.settings.nodes),
         switchback=draft.settings.switchback,
         switchback_after_ms=draft.settings.switchback_after_ms,
@@ -106,13 +106,33 @@ def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
     )
 
 
-def _with_probe_interval(draft: HierarchyDraft, resource: Resource) -> Resource:
-    """Return the resource with the interval at which standbys probe it, unless they must not."""
-    assert draft.settings is not None, draft.name
-    can_probe = resource.is_detectable and draft.resources[resource.tag].can_probe_standby
-    if not can_probe or resource.tag in draft.settings.probe_exclude:
+def _with_probes(draft: HierarchyDraft, resource: Resource) -> Resource:
+    """Return the resource with the settings that determine when standbys probe it."""
+    settings = draft.settings
+    assert settings is not None, draft.name
+    if not draft.resources[resource.tag].can_probe_standby:
         return resource
-    return replace(resource, probe_interval_ms=CHECKS_PER_PROBE * resource.check_interval_ms)
+    is_script, is_excluded = resource.kit == "generic", resource.tag in settings.probe_exclude
+    is_probed = resource.is_detectable and not is_excluded
+    is_periodic = is_probed and (not is_script or resource.tag in settings.probe_include)
+    return replace(
+        resource,
+        probe_interval_ms=CHECKS_PER_PROBE * resource.check_interval_ms if is_periodic else 0,
+        probed_on_demand=is_probed and not is_periodic,
+        untrusted_check=(is_script or is_excluded) and len(settings.nodes) > 1,
+    )
+
+
+def _check_probe_lists(settings: HierarchyTable, tags: list[str], where: KeyPath, problems: Problems) -> None:
+    """Report the tags in `probe_exclude` and `probe_include` that are unknown or in both lists."""
+    for key, listed in (("probe_exclude", settings.probe_exclude), ("probe_include", settings.probe_include)):
+        for position, tag in enumerate(listed):
+            if tag not in tags:
+                problem = f"the hierarchy has no resource {show(tag)}. Its resources are: {', '.join(tags)}."
+                problems.add((*where, key, position), problem)
+            elif key == "probe_include" and tag in settings.probe_exclude:
+                problem = f"{show(tag)} is also in probe_exclude. Remove it from one of the two lists."
+                problems.add((*where, key, position), problem)
 
 
 def finish_setups(drafts: Iterable[HierarchyDraft]) -> dict[Tag, ResourceSetup]:
@@ -173,12 +193,8 @@ def _read_hierarchy(
             where,
             f"the hierarchy has no resources. Add a [hierarchy.{name}.resource.TAG] table for each resource.",
         )
-    for position, tag in enumerate(settings.probe_exclude if settings is not None else ()):
-        if tag not in resources:
-            problems.add(
-                (*where, "probe_exclude", position),
-                f"the hierarchy has no resource {show(tag)}. Its resources are: {', '.join(resources)}.",
-            )
+    if settings is not None:
+        _check_probe_lists(settings, list(resources), where, problems)
     runners = [node for node in nodes if node in own_nodes]
     return HierarchyDraft(
         name=name,

@@ -29,6 +29,7 @@ from agent.core.policy import (
     adoption,
     definitions,
     departure,
+    initial_probes,
     maintenance,
     ordering,
     preconditions,
@@ -68,7 +69,9 @@ def reconcile(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effe
         effects = departure.maintain_pin(context, name, at)
         return effects + stop_failure.handle_stop_failure(context, machine, at)
     if probing:
-        return machine.advance(at)
+        effects = initial_probes.advance(context, machine, at)
+        if not machine.probed:
+            return effects
     if status is AuthorityStatus.HELD:
         return [] if context.is_lease_too_short(name, at) else _reconcile_as_owner(context, machine, at)
     return _reconcile_without_lease(context, machine, status, at)
@@ -505,10 +508,9 @@ def _reconcile_without_authority(
     names_this_node = register.owner == context.state.me and context.state.cluster.quorum is Quorum.MAJORITY
     if names_this_node and machine.is_down and not context.authority.awaited_voters():
         return context.authority.release(name, at, successor=None, held=False)
-    if hierarchy.goal is Goal.DOWN:
-        effects += machine.advance(at)
-    elif hierarchy.goal is Goal.UP or is_owned_or_held or not machine.some_active:
-        # Resources in an unknown state are removed too, which makes it certain that they are stopped.
+    if hierarchy.goal is not Goal.PROBE or is_owned_or_held or not machine.some_active:
+        initial_probes.spare_foreign_resources(context, machine, at)
+        # Other resources in an unknown state are removed, which makes it certain that they are stopped.
         effects += machine.set_goal(Goal.DOWN, at)
     if machine.phase not in (Phase.STOPPED, Phase.PROBING):
         return effects

@@ -1,16 +1,21 @@
 """The response to *strays*: resources that run on a standby, for example because an operator started them.
 
-A standby probes its resources periodically (`resources.standby_probes`). It raises an alarm for a stray, and
-otherwise leaves it alone. It stops strays only when maintenance ends, or when the owner needs to start a
-resource. A stray that is only suspected is handled in the same way, but is a warning instead of an alarm.
+A standby probes its resources when maintenance ends, and most of them periodically
+(`resources.standby_probes`). It raises an alarm for a confirmed stray and a warning for a suspected one, and
+leaves both alone until the owner needs to start that resource.
 
 Invariants:
-- An owner restores and recovers nothing while a live standby reports a stray. That wait ends with
-  the stray's first successful remove, whatever its check reports afterwards.
-- A node tries to stop its own stray before it starts the hierarchy, unless all of the stray's dependencies
-  are known to run there too.
-- After maintenance, an owner restores and recovers nothing until every live standby has probed its resources
-  and stopped those that may be running. The timeouts of those actions limit this wait.
+- A stray of a resource that works on the owner delays nothing. It is not stopped either, unless its check is
+  trusted and it depends on a stray that must be stopped.
+- An owner restores and recovers nothing while a live standby reports a stray of a resource that does not work
+  on the owner. That wait ends with the stray's first successful remove, whatever its check reports
+  afterwards. A suspicion from an untrusted check counts only until the resource has worked on an owner
+  (`StrayState.verified`).
+- A suspected stray is stopped only if it passes another probe. A standby stops a resource with an untrusted
+  check only while the owner waits, so that the owner's start follows the remove.
+- A node tries to stop its own stray before it starts the hierarchy if the stray may be using the wrong data.
+- After maintenance, an owner restores and recovers nothing until every live standby has probed its resources.
+  The timeouts of one check and one remove limit this wait.
 - A takeover from a lost owner waits for no other node. The exception is an owner that was lost during
   maintenance: that takeover waits for the sweeps of the other standbys, within the same limit.
 """
@@ -22,15 +27,16 @@ from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import RUNS, PeerStanding, Phase, ResourceState
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
-from agent.core.messages import HierarchyReport
+from agent.core.messages import HierarchyReport, ResourceReport
 from agent.core.phrases import Phrase, message
 from agent.core.policy import maintenance
 from agent.core.resources import standby_probes
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import Goal
+from agent.core.state import Goal, ProbeFinding
 
 # The probe interval grows with the number of resources, so that a node runs at most two probes per second.
 PROBE_SPACING_MS = 500
+MOUNT_KITS = ("filesystem", "nfs")
 
 
 def prepare(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
@@ -48,11 +54,22 @@ def prepare(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
         return was_delayed
     if machine.state.goal is Goal.UP and machine.state.arrived:
         strays.owner_lost_at = None
+    if machine.state.goal is Goal.UP and len(strays.verified) < len(machine.spec.resources):
+        verified = set(strays.verified)
+        strays.verified = [
+            resource.tag
+            for resource in machine.reports()
+            if resource.tag in verified
+            or (
+                resource.state is ResourceState.ISP
+                and machine.state.resources[resource.tag].doubted_at is None
+            )
+        ]
     strays.awaited = tuple(
         [
             node
             for node in machine.spec.nodes
-            if _must_wait_for(context, machine, _live_report(context, node, name), at)
+            if _must_wait_for(context, machine, live_report(context, node, name), at)
         ]
     )
     return was_delayed
@@ -76,15 +93,15 @@ def advance(context: NodeContext, name: HierarchyId, at: Instant, *, was_delayed
         machine.state.strays.owner_healthy_since = None
         return effects + standby_probes.abandon(machine)
     owner = context.authority.register(name).owner
-    owner_report = _live_report(context, owner, name) if owner is not None else None
+    owner_report = live_report(context, owner, name) if owner is not None else None
     standby_probes.track_owner(machine, at, is_healthy=_is_healthy(machine, owner_report))
+    _verify_by_report(context, machine, at)
     is_awaited = owner_report is not None and owner_report.awaits_standbys
     if machine.state.hands_off and owner != context.state.me and not is_awaited:
         machine.state.strays.to_check, machine.state.strays.to_stop = [], []
-    elif owner_report is not None or owner == context.state.me:
-        if owner_report is not None and _is_sweep_due(context, machine, owner_report, at):
-            standby_probes.start_sweep(machine, at, known=machine.strays)
-        effects += standby_probes.start_removals(machine, at)
+    elif owner != context.state.me and (machine.strays or _is_sweeping(machine)):
+        _sweep_for_owner(context, machine, owner_report, at)
+    effects += standby_probes.start_removals(machine, at)
     min_interval_ms = context.probed_resources * PROBE_SPACING_MS
     return effects + standby_probes.start_due_probes(
         machine, context.deadlines, at, min_interval_ms=min_interval_ms
@@ -94,8 +111,9 @@ def advance(context: NodeContext, name: HierarchyId, at: Instant, *, was_delayed
 def delays_own_start(context: NodeContext, machine: HierarchyMachine, at: Instant) -> bool:
     """Return whether this node, having become the owner, must first finish a sweep of its own resources.
 
-    A stray that runs with all of its dependencies is adopted. Any other stray may be using the wrong data,
-    such as the directory beneath a mount point, so one attempt is made to stop it first.
+    A stray that runs without its dependencies may be using the wrong data, such as the directory beneath a
+    mount point, so one attempt is made to stop it first. If a stray is neither confirmed nor ruled out, only
+    a direct dependency on a mount justifies the delay of a probe. Any other stray is adopted.
     """
     strays = machine.state.strays
     if not machine.is_standing_by:
@@ -103,13 +121,52 @@ def delays_own_start(context: NodeContext, machine: HierarchyMachine, at: Instan
     term = context.authority.register(machine.spec.name).term
     if strays.to_check and strays.owner_lost_at is None and strays.swept_term != term:
         return True
+    if strays.swept_term == term:
+        return _is_sweeping(machine)
     running = set(machine.confirmed_strays)
-    if all(machine.dependencies(tag) <= running for tag in machine.strays):
+    doubtful = [
+        spec.tag
+        for spec, record in machine.standby_entries
+        if record.finding in (ProbeFinding.SUSPECTED, ProbeFinding.UNKNOWN)
+        and any(machine.spec_of(tag).kit in MOUNT_KITS and tag not in running for tag in spec.depends_on)
+    ]
+    trusted = [spec.tag for spec, _ in machine.standby_entries if not spec.untrusted_check]
+    found = [tag for tag in machine.strays if tag in running or tag in trusted]
+    if not all(machine.dependencies(tag) <= running for tag in found):
+        standby_probes.start_sweep(machine, at, known=machine.confirmed_strays, stoppable=doubtful + trusted)
+    elif doubtful:
+        standby_probes.start_sweep(machine, at, stoppable=doubtful)
+    else:
         return False
-    if strays.swept_term != term:
-        strays.swept_term = term
-        standby_probes.start_sweep(machine, at, known=machine.strays)
-    return _is_sweeping(machine)
+    strays.swept_term = term
+    return True
+
+
+def to_report(context: NodeContext, machine: HierarchyMachine) -> tuple[Tag, ...]:
+    """Return the strays that this node reports to its peers.
+
+    An owner of release 0.3.0 waits for every reported stray. While an owner waits, the report therefore omits
+    the strays of the resources that work there, which this node will not stop.
+    """
+    found, name = machine.confirmed_strays if machine.state.stuck else machine.strays, machine.spec.name
+    owner = context.authority.register(name).owner if found else None
+    report = live_report(context, owner, name) if owner is not None else None
+    if report is None or not report.awaits_standbys or _is_sweeping(machine):
+        return found
+    missing = _missing(report.resources)
+    return tuple([tag for tag in found if tag in missing])
+
+
+def awaits_standbys(machine: HierarchyMachine) -> bool:
+    """Return whether this owner asks the standbys to stop the strays of the resources that it lacks.
+
+    It first finishes its own checks after maintenance, so that the standbys can stop in dependency order.
+    """
+    strays = machine.state.strays
+    return strays.delays_start and not any(
+        record.doubted_at is not None and record.running is not None and spec.tag not in strays.verified
+        for spec, record in machine.standby_entries
+    )
 
 
 def is_unswept(machine: HierarchyMachine) -> bool:
@@ -127,7 +184,7 @@ def describe_all(context: NodeContext) -> list[Phrase]:
     for name, machine in context.machines.items():
         texts += [_describe_own(context, machine, tag) for tag in machine.strays]
         for node in context.state.peers:
-            if (report := _live_report(context, node, name)) is not None:
+            if (report := live_report(context, node, name)) is not None:
                 running = {resource.tag for resource in report.resources if resource.state in RUNS}
                 texts += [_describe(node, name, tag, is_confirmed=tag in running) for tag in report.strays]
     return texts
@@ -145,10 +202,49 @@ def _track_maintenance(context: NodeContext, machine: HierarchyMachine, at: Inst
     strays, state = machine.state.strays, context.state
     in_maintenance = machine.state.hands_off, maintenance.node_record(state, state.me) is not None
     if any(before and not now for before, now in zip(strays.in_maintenance, in_maintenance, strict=True)):
-        strays.maintenance_ended_at = at
+        strays.maintenance_ended_at, strays.verified = at, []
         if machine.is_standing_by and state.me in machine.spec.nodes:
             standby_probes.start_sweep(machine, at)
-    strays.in_maintenance = in_maintenance
+    nodes = tuple([record.node for record in state.maintenance if record.node and record.until_ms])
+    if any(node not in nodes for node in strays.nodes_in_maintenance):
+        strays.verified = []
+    strays.in_maintenance, strays.nodes_in_maintenance = in_maintenance, nodes
+
+
+def _verify_by_report(context: NodeContext, machine: HierarchyMachine, at: Instant) -> None:
+    """Mark all resources as verified if the owner is healthy and has had time to check after maintenance."""
+    strays, resources = machine.state.strays, machine.spec.resources
+    if strays.owner_healthy_since is None or len(strays.verified) == len(resources):
+        return
+    ended_at = strays.maintenance_ended_at
+    checks_ms = max(spec.limits.check_ms * (spec.check_failures + 1) for spec in resources)
+    if ended_at is None or context.deadlines.passed(later(ended_at, checks_ms), at):
+        strays.verified = [spec.tag for spec in resources]
+
+
+def _missing(resources: tuple[ResourceReport, ...]) -> set[Tag]:
+    """Return the resources that do not work on the reporting owner, and on which it is not acting."""
+    return {resource.tag for resource in resources if resource.state not in RUNS and resource.action is None}
+
+
+def _has_rival(machine: HierarchyMachine, report: HierarchyReport) -> bool:
+    """Return whether a standby reports credible evidence that it runs a resource that this owner lacks."""
+    if not report.strays and not (report.phase is Phase.PROBING and report.probed):
+        return False
+    missing = _missing(machine.reports())
+    for resource in [resource for resource in report.resources if resource.tag in missing]:
+        spec, is_verified = machine.spec_of(resource.tag), resource.tag in machine.state.strays.verified
+        if resource.tag not in report.strays:
+            # The finding of an initial check becomes a stray as soon as that node learns of this owner.
+            is_rival = resource.state in RUNS and spec.untrusted_check and not is_verified
+        else:
+            is_being_stopped = resource.action is not None
+            is_rival = (
+                resource.state in RUNS or is_being_stopped or not (spec.untrusted_check and is_verified)
+            )
+        if is_rival:
+            return True
+    return False
 
 
 def _must_wait_for(
@@ -158,9 +254,10 @@ def _must_wait_for(
     if report is None:
         return False
     lost_at, ended_at = machine.state.strays.owner_lost_at, machine.state.strays.maintenance_ended_at
-    if report.strays and lost_at is None:
+    has_rival = _has_rival(machine, report)
+    if has_rival and lost_at is None:
         return True
-    if not (report.unswept or report.strays) or machine.state.hands_off or ended_at is None:
+    if not (report.unswept or has_rival) or machine.state.hands_off or ended_at is None:
         return False
     if lost_at is not None and lost_at > ended_at:
         return False
@@ -171,19 +268,39 @@ def _must_wait_for(
     )
 
 
-def _is_sweep_due(
-    context: NodeContext, machine: HierarchyMachine, owner: HierarchyReport, at: Instant
-) -> bool:
-    """Return whether this standby must try to stop its strays now, so that the owner can start."""
-    if (
-        not (owner.awaits_standbys or owner.phase is Phase.STARTING)
-        or _is_sweeping(machine)
-        or not machine.strays
-    ):
-        return False
-    swept_at = machine.state.strays.swept_at
+def _stoppable(machine: HierarchyMachine, owner: HierarchyReport | None) -> list[Tag]:
+    """Return the resources that this standby may stop now, so that the owner can start them."""
+    if owner is None or not (owner.awaits_standbys or owner.phase is Phase.STARTING):
+        return []
+    missing = _missing(owner.resources)
+    rivals = missing.intersection(machine.strays)
+    return [
+        spec.tag
+        for spec, _ in machine.standby_entries
+        if (
+            owner.awaits_standbys and spec.tag in rivals
+            if spec.untrusted_check
+            else owner.phase is Phase.STARTING
+            or spec.tag in missing
+            or not rivals.isdisjoint(machine.dependencies(spec.tag))
+        )
+    ]
+
+
+def _sweep_for_owner(
+    context: NodeContext, machine: HierarchyMachine, owner: HierarchyReport | None, at: Instant
+) -> None:
+    """Start or narrow the sweep that stops this standby's strays of the resources that the owner lacks."""
+    stoppable, swept_at = _stoppable(machine, owner), machine.state.strays.swept_at
+    # A takeover does not wait, so a sweep of trusted resources may outlast the owner's start.
+    trusted = [spec.tag for spec, _ in machine.standby_entries if not spec.untrusted_check]
+    standby_probes.restrict_sweep(machine, stoppable + trusted if owner is not None else [])
+    if _is_sweeping(machine) or not any(tag in stoppable for tag in machine.strays):
+        return
     retry_ms = min(spec.check_interval_ms for spec, _ in machine.standby_entries)
-    return swept_at is None or context.deadlines.passed(later(swept_at, retry_ms), at)
+    if swept_at is None or context.deadlines.passed(later(swept_at, retry_ms), at):
+        known = [tag for tag in machine.confirmed_strays if tag in stoppable]
+        standby_probes.start_sweep(machine, at, known=known, stoppable=stoppable)
 
 
 def _is_healthy(machine: HierarchyMachine, owner: HierarchyReport | None) -> bool:
@@ -210,7 +327,7 @@ def _is_sweeping(machine: HierarchyMachine) -> bool:
     return bool(machine.state.strays.to_check or machine.state.strays.to_stop)
 
 
-def _live_report(context: NodeContext, node: NodeId, name: HierarchyId) -> HierarchyReport | None:
+def live_report(context: NodeContext, node: NodeId, name: HierarchyId) -> HierarchyReport | None:
     """Return the report of `node` on the hierarchy, or None unless the node is a live peer."""
     return context.peer_report(node, name) if context.peer_status(node) is PeerStanding.ALIVE else None
 

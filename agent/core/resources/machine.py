@@ -59,7 +59,7 @@ class HierarchyMachine:
         self.tracked = tuple(resource.tag for resource in spec.resources if resource.tracked)
         self._probed = False
         # The resources that are probed while this node is a standby.
-        self.standby_entries = tuple(entry for entry in self._entries if entry[0].probe_interval_ms)
+        self.standby_entries = tuple(entry for entry in self._entries if entry[0].is_probed)
         # Maps the id of each action in progress to the tag of its resource.
         self.running_actions = {
             record.running.id: resource.tag
@@ -200,7 +200,7 @@ class HierarchyMachine:
             self.state.past.was_up = self.state.past.was_up or goal is Goal.UP
             for spec, record in self._entries:
                 record.check_at = self.next_check(spec, at)
-                if record.finding in STRAY_FINDINGS:
+                if goal is Goal.UP and record.finding in STRAY_FINDINGS:
                     # The cluster is now responsible for it, and must remove it even if it is never restored.
                     record.finding, record.activity, record.started = (
                         ProbeFinding.ABSENT,

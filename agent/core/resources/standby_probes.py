@@ -1,16 +1,18 @@
 """Probes of a stopped hierarchy's resources, which find *strays*: resources that run on a standby.
 
-A probe is the resource's ordinary check. A *sweep* probes every resource at once, and then stops those that
-may be running. `policy.strays` decides when to sweep.
+A probe is the resource's ordinary check. A *sweep* probes several resources at once, and may then stop those
+whose check passes. `policy.strays` decides when to sweep, and what may be stopped.
 
 Invariants:
 - No action of this module makes the hierarchy count as running, failed or stuck on this node. The node
   therefore stays eligible, needs no lease and never self-fences because of a stray.
 - Only a check that passes makes a resource a stray, and only if it does not pass directly after the cluster
   has stopped the resource. A successful remove therefore always ends a stray.
-- A stray is only *suspected* unless its check has failed on this node while the owner was healthy. Otherwise
-  the check may be reaching the owner's instance, for example through the virtual IP address.
-- A sweep stops no resource before the resources that depend on it, and tries each resource once.
+- A stray is only *suspected* unless its check has failed on this node while the owner was healthy, or passes
+  while the owner waits to start the resource. Otherwise the check may be reaching the owner's instance, for
+  example through the virtual IP address.
+- A resource without periodic probes is probed only in a sweep, and while it is a confirmed stray.
+- A sweep stops its resources in reverse dependency order, and tries each of them once.
 """
 
 from __future__ import annotations
@@ -34,12 +36,16 @@ def start_due_probes(
     """Start the probes that are due, and schedule the next ones. The hierarchy must be standing by."""
     effects, next_at = list[Effect](), FOREVER
     for spec, record in machine.standby_entries:
+        is_watched = spec.probe_interval_ms > 0 or record.finding is ProbeFinding.STRAY
+        if not is_watched and spec.tag not in machine.state.strays.to_check:
+            continue
         if record.probe_at is not None and record.probe_at > at:
             next_at = min(next_at, record.probe_at)
         elif record.running is None and record.finding is not ProbeFinding.ALWAYS_PASSES:
             if record.probe_at is not None:  # Otherwise the check at startup has just served as a probe.
                 effects.append(machine.start_action(spec, Action.CHECK, at, on_standby=True))
-            record.probe_at = machine.next_slot(spec, max(spec.probe_interval_ms, min_interval_ms), at)
+            interval_ms = spec.probe_interval_ms or spec.check_interval_ms
+            record.probe_at = machine.next_slot(spec, max(interval_ms, min_interval_ms), at)
     deadlines.passed(next_at, at)
     return effects
 
@@ -70,24 +76,41 @@ def track_owner(machine: HierarchyMachine, at: Instant, *, is_healthy: bool) -> 
     elif strays.owner_healthy_since is None:
         strays.owner_healthy_since = at
         for spec, record in machine.standby_entries:
+            if record.finding is ProbeFinding.STRAY and not record.check_is_local:
+                record.finding = ProbeFinding.SUSPECTED
             is_idle = record.finding is ProbeFinding.ABSENT and spec.tag not in strays.to_check
             if record.check_is_local is None and is_idle:
                 record.probe_at = _reachable_at(spec, at)
 
 
-def start_sweep(machine: HierarchyMachine, at: Instant, *, known: Collection[Tag] = ()) -> None:
-    """Schedule the removal of the `known` strays, and an immediate probe of every other resource.
+def start_sweep(
+    machine: HierarchyMachine, at: Instant, *, known: Collection[Tag] = (), stoppable: Collection[Tag] = ()
+) -> None:
+    """Schedule the removal of the `known` strays, and of each `stoppable` resource that passes a new probe.
 
-    Results of probes in progress do not count.
+    Without either, probe every resource and stop none. Results of probes in progress do not count.
     """
     strays = machine.state.strays
-    strays.to_check, strays.to_stop, strays.swept_at = [], list(known), at
+    strays.to_check, strays.to_stop, strays.only_probes = [], list(known), not (known or stoppable)
+    strays.swept_at = None if strays.only_probes else at
     for spec, record in machine.standby_entries:
-        if record.finding is not ProbeFinding.ALWAYS_PASSES and spec.tag not in known:
+        is_included = strays.only_probes or (spec.tag in stoppable and spec.tag not in known)
+        if is_included and record.finding is not ProbeFinding.ALWAYS_PASSES:
             strays.to_check.append(spec.tag)
             record.probe_at = at
             if record.running is not None:
                 record.running.outdated = True
+
+
+def restrict_sweep(machine: HierarchyMachine, stoppable: Collection[Tag]) -> None:
+    """Drop the resources that may no longer be stopped from the sweep. A remove in progress continues."""
+    strays = machine.state.strays
+    if not strays.only_probes:
+        strays.to_check = [tag for tag in strays.to_check if tag in stoppable]
+    for tag in [tag for tag in strays.to_stop if tag not in stoppable]:
+        running = machine.state.resources[tag].running
+        if running is None or running.action is Action.CHECK:
+            strays.to_stop.remove(tag)
 
 
 def start_removals(machine: HierarchyMachine, at: Instant) -> list[Effect]:
@@ -120,14 +143,17 @@ def apply_reload(machine: HierarchyMachine, altered: Collection[Tag], at: Instan
     """Forget the findings for resources that are no longer probed, and review those whose check changed."""
     for spec, record in machine.resources():
         is_stray = record.finding in STRAY_FINDINGS
-        if is_stray and not spec.probe_interval_ms:
+        if is_stray and not spec.is_probed:
             record.finding = ProbeFinding.ABSENT
+        elif spec.tag in altered and not spec.probe_interval_ms and record.finding is not ProbeFinding.STRAY:
+            record.finding, record.check_is_local = ProbeFinding.UNKNOWN, None
         elif spec.tag in altered:
             record.finding, record.probe_at = record.finding if is_stray else ProbeFinding.UNTESTED, at
             record.check_is_local = record.check_is_local if is_stray else None
     strays, probed = machine.state.strays, {spec.tag for spec, _ in machine.standby_entries}
     strays.to_check = [tag for tag in strays.to_check if tag in probed]
     strays.to_stop = [tag for tag in strays.to_stop if tag in probed]
+    strays.verified = [tag for tag in strays.verified if tag in machine.state.resources]
 
 
 def apply_result(
@@ -135,12 +161,7 @@ def apply_result(
 ) -> list[Effect]:
     """Apply the result of a probe or of the removal of a stray, and return the resulting notices."""
     record = machine.state.resources[spec.tag]
-    if (
-        finished.outdated
-        or finished.cancelled
-        or machine.state.goal is not Goal.DOWN
-        or not spec.probe_interval_ms
-    ):
+    if finished.outdated or finished.cancelled or machine.state.goal is not Goal.DOWN or not spec.is_probed:
         record.probe_at = result.at
         return []
     if finished.action is Action.CHECK:
@@ -152,7 +173,7 @@ def apply_result(
 
 def _reachable_at(spec: Resource, healthy_since: Instant) -> Instant:
     """Return when a healthy owner is assumed to be reachable, because its address has had time to move."""
-    return later(healthy_since, min(spec.check_interval_ms, spec.probe_interval_ms) // 2)
+    return later(healthy_since, min(spec.check_interval_ms, spec.probe_interval_ms or FOREVER) // 2)
 
 
 def _classify_check(machine: HierarchyMachine, spec: Resource, started_at: Instant, outcome: Outcome) -> None:
@@ -166,21 +187,22 @@ def _classify_check(machine: HierarchyMachine, spec: Resource, started_at: Insta
 def _apply_probe(machine: HierarchyMachine, spec: Resource, result: ActionFinished) -> list[Effect]:
     record, strays = machine.state.resources[spec.tag], machine.state.strays
     before, effects = record.finding, list[Effect]()
-    if result.outcome is Outcome.OK and before is ProbeFinding.UNTESTED:
+    is_decisive = spec.tag in strays.to_check and not strays.only_probes
+    if result.outcome is Outcome.OK and before is ProbeFinding.UNTESTED and spec.probe_interval_ms:
         record.finding = ProbeFinding.ALWAYS_PASSES
         text = message("check-always-passes")
         effects.append(machine.notify(result.at, Kind.STRAY_RESOURCE, Severity.INFO, text, tag=spec.tag))
     elif result.outcome is Outcome.OK:
-        record.finding = ProbeFinding.STRAY if record.check_is_local else ProbeFinding.SUSPECTED
-    elif result.outcome is Outcome.FAILED or before not in STRAY_FINDINGS:
+        is_confirmed = is_decisive or before is ProbeFinding.STRAY or bool(record.check_is_local)
+        record.finding = ProbeFinding.STRAY if is_confirmed else ProbeFinding.SUSPECTED
+    elif result.outcome is Outcome.FAILED or is_decisive or before not in STRAY_FINDINGS:
         record.finding = ProbeFinding.ABSENT
     if record.finding in STRAY_FINDINGS:  # Watch it more closely, so that its alarm clears promptly.
         record.probe_at = machine.next_check(spec, result.at)
     if spec.tag in strays.to_check:
         strays.to_check.remove(spec.tag)
-        # As at startup, a resource in an unknown state is removed too, so that it is certainly stopped.
-        if result.outcome is not Outcome.FAILED and record.finding is not ProbeFinding.ALWAYS_PASSES:
-            strays.to_stop.append(spec.tag)
+    if is_decisive and record.finding is ProbeFinding.STRAY:
+        strays.to_stop.append(spec.tag)
     return effects
 
 

@@ -20,17 +20,17 @@ def start_by_hand(cluster: Cluster) -> None:
 
 
 def has_warning(cluster: Cluster, node: str) -> bool:
-    return any(f"{TAG} is running on db-02" in warning for warning in cluster.status(node).warnings)
+    return any(f"{TAG} passes on db-02" in warning for warning in cluster.status(node).warnings)
 
 
-def test_stray_shows_in_status_until_stopped_and_is_stopped_after_maintenance(cluster: Cluster) -> None:
-    cluster.wait_checked("db-02", TAG, times=2)  # The standby must first see that the check is local.
+def test_stray_is_stopped_after_maintenance_only_if_it_fails_on_owner(cluster: Cluster) -> None:
     mark = now_ms()
+    cluster.kage("db-01", "maintenance", "on", HIERARCHY)
     start_by_hand(cluster)
-    assert cluster.wait_for_event(mark, "db-02", "stray-resource", tag=TAG).severity == "alarm"
+    cluster.kage("db-01", "maintenance", "off", HIERARCHY)
+    assert cluster.wait_for_event(mark, "db-02", "stray-resource", tag=TAG).severity == "warning"
     cluster.wait_until(lambda: all(has_warning(cluster, node) for node in cluster.nodes), 30, "both warn")
-    cluster.machines["db-02"].run("rm", MARKER)
-    cluster.wait_until(lambda: not has_warning(cluster, "db-01"), 30, "the warning clears")
+    assert not cluster.actions(mark)
 
     cluster.kage("db-01", "maintenance", "on", HIERARCHY)
     cluster.kill_application("db-01", TAG)
@@ -41,4 +41,5 @@ def test_stray_shows_in_status_until_stopped_and_is_stopped_after_maintenance(cl
     assert cluster.timed_calls("db-02", "remove")[-1][0] <= cluster.timed_calls("db-01", "recover")[-1][0]
     actions = {(event.node, event.action) for event in cluster.actions(mark)}
     assert actions == {("db-02", "remove"), ("db-01", "recover")}
+    cluster.wait_until(lambda: not has_warning(cluster, "db-01"), 30, "the warning clears")
     cluster.clear_faults()

@@ -1,4 +1,4 @@
-"""Tests of which resources standbys probe, and of the hierarchy key `probe_exclude`."""
+"""Tests of which resources standbys probe, and of the hierarchy keys that select them."""
 
 from __future__ import annotations
 
@@ -42,6 +42,24 @@ def test_probe_exclude_disables_probes() -> None:
     assert probe_intervals('probe_exclude = ["vip"]')["vip"] == 0
 
 
-def test_probe_exclude_rejects_unknown_tag() -> None:
+@pytest.mark.parametrize("key", ["probe_exclude", "probe_include"])
+def test_probe_list_rejects_unknown_tag(key: str) -> None:
     with pytest.raises(ConfigError, match=r'no resource "vpi"\. Its resources are: way, vip, unchecked'):
-        probe_intervals('probe_exclude = ["vpi"]')
+        probe_intervals(f'{key} = ["vpi"]')
+
+
+def test_tag_in_both_probe_lists_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="also in probe_exclude"):
+        probe_intervals('probe_exclude = ["vip"]\nprobe_include = ["vip"]')
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [("", (True, 0)), ('probe_include = ["app"]', (True, 30_000)), ('probe_exclude = ["app"]', (False, 0))],
+)
+def test_periodic_probes_of_scripts_are_opt_in(keys: str, expected: tuple[bool, int]) -> None:
+    resources = RESOURCES.replace("unchecked", "app") + 'quick_check = "/opt/check"'
+    text = f'{cluster_tables(name="c")}\n[hierarchy.app]\nnodes = ["db-01", "db-02"]\n{keys}{resources}'
+    (hierarchy,) = parse(text, SOURCE, kits()).cluster.hierarchies
+    (script,) = [resource for resource in hierarchy.resources if resource.untrusted_check]
+    assert (script.is_probed, script.probe_interval_ms) == expected

@@ -124,16 +124,16 @@ def test_stray_in_maintenance_is_a_warning_until_maintenance_expires() -> None:
     world.run(PROBE_MS + 1_000)
     assert (severities(world), changes(world)) == ([Severity.WARNING], [])
     world.run(PROBE_MS)
-    assert severities(world) == [Severity.WARNING, Severity.ALARM, Severity.INFO]
-    assert changes(world) == [(B, Action.REMOVE, CYDE)]
+    assert severities(world) == [Severity.WARNING, Severity.ALARM]
+    assert changes(world) == []
 
 
-def test_end_of_node_maintenance_stops_strays_on_that_node() -> None:
+def test_end_of_node_maintenance_finds_strays_on_that_node() -> None:
     world = probed()
     maintain(world, node=B)
     world.start_by_hand(B, CYDE)
     maintain(world, node=B, lasts_ms=0)
-    assert changes(world) == [(B, Action.REMOVE, CYDE)]
+    assert (severities(world), changes(world)) == ([Severity.ALARM], [])
 
 
 def test_probe_that_started_before_end_of_maintenance_is_repeated() -> None:
@@ -203,8 +203,8 @@ def test_inconclusive_probe_after_maintenance_delays_owner_only_until_timeouts()
     maintain(world)
     world.stop_by_hand(A, CYDE)
     maintain(world, lasts_ms=0)
-    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=143_000)
-    assert changes(world) == [(B, Action.REMOVE, CYDE), (A, Action.RECOVER, CYDE)]
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=21_000)
+    assert changes(world) == [(A, Action.RECOVER, CYDE)]
 
 
 def test_check_that_passes_after_stop_is_not_a_stray_and_is_not_repeated() -> None:
@@ -231,7 +231,7 @@ def test_check_that_passes_beside_owner_is_only_a_warning_with_a_remedy() -> Non
 
 
 @pytest.mark.parametrize("check", [PASSES, HANGS, UNANSWERED])
-def test_false_stray_delays_recovery_only_by_one_remove(check: ScriptedResult) -> None:
+def test_false_stray_does_not_delay_recovery_of_another_resource(check: ScriptedResult) -> None:
     world = probed(passing=True)
     world.script.always(B, CYDE, Action.CHECK, check)
     world.run(PROBE_MS)
@@ -239,7 +239,7 @@ def test_false_stray_delays_recovery_only_by_one_remove(check: ScriptedResult) -
     world.break_resource(A, FS, killed=True)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=3_000)
     world.run(3 * PROBE_MS)
-    assert changes(world) == [(B, Action.REMOVE, CYDE), (A, Action.RECOVER, FS)]
+    assert changes(world) == [(A, Action.RECOVER, FS)]
     assert Severity.ALARM not in severities(world)
 
 

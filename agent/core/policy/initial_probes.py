@@ -1,0 +1,105 @@
+"""The first check of a resource with an `untrusted_check`, after an agent start or a reload that adds it.
+
+Such a check may see the owner's instance or start an instance of its own, and the resource's remove may
+destroy what the owner uses. Any other resource is checked at once, and a standby stops it unless the check
+fails, because both actions affect only the local host.
+
+Invariants:
+- Nothing here applies to a resource that an agent may have started on this host. A node without authority
+  always stops that.
+- Unless the resource has periodic probes, the check is skipped while a live peer owns the hierarchy or runs
+  the resource. Nodes that start together therefore check in priority order.
+- The result causes no remove, unless the check passes and every node agrees that the hierarchy is out of
+  service. Otherwise a passed check makes the resource a suspected stray (`policy.strays`).
+"""
+
+from __future__ import annotations
+
+from agent.core.context import NodeContext
+from agent.core.effects import Effect
+from agent.core.enums import RUNS, Action
+from agent.core.ids import Instant, NodeId, later
+from agent.core.messages import HierarchyReport
+from agent.core.model import Resource
+from agent.core.policy.strays import live_report
+from agent.core.resources.machine import HierarchyMachine
+from agent.core.state import Activity, ProbeFinding, ResourceRecord
+
+
+def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+    """Start, postpone or skip each outstanding initial check of a hierarchy whose goal is PROBE."""
+    owner, reports = context.authority.register(machine.spec.name).owner, _peer_reports(context, machine)
+    is_standby = owner is not None and reports.get(owner) is not None
+    elsewhere = {
+        resource.tag
+        for report in reports.values()
+        if report is not None
+        for resource in report.resources
+        if resource.state in RUNS
+    }
+    effects = list[Effect]()
+    for spec, record in machine.resources():
+        if record.probed or record.running is not None:
+            continue
+        is_optional = spec.is_detectable and not spec.probe_interval_ms and owner != context.state.me
+        if is_optional and _is_foreign(machine, spec, record):
+            if is_standby or spec.tag in elsewhere:
+                _assume_stopped(spec, record, at)
+                continue
+            if _awaits_peer(context, machine, reports, at):
+                continue
+        effects.append(machine.start_action(spec, Action.CHECK, at))
+    return effects
+
+
+def spare_foreign_resources(context: NodeContext, machine: HierarchyMachine, at: Instant) -> None:
+    """Exempt the resources that may be the owner's from the stop of a hierarchy without authority."""
+    for spec, record in machine.resources():
+        if record.activity is Activity.INACTIVE or record.is_busy or not _is_foreign(machine, spec, record):
+            continue
+        if record.activity is not Activity.ACTIVE or not _is_held_everywhere(context, machine):
+            _assume_stopped(spec, record, at)
+
+
+def _is_foreign(machine: HierarchyMachine, spec: Resource, record: ResourceRecord) -> bool:
+    """Return whether only an untrusted check could suggest that the resource runs on this host."""
+    return spec.untrusted_check and (record.started is False or not machine.state.past.was_up)
+
+
+def _assume_stopped(spec: Resource, record: ResourceRecord, at: Instant) -> None:
+    """Count the resource as stopped on this node, and leave any doubt to the standby probes."""
+    if spec.is_probed and record.activity is Activity.ACTIVE:
+        record.finding = ProbeFinding.SUSPECTED
+    elif spec.is_probed and (not record.probed or record.unknown_why):
+        record.finding, record.probe_at = ProbeFinding.UNKNOWN, at
+    record.activity, record.probed, record.started, record.unknown_why = Activity.INACTIVE, True, False, ""
+
+
+def _awaits_peer(
+    context: NodeContext,
+    machine: HierarchyMachine,
+    reports: dict[NodeId, HierarchyReport | None],
+    at: Instant,
+) -> bool:
+    """Return whether a silent peer, or one of higher priority, may yet report that it runs a resource."""
+    if machine.state.settled:
+        return False
+    silent_until = later(machine.state.begun, context.state.cluster.heartbeat.dead_after_ms)
+    return any(
+        not context.deadlines.passed(silent_until, at)
+        if report is None
+        else not report.probed and machine.spec.rank(node) < machine.spec.rank(context.state.me)
+        for node, report in reports.items()
+    )
+
+
+def _is_held_everywhere(context: NodeContext, machine: HierarchyMachine) -> bool:
+    return context.authority.register(machine.spec.name).held and all(
+        report is not None and report.register.held for report in _peer_reports(context, machine).values()
+    )
+
+
+def _peer_reports(context: NodeContext, machine: HierarchyMachine) -> dict[NodeId, HierarchyReport | None]:
+    """Return the report of each other node that may run the hierarchy, or None if that node is not live."""
+    spec = machine.spec
+    return {node: live_report(context, node, spec.name) for node in spec.nodes if node != context.state.me}
