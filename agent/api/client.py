@@ -270,12 +270,16 @@ class AgentClient:
             checks_target=node is not None and not force,
         )
 
-    def take_out_of_service(self, name: str, *, with_all: bool = False) -> AnswerReport:
+    def take_out_of_service(
+        self, name: str, *, with_all: bool = False, check_obstacles: bool = False
+    ) -> AnswerReport:
         """Stop a hierarchy, given by its name or one of its resource tags, and keep it stopped on all nodes.
 
         `with_all` marks the stop as part of a cluster-wide stop, which `kage start --all` reverses.
+        With `check_obstacles`, the agent refuses a stop that is known to fail.
         """
-        body = msgspec.json.encode({"with_all": True}) if with_all else None
+        flags = {"with_all": with_all, "check_obstacles": check_obstacles}
+        body = msgspec.json.encode(flags) if any(flags.values()) else None
         return self._command(f"/v1/hierarchies/{_path_segment(name)}/out-of-service", body)
 
     def recover(self, tag: str) -> AnswerReport:

@@ -57,6 +57,7 @@ TARGET_CHECK_VERSION = 3  # the first version with the RPC `check-access` (`agen
 FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
 OVERRIDE_SYNC_VERSION = 3  # the first version with the RPC `balancer-overrides` (`pools.override_sync`)
 POOL_MAINTENANCE_VERSION = 3  # the first version that stores the maintenance of a pool (`agent.pools.state`)
+OBSTACLES_VERSION = 4  # the first version with the RPC `stop-obstacles` (`agent.runtime.stop_obstacles`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
 
 _T = TypeVar("_T")

@@ -71,6 +71,7 @@ from agent.runtime.path_monitor import PathMonitor
 from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
+from agent.runtime.stop_obstacles import StopObstacles
 from agent.runtime.supervisor import Job, Supervisor, critical, restartable
 from agent.runtime.view import ClusterView
 from agent.storage.notice_log import NoticeLog
@@ -205,6 +206,7 @@ class Agent:
             machine=platform.machine_id(),
         )
         self.readiness = self._make_readiness()
+        self._obstacles = StopObstacles(self.node, lambda: self._kits.kits, rpc=self.rpc, redact=self.redact)
         self._move_targets = MoveTargets(
             self.node,
             lambda: self._kits.kits,
@@ -212,6 +214,7 @@ class Agent:
             rpc=self.rpc,
             feed=self.feed,
             emit=self.notices.add,
+            find_obstacles=self._obstacles.find,
         )
         self.context = self._make_context()
 
@@ -226,6 +229,7 @@ class Agent:
             submit=self.command,
             get_config=lambda: self.config,
             check_target=self._move_targets.rejection,
+            find_obstacles=self._obstacles.find,
         )
 
     def _make_comm(self) -> Comm:

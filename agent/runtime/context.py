@@ -7,7 +7,7 @@ are not in the context. The composition root passes each of them only to the ser
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -19,6 +19,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text
 from agent.core.protocol_version import CURRENT_VERSION
+from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
 
@@ -46,11 +47,36 @@ class ServiceContext:
     get_config: Callable[[], Config]
     # Returns the reason not to move a hierarchy to a node (None: its successor), or ""; see `move_targets`.
     check_target: Callable[[HierarchyId, NodeId | None], Awaitable[str]]
+    # Returns the obstacles to stopping hierarchies of one owner together; see `stop_obstacles`.
+    find_obstacles: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]] = find_none
 
     @property
     def config(self) -> Config:
         """Return the active configuration, which may change at any `await`."""
         return self.get_config()
+
+    async def check_stop(self, *names: HierarchyId) -> str:
+        """Return the reason why the owner of the hierarchies `names` could not stop them, or ""."""
+        return describe_certain(await self.find_obstacles(names))
+
+    async def check_move(self, name: HierarchyId, target: NodeId | None) -> str:
+        """Return the owner's or the target's reason not to move a hierarchy to `target`, or ""."""
+        if target is not None and target == self.cluster.owner_of(name):
+            return ""
+        return await self.check_stop(name) or await self.check_target(name, target)
+
+    async def check_departure(self, node: NodeId) -> str:
+        """Return the owner's or the targets' reasons not to move all hierarchies off `node`, or ""."""
+        return await self.check_stop(*self.movable_hierarchies(node)) or await self.check_successors(node)
+
+    def movable_hierarchies(self, node: NodeId) -> list[HierarchyId]:
+        """Return the hierarchies that `node` owns, except those in maintenance."""
+        names = (spec.name for spec in self.config.cluster.hierarchies)
+        return [
+            name
+            for name in names
+            if self.cluster.owner_of(name) == node and self.cluster.hierarchy_maintenance(name) is None
+        ]
 
     async def check_successors(self, node: NodeId) -> str:
         """Return the reasons not to move the hierarchies of `node` to their successors, or ""."""

@@ -1,6 +1,7 @@
 """Checks that the target of a planned move has access to AWS, before the owner stops anything.
 
-If the move then stalls, the same check on both nodes shows whether a rollback would help.
+If the move then stalls, the same check on both nodes shows whether a rollback would help. An automatic
+switchback waits for this check, and for the owner's search for obstacles (`stop_obstacles`).
 
 Invariants:
 - The target calls AWS for every check; no earlier result is used. No response counts as no access.
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
@@ -30,11 +31,13 @@ from agent.core.policy.eligibility import best_successor, placement_candidates
 from agent.core.protocol_version import TARGET_CHECK_VERSION
 from agent.core.state import Activity, PlannedArrival
 from agent.executor.preflight import MAX_CHECK_S, validation_findings
+from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Kit
+from recovery_kits.linux.obstacles import FindsObstacles
 
 POLL_INTERVAL_S = 1.0
-RETRY_INTERVAL_S = 60.0  # the time between two checks for a switchback whose target has no access
+RETRY_INTERVAL_S = 20.0  # the time between two checks for a postponed switchback
 ASSESS_INTERVAL_S = 10.0  # the time between two assessments of a stalled move's rollback
 
 # The request is the name of a hierarchy, and the response lists the problems.
@@ -53,9 +56,10 @@ class MoveTargets:
         rpc: PeerRpc,
         feed: Callable[[SwitchbackCleared | RollbackAssessed], None],
         emit: Callable[[Notice], None],
+        find_obstacles: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]] = find_none,
     ) -> None:
         self._node, self._kits, self._rpc, self._feed, self._emit = node, kits, rpc, feed, emit
-        self._aws = aws
+        self._aws, self._find_obstacles = aws, find_obstacles
         self._retry_at = dict[HierarchyId, float]()  # for each postponed switchback
         rpc.register(CHECK_ACCESS, self._find_problems)
 
@@ -76,13 +80,16 @@ class MoveTargets:
     async def run(self) -> None:
         """Check the targets of due switchbacks and of possible rollbacks, until cancelled."""
         assessments = dict[HierarchyId, asyncio.Task[None]]()
+        switchbacks = dict[HierarchyId, asyncio.Task[None]]()
         async with asyncio.TaskGroup() as group:
             while True:
                 assessments = {name: task for name, task in assessments.items() if not task.done()}
+                switchbacks = {name: task for name, task in switchbacks.items() if not task.done()}
                 for name in list(self._node.context.machines):
                     if name not in assessments and (arrival := self._stalled_move(name)) is not None:
                         assessments[name] = group.create_task(self._assess_rollback(name, arrival))
-                    await self._clear_switchback(name)
+                    if name not in switchbacks and (target := self._poll_switchback(name)) is not None:
+                        switchbacks[name] = group.create_task(self._clear_switchback(name, target))
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _check(self, node: NodeId, name: HierarchyId) -> list[str]:
@@ -123,26 +130,35 @@ class MoveTargets:
                 await asyncio.sleep(ASSESS_INTERVAL_S)
         self._feed(RollbackAssessed(boottime_ms(), name, helps=None))
 
-    async def _clear_switchback(self, name: HierarchyId) -> None:
-        context, at = self._node.context, boottime_ms()
-        if (machine := context.machines.get(name)) is None:
-            return
+    def _poll_switchback(self, name: HierarchyId) -> NodeId | None:
+        """Withdraw an earlier clearance, and return the target if a switchback is due to be checked."""
+        context, at, kits = self._node.context, boottime_ms(), self._kits()
+        machine = context.machines[name]
         spec, since = machine.spec, machine.state.better_since
-        needs_check = spec.switchback is Switchback.AUTOMATIC and bool(self._aws_tags(spec))
+        needs_check = spec.switchback is Switchback.AUTOMATIC and (
+            bool(self._aws_tags(spec))
+            or any(isinstance(kits.get(resource.tag), FindsObstacles) for resource in spec.resources)
+        )
         if machine.state.switchback_cleared != (idle := () if needs_check else None):
             self._feed(SwitchbackCleared(at, name, idle))
         if not needs_check or since is None or machine.phase is not Phase.RUNNING or machine.state.hands_off:
             self._retry_at.pop(name, None)
-            return
+            return None
         if at - since < spec.switchback_after_ms or time.monotonic() < self._retry_at.get(name, 0.0):
-            return
-        if machine.state.leaving is not None or not (target := switchback.preferred_node(context, spec, at)):
-            return
-        reason = await self.rejection(name, target)
+            return None
+        return switchback.preferred_node(context, spec, at) if machine.state.leaving is None else None
+
+    async def _clear_switchback(self, name: HierarchyId, target: NodeId) -> None:
+        obstacles = describe_certain(await self._find_obstacles([name]))
+        reason = obstacles or await self.rejection(name, target)
         if not reason:
             self._feed(SwitchbackCleared(boottime_ms(), name, (target,)))
         elif name not in self._retry_at:
-            text = message("switchback-postponed", why=reason)
+            text = (
+                message("switchback-obstructed", why=reason)
+                if obstacles
+                else message("switchback-postponed", why=reason)
+            )
             self._emit(
                 notify(boottime_ms(), Kind.STANDBY_NOT_READY, Severity.WARNING, text, hierarchy=name).notice
             )

@@ -154,7 +154,7 @@ class DrillCleanup:
         ):
             return False
         pending.retry_s = now + context.config.cluster.runs_ms / 1_000
-        if await context.check_target(undo.hierarchy, context.me):
+        if await context.check_move(undo.hierarchy, context.me):
             pending.retry_s = now + RETRY_INTERVAL_S
             return False
         answer = await context.submit(BringInService(hierarchy=undo.hierarchy, node=context.me), undo.user)

@@ -115,11 +115,13 @@ class DrillRunner:
         return result
 
     async def _check_targets(self, request: _DrillRequest, options: DrillOptions) -> str:
-        """Return the reason why a node to which the drill would move a hierarchy is not ready, or ""."""
+        """Return the reason why the owner or the target of the drill's move is not ready, or ""."""
+        if request.event == "leave":
+            return await self._context.check_departure(NodeId(request.name))
         if request.event in NODE_EVENTS:
             return await self._context.check_successors(NodeId(request.name))
         name = next(iter(self._hierarchies(request)), None)
-        return "" if name is None else await self._context.check_target(name, options.node)
+        return "" if name is None else await self._context.check_move(name, options.node)
 
     def _hierarchies(self, request: _DrillRequest) -> list[HierarchyId]:
         """Return the hierarchies that a drill moves."""

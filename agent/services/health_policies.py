@@ -302,6 +302,8 @@ class HierarchyHealth:
         target = self._context.cluster.switchover_target(subject.name, self._context.clock.boottime_ms())
         if target is None:
             return Rejection(message("no-switchover-target", name=subject.name))
+        if reason := await self._context.check_stop(subject.name):
+            return Rejection(reason)
         response = await self._context.submit(BringInService(hierarchy=subject.name, node=target))
         return None if response.accepted else Rejection(response.text)
 

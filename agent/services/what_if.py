@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from agent.comm.rpc import DECODE_ERRORS, EMPTY, Method, compressed, json_of
-from agent.core.ids import Instant, NodeId
+from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import BringInService
 from agent.core.state import NodeState
 from agent.decoding import decode_json
@@ -23,6 +23,7 @@ from agent.plan.incidents import Incident, NodeLeaves, NodeLost
 from agent.plan.outcome import HierarchyOutcome, simulate_incident
 from agent.plan.simulation import ClusterSimulation, Snapshot
 from agent.runtime.context import ServiceContext
+from agent.runtime.stop_obstacles import Obstacle
 from agent.storage.notice_log import LoggedNotice
 from agent.system.timeslice import run_in_slices
 
@@ -85,6 +86,22 @@ class IncidentSimulator:
         if isinstance(incident, BringInService) and incident.node is not None:
             return await self._context.check_target(incident.hierarchy, incident.node)
         return ""
+
+    async def find_obstacles(self, incident: Incident) -> list[Obstacle]:
+        """Return the obstacles on the owner that a real planned move would find."""
+        context = self._context
+        if isinstance(incident, NodeLeaves):
+            return await context.find_obstacles(context.movable_hierarchies(incident.node))
+        if isinstance(incident, BringInService) and incident.node not in {
+            None,
+            context.cluster.owner_of(incident.hierarchy),
+        }:
+            return await self.stop_obstacles(incident.hierarchy)
+        return []
+
+    async def stop_obstacles(self, name: HierarchyId) -> list[Obstacle]:
+        """Return the obstacles to stopping one hierarchy on its owner."""
+        return await self._context.find_obstacles([name])
 
     async def _snapshots(self) -> dict[NodeId, Snapshot]:
         peers = self._context.cluster.alive_peers()

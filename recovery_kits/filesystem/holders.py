@@ -57,6 +57,16 @@ def _signal_if_holder(pid: int, mount: Mount, number: signal.Signals | None, *, 
         os.close(handle)
 
 
+def has_open_files(pid: int, mount: Mount) -> bool:
+    """Return whether a process has a file or directory of the mount open. This does not wait for a disk."""
+    process = Path(f"/proc/{pid}")
+    try:
+        points = _mount_points_for(process, mount)
+    except OSError:
+        return False  # The process has exited.
+    return any(is_below(target, point) for _, target in _links(process) for point in points)
+
+
 def _uses(process: Path, mount: Mount) -> Iterator[str]:
     """Yield each way in which a process uses the mount: "cwd", "root", "exe", "fd N" or "mapped"."""
     points = _mount_points_for(process, mount)

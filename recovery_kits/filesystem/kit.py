@@ -14,6 +14,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
+from contextlib import suppress
 from dataclasses import dataclass
 
 from agent.core.model import Thing
@@ -33,9 +34,11 @@ from recovery_kits.contract import (
 from recovery_kits.filesystem.device import Device, FilesystemParameters
 from recovery_kits.filesystem.identity import describe_storage, source_identity
 from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts, top_mount
+from recovery_kits.filesystem.obstacles import describe_foreign_mounts, find_obstacles
 from recovery_kits.filesystem.unmount import MountBusyError, device_busy_reason, lazy_unmount, unmount
 from recovery_kits.filesystem.validation import findings
 from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unstable_name_warning
+from recovery_kits.linux.obstacles import SEARCH_THREADS, FindsObstacles, StopScope
 
 _PROBE_FILE = ".kagemusha-check"
 # A shell script that tests writing to the probe file. It unlinks the file and creates it exclusively, so that
@@ -57,6 +60,7 @@ _EXHAUSTION_ERRORS = (
     "Cannot fork",
     *(os.strerror(code) for code in (errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE)),
 )
+_FSCK_OPERATIONAL_ERROR = 8
 _TERM_THEN_KILL = (signal.SIGTERM, signal.SIGKILL)
 
 
@@ -77,7 +81,7 @@ class MountState:
         return self.ours is not None and self.top is self.ours
 
 
-class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage):
+class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles):
     """Recovery kit that mounts one filesystem, such as /dev/nvme1n1p1 on /mnt/DIR1, on the active node."""
 
     kind = "filesystem"
@@ -192,6 +196,13 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage):
         """Check the required programs, the device, the mount point and /etc/fstab."""
         return await findings(self.parameters, self.tools.run)
 
+    async def stop_obstacles(self, scope: StopScope) -> list[Finding]:
+        """Return the holders that would keep the filesystem in use even after a forced remove."""
+        mount = (await self._require_state("validate")).ours
+        if mount is None:
+            return []
+        return await find_obstacles(mount, scope, is_block_device=self.parameters.is_block_device)
+
     async def relies_on(self) -> list[Same]:
         """Return the users and groups that own the mount point and its direct entries.
 
@@ -251,10 +262,20 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage):
         try:
             await self.tools.run("fsck", "-p", self.parameters.device, log=self.tools.log)
         except CommandFailed as problem:
-            if problem.code != 1:  # Exit code 1 means that errors were corrected; see fsck(8).
+            if problem.code == _FSCK_OPERATIONAL_ERROR and await self._is_device_busy():
+                # After an aborted move, the filesystem is still live. mount(8) rejects any other holder.
+                self.tools.log(f"skipped fsck, because {self.parameters.device} is still in use on this node")
+            elif problem.code != 1:  # Exit code 1 means that errors were corrected; see fsck(8).
                 raise self.error("restore", str(problem)) from problem
         except OSError as problem:
             raise self.error("restore", str(problem)) from problem
+
+    async def _is_device_busy(self) -> bool:
+        try:
+            device = await Device.find(self.parameters, self.tools.run)
+        except OSError:
+            return False
+        return await device_busy_reason(device.path, self.tools, grace_s=0) == os.strerror(errno.EBUSY)
 
     async def _mount(self, action: str, options: str) -> None:
         parameters = self.parameters
@@ -313,6 +334,10 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage):
             return
         grace_s = self.parameters.holders_grace_ms / 1000
         if reason := await device_busy_reason(device.path, self.tools, grace_s=grace_s):
+            with suppress(OSError, ValueError):  # The names only improve the message.
+                reason = (
+                    "; ".join(await SEARCH_THREADS.run(lambda: describe_foreign_mounts(device))) or reason
+                )
             raise self.error(
                 action, f"{device.path} was unmounted, but is still in use on this node: {reason}"
             )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 _OCTAL = re.compile(r"\\([0-7]{3})")  # The kernel escapes space, tab, newline, backslash and # in octal.
@@ -23,6 +23,11 @@ class Mount:
     read_only: bool  # True if either this mount or its superblock is read-only.
     type: str
     source: str  # The mounted device, such as "/dev/nvme1n1p1".
+    id: str = field(default="", compare=False)  # Unique across all mount namespaces.
+    parent_id: str = field(default="", compare=False)
+    # The peer group with which the mount shares events, and the one from which it only receives them.
+    shared: str = field(default="", compare=False)
+    master: str = field(default="", compare=False)
 
     def covers(self, path: str) -> bool:
         """Return whether `path` is this mount's mount point or lies below it."""
@@ -61,6 +66,7 @@ def _parse(line: str) -> Mount:
     fields, rest = before.split(" "), after.split(" ")
     if not separator or len(fields) < 6 or len(rest) < 2:
         raise ValueError(f"malformed line in mountinfo: {line!r}")
+    groups = dict(entry.partition(":")[::2] for entry in fields[6:])
     return Mount(
         device_number=fields[2],
         root=unescape(fields[3]),
@@ -68,6 +74,10 @@ def _parse(line: str) -> Mount:
         read_only="ro" in fields[5].split(",") or "ro" in rest[-1].split(","),
         type=rest[0],
         source=unescape(rest[1]),
+        id=fields[0],
+        parent_id=fields[1],
+        shared=groups.get("shared", ""),
+        master=groups.get("master", ""),
     )
 
 

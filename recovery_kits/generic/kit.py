@@ -19,6 +19,7 @@ from msgspec import Meta
 from agent.core.enums import Action
 from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Same
+from recovery_kits.linux.obstacles import FindsObstacles, StopScope, unusable_stop_programs
 from recovery_kits.linux.script_checks import interpreter_findings, script_findings
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
 
@@ -84,7 +85,7 @@ class GenericParameters:
         return scripts
 
 
-class GenericKit(Kit[GenericParameters]):
+class GenericKit(Kit[GenericParameters], FindsObstacles):
     """Manages an application through user-supplied restore, remove, quick check and recover scripts."""
 
     kind = "generic"
@@ -171,6 +172,12 @@ class GenericKit(Kit[GenericParameters]):
         ]
         check_findings = await asyncio.to_thread(_check_script_findings, self.parameters)
         return [*(finding for findings in per_script for finding in findings), *check_findings]
+
+    async def stop_obstacles(self, scope: StopScope) -> list[Finding]:  # noqa: ARG002 (part of the interface)
+        """Report that no script could stop the application."""
+        return await unusable_stop_programs(
+            *filter(None, (self.parameters.remove, self.parameters.force_remove))
+        )
 
     async def relies_on(self) -> list[Same]:
         """Return the configured scripts, which must be identical on every node."""

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from agent.core.model import Thing
 from recovery_kits.contract import Check, Finding, Kit, Same, WorksInPart
+from recovery_kits.linux.obstacles import FindsObstacles, StopScope, unusable_stop_programs
 from recovery_kits.linux.script_checks import script_findings
 from recovery_kits.linux.shutdown import shutdown_deadline
 from recovery_kits.ocf import agents
@@ -26,7 +27,7 @@ from recovery_kits.ocf.parameters import BUILT_IN_KITS, WORKS_WITHOUT_PROMOTION,
 CGROUP_V2 = Path("/sys/fs/cgroup/cgroup.controllers")  # Exists if the host uses only cgroup v2.
 
 
-class OcfKit(Kit[OcfParameters]):
+class OcfKit(Kit[OcfParameters], FindsObstacles):
     """Manages a single-instance service through an OCF resource agent, such as heartbeat:nginx."""
 
     kind = "ocf"
@@ -92,6 +93,10 @@ class OcfKit(Kit[OcfParameters]):
         if result.code in DEGRADED:
             raise WorksInPart(self.tools.tag, "quick-check", str(result))
         return Check.ok() if result.code == SUCCESS else Check.failed(str(result))
+
+    async def stop_obstacles(self, scope: StopScope) -> list[Finding]:  # noqa: ARG002 (part of the interface)
+        """Report that the OCF agent could not be run to stop the service."""
+        return await unusable_stop_programs(self.parameters.which.path)
 
     async def relies_on(self) -> list[Same]:
         """Return the OCF agent's executable, whose version must match on every node."""

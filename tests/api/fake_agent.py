@@ -195,6 +195,12 @@ class FakeAgent:
     async def check_target(self, name: str, node: str) -> str:
         return self.unready_target
 
+    async def check_stop(self, _name: str) -> str:
+        return ""
+
+    async def check_evacuation(self, _node: str) -> str:
+        return ""
+
     async def check_successors(self) -> str:
         return self.unready_target
 

@@ -318,3 +318,6 @@ class ReadyView(msgspec.Struct, frozen=True, kw_only=True):
     hierarchy: str
     owner: str | None
     standbys: list[StandbyView]
+    # The reasons why the owner could not stop the hierarchy. They prevent a planned move, but no takeover.
+    obstacles: list[ShortfallView] = msgspec.field(default_factory=list)
+    possible_obstacles: list[ShortfallView] = msgspec.field(default_factory=list)  # These prevent nothing.

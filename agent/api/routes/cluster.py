@@ -71,7 +71,7 @@ class DepartureBody(msgspec.Struct, forbid_unknown_fields=True):
     """The optional request body to make this node leave the cluster."""
 
     keep_quorum: bool = False  # Reject the request if the cluster would lose quorum without this node.
-    check_targets: bool = False  # Reject the request if a node that would take over has no access to AWS.
+    check_targets: bool = False  # Reject the request if a stop would fail, or a target has no access to AWS.
     keep_services: bool = False  # Reject the request if no node would take over a running hierarchy.
 
 
@@ -84,7 +84,7 @@ class InServiceBody(msgspec.Struct, forbid_unknown_fields=True):
     term: int | None = None
     ignore_order: bool = False  # Start the hierarchy even if those in its `waits_for` are not in service.
     use_local_config: bool = False  # Start on this node although it missed a configuration change.
-    force: bool = False  # Move the hierarchy without checking that `node` has access to AWS.
+    force: bool = False  # Move the hierarchy without checking for obstacles and for access to AWS.
 
 
 def _unready_target(reason: str) -> AnswerReport:
@@ -96,17 +96,18 @@ class StoppedBody(msgspec.Struct):
     """The request body to take a hierarchy out of service."""
 
     with_all: bool = False  # The stop is part of a cluster-wide stop, which a cluster-wide start reverses.
+    check_obstacles: bool = False  # Reject the request if the stop is known to fail on the owner.
 
 
-def _stops_with_all(body: bytes) -> bool:
-    """Return the `with_all` flag of an out-of-service request body.
+def _stop_options(body: bytes) -> StoppedBody:
+    """Return the options in an out-of-service request body.
 
-    An invalid body counts as False rather than as an error, because the first release ignored the body.
+    An invalid body counts as empty rather than as an error, because the first release ignored the body.
     """
     try:
-        return decode_json(body, type=StoppedBody).with_all
+        return decode_json(body, type=StoppedBody)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return False
+        return StoppedBody()
 
 
 class AloneBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -299,7 +300,12 @@ class ClusterEndpoints:
     async def out_of_service(self, request: Request) -> Response:
         body = await self._await_with_timeout(read_body(request))
         hierarchy = self._require_movable_hierarchy(request.path_params["name"])
-        if _stops_with_all(body) and not hierarchy.held:
+        options, name = _stop_options(body), HierarchyId(hierarchy.name)
+        if options.check_obstacles and (
+            reason := await self._await_with_timeout(self._core.check_stop(name))
+        ):
+            return command_response(AnswerReport(accepted=False, text=f"{reason}. Nothing was stopped"))
+        if options.with_all and not hierarchy.held:
             # Without quorum there is no election, so the stop itself starts a new term.
             is_new_term = hierarchy.owner is None and hierarchy.authority is None
             term = hierarchy.term + is_new_term  # The term that the hierarchy will have once it has stopped.

@@ -32,11 +32,19 @@ class CoreCommands:
 
     async def check_target(self, name: HierarchyId, node: NodeId) -> str:
         """Return the reason not to move a running hierarchy to `node`, or "" if there is none."""
-        return await self._context.check_target(name, node)
+        return await self._context.check_move(name, node)
 
     async def check_successors(self) -> str:
         """Return the reasons not to move this node's hierarchies to their successors, or ""."""
-        return await self._context.check_successors(self._context.me)
+        return await self._context.check_departure(self._context.me)
+
+    async def check_stop(self, name: HierarchyId) -> str:
+        """Return the reason why the owner of a hierarchy could not stop it, or ""."""
+        return await self._context.check_stop(name)
+
+    async def check_evacuation(self, node: NodeId) -> str:
+        """Return the reason why `node` could not stop the hierarchies that its maintenance moves, or ""."""
+        return await self._context.check_stop(*self._context.movable_hierarchies(node))
 
     def depart(self, *, keep_quorum: bool = False, keep_services: bool = False) -> AnswerReport:
         """Start handing over or stopping all services on this node, because its host is about to stop.

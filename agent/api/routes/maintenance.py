@@ -78,6 +78,10 @@ class MaintenanceEndpoints:
         status = self._reports.status()
         _check_options(status, body)
         orders = await self._pool_orders(status, body)
+        moves = body.move and body.for_ms != 0 and not orders
+        if moves and (reason := await self._core.check_evacuation(NodeId(body.name or ""))):
+            text = f"{reason}. Nothing was changed. Fix the problem first, or use `kage switchover --force`"
+            return command_response(AnswerReport(accepted=False, text=text))
         ends_others = body.name is None and any(
             view.maintenance for views in (status.nodes, status.hierarchies) for view in views
         )

@@ -28,7 +28,7 @@ from agent.api.reports.topology import TopologyReport
 from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
-from agent.api.views.plan import plan_report, to_incident, with_readiness
+from agent.api.views.plan import plan_report, to_incident, with_obstacles, with_readiness
 from agent.api.views.quorum import VoteForecast, arbiter_view, forecast_change, forecast_departure
 from agent.api.views.readiness import ready_view
 from agent.api.views.services import Services
@@ -41,7 +41,7 @@ from agent.config.model import Config
 from agent.config.redaction import resource_parameters
 from agent.config.resolve.workers import is_worker
 from agent.config.schema.rules import RuleTable
-from agent.core.ids import NodeId, Tag
+from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.i18n import in_english
 from agent.pools.reports import MonitoringStatus
 from agent.reconfig.rejected_file import FileRejection
@@ -176,8 +176,17 @@ class Facade:
                 return f"the readiness check did not finish within {PEER_CHECK_TIMEOUT_S:g} s"
 
         nodes = [NodeId(view.name) for view in status.nodes if not view.witness]
-        results = dict(zip(nodes, await asyncio.gather(*map(check_node, nodes)), strict=True))
-        return [ready_view(hierarchy, results) for hierarchy in status.hierarchies]
+        searches = (
+            self._services.planner.stop_obstacles(HierarchyId(view.name)) for view in status.hierarchies
+        )
+        checks, obstacles = await asyncio.gather(
+            asyncio.gather(*map(check_node, nodes)), asyncio.gather(*searches)
+        )
+        results = dict(zip(nodes, checks, strict=True))
+        return [
+            ready_view(view, results, found)
+            for view, found in zip(status.hierarchies, obstacles, strict=True)
+        ]
 
     def config(self) -> ConfigReport:
         """Return the report of this node's active configuration."""
@@ -221,6 +230,7 @@ class Facade:
             forecast.remarks,
             quorum_loss=forecast.quorum_loss,
         )
+        report = with_obstacles(report, await planner.find_obstacles(incident))
         return with_readiness(report, self.status(), await planner.check_targets(incident))
 
     async def forecast_votes(self, text: str, name: str) -> VoteForecast:

@@ -16,6 +16,7 @@ from agent.core.ids import HierarchyId, Instant, NodeId, PathId, Tag
 from agent.core.messages import BringInService
 from agent.plan.incidents import Incident, NodeLeaves, NodeLost, PathLost, ResourceFailed
 from agent.plan.outcome import HierarchyOutcome
+from agent.runtime.stop_obstacles import Obstacle, describe_certain
 from agent.services.what_if import SimulationResult
 from agent.storage.notice_log import LoggedNotice
 
@@ -75,6 +76,14 @@ def with_readiness(report: PlanReport, status: StatusReport, unready_target: str
         if (hierarchy.name, node) in targets and problem not in unready_target
     ]
     return structs.replace(report, unready_target=unready_target, remarks=[*remarks, *report.remarks])
+
+
+def with_obstacles(report: PlanReport, obstacles: Sequence[Obstacle]) -> PlanReport:
+    """Add to a plan the obstacles on the owner, because the simulation assumes that every stop succeeds."""
+    remarks = [
+        f"The stop on the owner may fail: {obstacle}." for obstacle in obstacles if not obstacle.certain
+    ]
+    return structs.replace(report, obstacles=describe_certain(obstacles), remarks=[*remarks, *report.remarks])
 
 
 def _assumptions(simulation: SimulationResult) -> list[str]:

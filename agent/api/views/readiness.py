@@ -7,9 +7,14 @@ from collections.abc import Mapping, Sequence
 from agent.api.reports import HierarchyOnNode, HierarchyView, ReadyView, ShortfallView, StandbyView
 from agent.core.ids import NodeId
 from agent.runtime.readiness import NO_ARBITER, StandbyCheck
+from agent.runtime.stop_obstacles import Obstacle
 
 
-def ready_view(hierarchy: HierarchyView, results: Mapping[NodeId, Sequence[StandbyCheck] | str]) -> ReadyView:
+def ready_view(
+    hierarchy: HierarchyView,
+    results: Mapping[NodeId, Sequence[StandbyCheck] | str],
+    obstacles: Sequence[Obstacle] = (),
+) -> ReadyView:
     """Return the takeover readiness of each standby of a hierarchy.
 
     `results` maps each node to the results of its own readiness check, or to the reason why they are
@@ -20,7 +25,17 @@ def ready_view(hierarchy: HierarchyView, results: Mapping[NodeId, Sequence[Stand
         for node, node_status in hierarchy.nodes.items()
         if node != hierarchy.owner
     ]
-    return ReadyView(hierarchy=hierarchy.name, owner=hierarchy.owner, standbys=standbys)
+    return ReadyView(
+        hierarchy=hierarchy.name,
+        owner=hierarchy.owner,
+        standbys=standbys,
+        obstacles=[_obstacle_view(obstacle) for obstacle in obstacles if obstacle.certain],
+        possible_obstacles=[_obstacle_view(obstacle) for obstacle in obstacles if not obstacle.certain],
+    )
+
+
+def _obstacle_view(obstacle: Obstacle) -> ShortfallView:
+    return ShortfallView(about=obstacle.about, problem=obstacle.problem, remedy=obstacle.remedy)
 
 
 def _standby_view(

@@ -142,6 +142,8 @@ def resource_stopped(tag: str) -> Goal:
         state = resource.nodes.get(hierarchy.owner or "")
         if state is None or state.action in ACTION_LABELS:
             return Observation()
+        if state.state != "OSU" and is_making_progress(hierarchy):
+            return Observation()  # The resources above it are still being stopped.
         return (
             Observation(reached=True, text=f"{tag} is out of service on {hierarchy.owner}")
             if state.state == "OSU"

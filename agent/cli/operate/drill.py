@@ -38,6 +38,7 @@ from agent.api.reports import (
 )
 from agent.api.reports.drills import DRILL_HOLD_MS
 from agent.cli import exits
+from agent.cli.common.aborts import AbortWatcher
 from agent.cli.common.polling import POLL_INTERVAL_S, Goal, Observation, in_service_on, moved_to, wait
 from agent.cli.common.standby import best_standby
 from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, OutageProbe
@@ -79,13 +80,13 @@ def drill(options: Namespace) -> int:
     if not options.yes and not _confirm(client, plan):
         return exits.REFUSED
     before = client.status()
-    start_time = before.time
+    start_time, aborts = before.time, AbortWatcher(client)
     with probe or nullcontext():
         response = client.drill(_drill_request(options, node))
         if not response.accepted:
             print_error(f"refused: {response.text}", "`kage status` shows the current state")
             return exits.REFUSED
-        results = _await_results(client, options, plan, before)
+        results = _await_results(client, options, plan, before, aborts=aborts)
         if probe is not None:
             probe.wait_until_reachable(options.timeout / 1_000)
     if options.back:
@@ -140,8 +141,8 @@ def _refusal_reason(plan: PlanReport, probe: OutageProbe | None, *, force: bool)
         return plan.refused
     if plan.quorum_loss and not force:
         return f"{plan.quorum_loss}. Bring the missing voters back first, or add --force to continue anyway"
-    if plan.unready_target and not force:
-        return f"{plan.unready_target}. Fix the problem first, or add --force to continue anyway"
+    if (problem := plan.obstacles or plan.unready_target) and not force:
+        return f"{problem}. Fix the problem first, or add --force to continue anyway"
     for planned in plan.hierarchies:
         if planned.after is None and planned.before is not None and not plan.quorum_loss:
             return f"{planned.hierarchy} would stay out of service: {planned.why_not}"
@@ -185,7 +186,7 @@ def _goal(event: str, planned: PlannedHierarchy, before: StatusReport) -> Goal:
 
 
 def _await_results(
-    client: AgentClient, options: Namespace, plan: PlanReport, before: StatusReport
+    client: AgentClient, options: Namespace, plan: PlanReport, before: StatusReport, *, aborts: AbortWatcher
 ) -> list[DrilledHierarchy]:
     """Wait until each hierarchy affected by a drill runs on its planned node, and return the results."""
     start_time = before.time
@@ -198,7 +199,7 @@ def _await_results(
             wait(
                 client,
                 item.hierarchy,
-                _goal(plan.event, item, before),
+                aborts.guard(_goal(plan.event, item, before)),
                 timeout_s=timeout_s,
                 on_progress=progress.update,
             )
@@ -281,13 +282,14 @@ def _switch_back(client: AgentClient, options: Namespace, drilled: DrilledHierar
             return eligibility.text
         if conflict := maintenance_conflict(client.status(), PlanWanted(event="in-service", name=name)):
             return conflict
+        goal = AbortWatcher(client).guard(in_service_on(node))
         try:
             response = client.bring_in_service(name, node)
         except ApiError as error:
             return error.text
         if not response.accepted:
             return response.text
-        result = wait(client, name, in_service_on(node), timeout_s=timeout_s, on_progress=progress.update)
+        result = wait(client, name, goal, timeout_s=timeout_s, on_progress=progress.update)
     return "" if result.reached else result.text
 
 

@@ -12,6 +12,7 @@ from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
+from agent.cli.common.aborts import AbortWatcher
 from agent.cli.common.drain import describe_pending_instances
 from agent.cli.common.polling import POLL_INTERVAL_S
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
@@ -38,6 +39,7 @@ def _set_maintenance(
         print_error("specify either a node, a hierarchy or --all", "`kage status` lists the names")
         return exits.USAGE
     client, started_at = AgentClient(options.socket), time.monotonic()
+    aborts = AbortWatcher(client)
     response = client.maintain(options.name, for_ms=for_ms, why=reason, stop=stop, move=move)
     if not response.accepted:
         if options.json:
@@ -47,29 +49,41 @@ def _set_maintenance(
         return exits.REFUSED
     if not options.json:
         print_line(response.text)
-    pending, status = _wait(client, options, started_at)
-    absent = [node.name for node in status.nodes if node.standing not in {"self", "alive"}]
+    pending, status = _wait(client, options, started_at, aborts=aborts)
+    aborted = _describe_aborts(status, options, aborts) if pending else ""
     if options.json:
         took_ms = round((time.monotonic() - started_at) * 1_000)
         print_json(
-            MoveReport(accepted=True, reached=not pending, text=pending or response.text, took_ms=took_ms)
+            MoveReport(
+                accepted=True, reached=not pending, text=aborted or pending or response.text, took_ms=took_ms
+            )
         )
+    elif aborted:
+        print_error(aborted, f"{options.name} stays in maintenance; `kage status` shows the current state")
     elif pending:
         print_error(f"timed out; current state: {pending}", "`kage status` shows the current state")
     else:
-        for hierarchy in status.hierarchies if options.move else ():
-            if hierarchy.owner == options.name:
-                print_line(f"{hierarchy.name} was not moved because the hierarchy itself is in maintenance.")
-        for name in absent:
-            print_line(
-                f"{name} is unreachable; it will receive the change of maintenance "
-                "mode from a peer when it reconnects."
-            )
-    return exits.TIMED_OUT if pending else exits.OK
+        _print_exceptions(status, options)
+    return exits.REFUSED if aborted else exits.TIMED_OUT if pending else exits.OK
 
 
-def _wait(client: AgentClient, options: Namespace, started_at: float) -> tuple[str, StatusReport]:
-    """Poll until the maintenance change is complete or the timeout expires.
+def _print_exceptions(status: StatusReport, options: Namespace) -> None:
+    """Name the hierarchies and nodes that a completed change has not affected."""
+    absent = [node.name for node in status.nodes if node.standing not in {"self", "alive"}]
+    for hierarchy in status.hierarchies if options.move else ():
+        if hierarchy.owner == options.name:
+            print_line(f"{hierarchy.name} was not moved because the hierarchy itself is in maintenance.")
+    for name in absent:
+        print_line(
+            f"{name} is unreachable; it will receive the change of maintenance "
+            "mode from a peer when it reconnects."
+        )
+
+
+def _wait(
+    client: AgentClient, options: Namespace, started_at: float, *, aborts: AbortWatcher
+) -> tuple[str, StatusReport]:
+    """Poll until the maintenance change is complete, a move is aborted or the timeout expires.
 
     Return a description of what is still pending ("" if nothing is) and the last status report.
     """
@@ -87,10 +101,16 @@ def _wait(client: AgentClient, options: Namespace, started_at: float) -> tuple[s
                 if is_pooled
                 else _describe_pending(status, options)
             )
-            if not pending or time.monotonic() >= deadline:
+            if not pending or time.monotonic() >= deadline or _describe_aborts(status, options, aborts):
                 return pending, status
             progress.update(pending)
             time.sleep(POLL_INTERVAL_S)
+
+
+def _describe_aborts(status: StatusReport, options: Namespace, aborts: AbortWatcher) -> str:
+    """Describe the moves that the node in maintenance has aborted, or return "" if there are none."""
+    names = [view.name for view in status.hierarchies if options.move and view.owner == options.name]
+    return "; ".join(f"{name}: {cause}" for name in names if (cause := aborts.cause(name)))
 
 
 def _describe_pending(status: StatusReport, options: Namespace) -> str:

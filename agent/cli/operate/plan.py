@@ -63,7 +63,9 @@ def _show(options: Namespace, report: PlanReport) -> int:
 
 def _needs_force(report: PlanReport) -> bool:
     """Return whether the plan is for a command that is refused without `--force`."""
-    return bool(report.quorum_loss or report.unready_target) and report.event != "node-lost"
+    return (
+        bool(report.quorum_loss or report.obstacles or report.unready_target) and report.event != "node-lost"
+    )
 
 
 def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
@@ -82,7 +84,7 @@ def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
             f"measured: {', '.join(dict.fromkeys(estimated))}."
         )
         page += [Row(), Row((Cell(text, "dim"),))]
-    for warning in filter(None, (report.quorum_loss, report.unready_target)):
+    for warning in filter(None, (report.quorum_loss, report.obstacles, report.unready_target)):
         advice = " The command is refused without --force." if _needs_force(report) else ""
         if warning == report.unready_target and not advice:
             advice = " The takeover may fail, and the outage would then last longer than predicted."

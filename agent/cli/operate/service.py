@@ -23,6 +23,7 @@ from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
+from agent.cli.common.aborts import AbortWatcher
 from agent.cli.common.polling import (
     Goal,
     WaitResult,
@@ -77,7 +78,9 @@ def switch_over(options: Namespace) -> int:
             reason = f"no standby is ready to take over {name}. {describe_unready(hierarchy, standbys)}"
             return refuse(options, reason, hint)
     send = partial(client.bring_in_service, name, node, force=options.force)
-    return run_steps(client, options, [Step(name, send, moved_to(node, hierarchy))])
+    return run_steps(
+        client, options, [Step(name, send, AbortWatcher(client).guard(moved_to(node, hierarchy)))]
+    )
 
 
 def start(options: Namespace) -> int:
@@ -121,6 +124,7 @@ def bring_in_service(options: Namespace) -> int:
         return _run_for_all(options, service_all.start)
     client = AgentClient(options.socket)
     before = find_hierarchy(client.status(), options.name) if options.node and not options.no_wait else None
+    aborts = AbortWatcher(client)
     response = client.bring_in_service(
         options.name,
         options.node,
@@ -129,7 +133,7 @@ def bring_in_service(options: Namespace) -> int:
         use_local_config=options.use_local_config,
         force=options.force,
     )
-    goal = in_service_on(options.node) if before is None else moved_to(options.node, before)
+    goal = in_service_on(options.node) if before is None else aborts.guard(moved_to(options.node, before))
     return await_result(client, options, response, goal)
 
 
@@ -239,10 +243,18 @@ def await_result(client: AgentClient, options: Namespace, response: AnswerReport
     return run_steps(client, options, [Step(options.name, lambda: response, goal)])
 
 
-def run_steps(client: AgentClient, options: Namespace, steps: Sequence[Step], took_s: float = 0.0) -> int:
+def run_steps(
+    client: AgentClient,
+    options: Namespace,
+    steps: Sequence[Step],
+    took_s: float = 0.0,
+    *,
+    undo: Callable[[WaitResult], WaitResult] | None = None,
+) -> int:
     """Run the steps in order until one fails, print the outcome of the last one, and return the exit code.
 
-    `took_s` is the duration of the steps that have already run.
+    `took_s` is the duration of the steps that have already run. If the first step definitely fails, `undo`
+    reverts it and amends its result.
     """
     step, *remaining = steps
     response = step.send()
@@ -250,6 +262,8 @@ def run_steps(client: AgentClient, options: Namespace, steps: Sequence[Step], to
         print_line(response.text)
     result = _wait(client, options, step) if response.accepted and not options.no_wait else None
     if result is not None:
+        if undo is not None and not (result.reached or result.timed_out):
+            result = undo(result)
         took_s += result.took_s
         result = replace(result, took_s=took_s)
     succeeded = response.accepted and (result is None or result.reached)

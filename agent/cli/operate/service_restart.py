@@ -3,13 +3,17 @@
 Invariants:
 - Nothing is stopped if it is already known that the node would not start it again.
 - A resource is started again only if this command stopped it.
+- If the stop fails, the resources that did stop are started again.
 """
 
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
+from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.analysis.lookup import (
     hierarchy_command,
     hierarchy_of_resource,
@@ -19,7 +23,7 @@ from agent.api.analysis.lookup import (
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, StatusReport
-from agent.cli.common.polling import in_service_on, out_of_service, resource_stopped
+from agent.cli.common.polling import WaitResult, in_service_on, out_of_service, resource_stopped, wait
 from agent.cli.operate.service import Step, not_running_hint, note_shared_name, refuse, run_steps, start_steps
 from agent.cli.ui.terminal import print_line
 
@@ -42,7 +46,11 @@ def restart(options: Namespace) -> int:
     if is_whole:
         subject, resume = hierarchy.name, hierarchy_command(status, "start", hierarchy.name)
         steps = [
-            Step(hierarchy.name, partial(client.take_out_of_service, hierarchy.name), out_of_service),
+            Step(
+                hierarchy.name,
+                partial(client.take_out_of_service, hierarchy.name, check_obstacles=True),
+                out_of_service,
+            ),
             Step(
                 hierarchy.name,
                 partial(client.bring_in_service, hierarchy.name, hierarchy.owner),
@@ -56,7 +64,38 @@ def restart(options: Namespace) -> int:
     if not options.json:
         # The operator may be connected through an address that is about to stop, so this is printed first.
         print_line(f"Restarting {subject} on {hierarchy.owner}. If this is interrupted, run: {resume}")
-    return run_steps(client, options, steps)
+    timeout_s = None if options.timeout is None else options.timeout / 1_000
+    return run_steps(
+        client, options, steps, undo=partial(_abort, client, hierarchy, starts=steps[1:], timeout_s=timeout_s)
+    )
+
+
+def _abort(
+    client: AgentClient,
+    hierarchy: HierarchyView,
+    stop: WaitResult,
+    *,
+    starts: Sequence[Step],
+    timeout_s: float | None,
+) -> WaitResult:
+    """Run the start steps after a failed stop, and add the cause and their outcome to its result."""
+    events = client.history(HistoryQuery(of=hierarchy.name, severity="warning")).events
+    causes = [
+        f"{event.tag}: {event.text}"
+        for event in events
+        if event.node == hierarchy.owner and event.action in {"remove", "force-remove"}
+    ]
+    text = f"the restart was aborted: {causes[-1] if causes else stop.text}"
+    for step in starts:
+        response = step.send()
+        if not response.accepted:
+            return replace(stop, text=f"{text}. The start was refused: {response.text}")
+        start = wait(client, step.name, step.goal, timeout_s=timeout_s, on_progress=lambda _text: None)
+        if not start.reached:
+            return replace(stop, text=f"{text}. {step.name} is not in service again: {start.text}")
+    return replace(
+        stop, text=f"{text}. {hierarchy.name} is in service on {hierarchy.owner} again", rolled_back=True
+    )
 
 
 def _obstacle(status: StatusReport, hierarchy: HierarchyView, *, is_whole: bool) -> tuple[str, str] | None:

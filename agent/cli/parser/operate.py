@@ -34,7 +34,7 @@ def _switchover(commands: CommandGroup) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="move the hierarchy even if the target node is not ready or has no access to AWS",
+        help="move even if the stop may fail or the target is not ready or has no access to AWS",
     )
     add_wait_options(parser)
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
-from agent.api.reports import ReadyView, StandbyView
+from agent.api.reports import ReadyView, ShortfallView, StandbyView
 from agent.cli import exits
 from agent.cli.ui.screen import Cell, Page, Row, Screen
 from agent.cli.ui.terminal import print_json
@@ -16,7 +16,7 @@ _READINESS_LABELS = {True: ("ready", "green"), False: ("not ready", "bold red"),
 
 
 def show_ready(options: Namespace) -> int:
-    """Run `kage ready`: show whether the standbys can take over, and exit with 0 only if all can."""
+    """Run `kage ready`: exit with 0 only if all standbys can take over and all owners can stop."""
     client, name = AgentClient(options.socket), options.name
     if name is not None:
         name = require_hierarchy(client.status(), name).name
@@ -26,7 +26,7 @@ def show_ready(options: Namespace) -> int:
     else:
         Screen.for_stdout().show(ready_page(report))
     ready = all(standby.ready for view in report for standby in view.standbys)
-    return exits.OK if ready else exits.REFUSED
+    return exits.OK if ready and not any(view.obstacles for view in report) else exits.REFUSED
 
 
 def ready_page(report: Sequence[ReadyView]) -> Page:
@@ -35,6 +35,12 @@ def ready_page(report: Sequence[ReadyView]) -> Page:
     for view in report:
         owner = f"owned by {view.owner}" if view.owner else "no owner"
         page += [Row(), Row((Cell(f"{view.hierarchy}  ", "bold"), Cell(owner)))]
+        for label, obstacles in (
+            (Cell("cannot stop the hierarchy", "bold red"), view.obstacles),
+            (Cell("may be unable to stop the hierarchy", "yellow"), view.possible_obstacles),
+        ):
+            if obstacles:
+                page += [Row((Cell(f"{view.owner}  "), label), indent=2), *_shortfall_rows(obstacles)]
         for standby in view.standbys:
             page += _standby_rows(standby)
         if not view.standbys:
@@ -45,8 +51,12 @@ def ready_page(report: Sequence[ReadyView]) -> Page:
 def _standby_rows(standby: StandbyView) -> list[Row]:
     label, style = _READINESS_LABELS[standby.ready]
     lines = [Row((Cell(f"{standby.node}  "), Cell(label, style)), indent=2)]
-    for shortfall in standby.shortfalls:
-        lines.append(Row((Cell(f"{shortfall.about}: {shortfall.problem}"),), indent=4))
-        lines.append(Row((Cell(f"remedy: {shortfall.remedy}", "dim"),), indent=6))
+    lines += _shortfall_rows(standby.shortfalls)
     lines += [Row((Cell(f"note: {note}", "dim"),), indent=4) for note in standby.unproved]
     return lines + ([Row((Cell(standby.why_unknown),), indent=4)] if standby.why_unknown else [])
+
+
+def _shortfall_rows(shortfalls: Sequence[ShortfallView]) -> Iterator[Row]:
+    for shortfall in shortfalls:
+        yield Row((Cell(f"{shortfall.about}: {shortfall.problem}"),), indent=4)
+        yield Row((Cell(f"remedy: {shortfall.remedy}", "dim"),), indent=6)

@@ -44,8 +44,8 @@ export function Switchover({ model, name, node }) {
   const hierarchy = model.status.hierarchies.find((candidate) => candidate.name === name);
   const onNode = hierarchy?.nodes[node];
   const eligible = onNode?.eligible && hierarchy.owner && hierarchy.owner !== node && !model.stale;
-  if (!eligible || plan?.refused) {
-    return html`<${Dialog} model=${model} heading=${t("no-plan", { name, node })} cancelLabel=${t("close")}><p class="lead" lang="en">${plan?.refused || onNode?.why_not}</p><//>`;
+  if (!eligible || plan?.refused || plan?.obstacles) {
+    return html`<${Dialog} model=${model} heading=${t("no-plan", { name, node })} cancelLabel=${t("close")}><p class="lead" lang="en">${plan?.refused || plan?.obstacles || onNode?.why_not}</p><//>`;
   }
   const outage = outageProblem(model.status, hierarchy);
   // The switchover is over once the hierarchy is in service in a newer term, on the target or back on the original node.

@@ -12,7 +12,12 @@ import logging
 import sys
 from pathlib import Path
 
-from tests.kits.filesystem import busy_mount_scenarios, disk_fault_scenarios, mount_scenarios  # noqa: F401 (they fill SCENARIOS)
+from tests.kits.filesystem import (  # noqa: F401 (they fill SCENARIOS)
+    busy_mount_scenarios,
+    disk_fault_scenarios,
+    mount_scenarios,
+    obstacle_scenarios,
+)
 from tests.kits.filesystem.sandbox import SCENARIOS, MountSandbox
 
 __all__ = ["SCENARIOS"]

@@ -1,0 +1,59 @@
+"""Detects that an owner has aborted a planned move, which leaves no trace in a status report."""
+
+from __future__ import annotations
+
+import time
+
+from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from agent.api.reports import HierarchyView
+from agent.cli.common.polling import Goal, Observation
+from agent.cli.ui.status import describe_failure
+
+QUERY_INTERVAL_S = 0.5  # A move that is faster than this causes no query.
+
+
+class AbortWatcher:
+    """Follows the cluster's alarms for the moves that are aborted after the watcher's creation."""
+
+    def __init__(self, client: AgentClient) -> None:
+        self._client, self._since_time = client, time.time()
+        self._query_at, self._cursor = time.monotonic() + QUERY_INTERVAL_S, ""
+        self._causes = dict[str | None, str]()
+
+    def cause(self, name: str) -> str:
+        """Return the text of the alarm that has aborted the move of a hierarchy, or "" if there is none."""
+        if time.monotonic() >= self._query_at:
+            self._query()
+            self._query_at = time.monotonic() + QUERY_INTERVAL_S
+        return self._causes.get(name, "")
+
+    def guard(self, goal: Goal) -> Goal:
+        """Return a goal that is like `goal`, but fails with the cause once the move is aborted."""
+
+        def evaluate(hierarchy: HierarchyView) -> Observation:
+            observation = goal(hierarchy)
+            if observation.reached or not (cause := self.cause(hierarchy.name)):
+                return observation
+            owner, failure = hierarchy.nodes.get(hierarchy.owner or ""), describe_failure(hierarchy)
+            text = f"{cause.removesuffix('.')}. {hierarchy.name} is"
+            if owner is not None and owner.phase == "running" and not failure:
+                return Observation(text=f"{text} in service on {hierarchy.owner} again", rolled_back=True)
+            return Observation(
+                blocker=f"{text} not in service again yet" + (f": {failure}" if failure else "")
+            )
+
+        return evaluate
+
+    def _query(self) -> None:
+        try:
+            report = self._client.history(HistoryQuery(severity="alarm", after=self._cursor))
+        except ApiError:
+            return  # The caller's status requests report an agent that stays unavailable.
+        self._cursor = report.after
+        ahead_s = {source.node: (source.clock_ahead_ms or 0) / 1_000 for source in report.nodes}
+        for event in report.events:
+            is_recent = event.time - ahead_s.get(event.node, 0.0) >= self._since_time
+            if is_recent and (event.phrase or {}).get("id") == "move-aborted":
+                self._causes[event.hierarchy] = event.text

@@ -1,0 +1,67 @@
+"""Determines which processes end when the applications above a filesystem are stopped."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Any
+
+from recovery_kits.contract import Kit
+from recovery_kits.filesystem.namespaces import list_pids, read_process_file
+from recovery_kits.linux.obstacles import SEARCH_THREADS
+
+# The kits whose stop ends only the processes that they report.
+_SELF_CONTAINED = frozenset({"container", "haproxy", "mariadb", "mysql", "postgresql"})
+# The programs with which a stop command can release something other than the application's own processes.
+_MANAGERS = re.compile(
+    r"\b(docker|podman|nerdctl|ctr|crictl|lxc|machinectl|virsh|systemctl|service|supervisorctl"
+    r"|fuser|lsof|pkill|killall|umount|losetup|swapoff|exportfs)\b"
+)
+_STOP_PROPERTIES = "ExecStop,ExecStopPost,ConsistsOf,RequiredBy,BoundBy,PropagatesStopTo"
+_SIGNALS_OWN_PROCESS = re.compile(r"path=\S*/(kill|start-stop-daemon) ")
+_MAX_SCRIPT_BYTES = 1 << 20
+
+
+def with_relatives(pids: Collection[int]) -> set[int]:
+    """Return the living `pids`, the other members of their control groups, and all their descendants."""
+    groups, children = dict[int, str](), defaultdict[int, list[int]](list)
+    for pid in list_pids():
+        if status := read_process_file(pid, "stat").rpartition(")")[2].split():
+            groups[pid] = read_process_file(pid, "cgroup")
+            children[int(status[1])].append(pid)
+    shared = {groups.get(pid) for pid in pids} - {groups.get(os.getpid()), groups.get(1)}
+    found = [pid for pid, group in groups.items() if pid in pids or group in shared]
+    for pid in found:  # The list grows during the iteration.
+        found.extend(children.pop(pid, ()))
+    return set(found)
+
+
+async def may_release_more(kit: Kit[Any]) -> bool:
+    """Return whether a resource's stop may do more than end its known processes, as `docker stop` does."""
+    if not kit.is_application or kit.aws_services or kit.kind == "nfs":
+        return False
+    pids = set(kit.processes())
+    commands = await SEARCH_THREADS.run(
+        lambda: [read_process_file(pid, "comm") for pid in with_relatives(pids)]
+    )
+    if not commands:
+        return True  # The application's processes are unknown.
+    if kit.kind in _SELF_CONTAINED:
+        return False
+    if any(map(_MANAGERS.match, commands)):
+        return True
+    if kit.kind == "systemd":
+        output = await kit.tools.run(
+            "systemctl", "show", f"--property={_STOP_PROPERTIES}", "--", kit.parameters.unit
+        )
+        values = (line.partition("=")[2] for line in output.splitlines())
+        return any(value and not _SIGNALS_OWN_PROCESS.search(value) for value in values)
+    return kit.kind != "generic" or await SEARCH_THREADS.run(lambda: _script_calls_manager(kit))
+
+
+def _script_calls_manager(kit: Kit[Any]) -> bool:
+    with kit.parameters.remove.open(errors="replace") as script:
+        lines = script.read(_MAX_SCRIPT_BYTES).splitlines()
+    return any(_MANAGERS.search(line) for line in lines if not line.lstrip().startswith("#"))

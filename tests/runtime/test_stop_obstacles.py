@@ -1,0 +1,86 @@
+"""Tests the search for obstacles on the owner, with two in-process agents."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.api.reports import DrillWanted
+from agent.core.messages import BringInService
+from agent.plan.incidents import NodeLost
+from agent.runtime import move_targets, stop_obstacles
+from recovery_kits.generic import GenericKit
+from tests.runtime.test_move_targets import move_to_b, runs
+from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
+from tests.support.in_process_pair import DEAD_AFTER, WEB, running_pair, until_b_stands_by
+from tests.support.waiting import on_loop, until
+
+NODES = 'nodes = ["a", "b"]\n'
+SWITCHBACK = f'{NODES}switchback = "automatic"\nswitchback_after = "100ms"\n'
+
+
+@pytest.fixture
+def text(tmp_path: Path) -> str:
+    """Return a configuration in which the remove script of `web` is missing."""
+    web = WEB.replace('remove = "/bin/true"', f'remove = "{tmp_path}/stop"')
+    return write_config(tmp_path, dead_after=DEAD_AFTER, more=web).read_text()
+
+
+@on_loop
+async def test_missing_remove_script_prevents_planned_moves_only(tmp_path: Path, text: str) -> None:
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        for node in (a, b):
+            assert f"web: {tmp_path}/stop is missing" in await node.agent.context.check_move(NAME, PEER)
+            assert await node.agent.context.check_move(NAME, ME) == ""
+            assert await node.services.planner.find_obstacles(NodeLost(ME)) == []
+        for event, name in (("in-service", NAME), ("leave", ME), ("resource-failed", "db")):
+            assert (
+                "stop is missing"
+                in (await b.services.drills.start(DrillWanted(event=event, name=name), "")).text
+            )
+        (tmp_path / "stop").symlink_to("/bin/true")
+        assert await b.agent.context.check_move(NAME, PEER) == ""
+
+
+@on_loop
+async def test_working_force_remove_script_leaves_no_obstacle(tmp_path: Path, text: str) -> None:
+    async with running_pair(tmp_path, f'{text}force_remove = "/bin/true"\n') as (a, b):
+        await until_b_stands_by(a)
+        assert await b.agent.context.check_move(NAME, PEER) == ""
+        await move_to_b(a, b)
+
+
+@on_loop
+async def test_hung_search_or_older_owner_prevents_nothing(
+    tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(GenericKit, "stop_obstacles", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(stop_obstacles, "SEARCH_TIMEOUT_S", 0.05)
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        assert "timed out" in (await b.agent.context.find_obstacles([NAME]))[0].problem
+        assert await b.agent.context.check_move(NAME, PEER) == ""
+        monkeypatch.setattr(stop_obstacles, "OBSTACLES_VERSION", 1_000)
+        assert await b.agent.context.find_obstacles([NAME]) == []
+
+
+@on_loop
+async def test_switchback_waits_until_obstacle_is_gone(
+    tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(move_targets, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(move_targets, "RETRY_INTERVAL_S", 0.1)
+    async with running_pair(tmp_path, text.replace(NODES, SWITCHBACK) + 'node.a.remove = "/bin/true"\n') as (
+        a,
+        b,
+    ):
+        await until_b_stands_by(a)
+        assert (await a.agent.command(BringInService(hierarchy=NAME, node=PEER))).accepted
+        await until(lambda: notices_of_kind(b.agent, "standby-not-ready"))
+        assert "stop is missing" in notices_of_kind(b.agent, "standby-not-ready")[0].notice.text
+        assert runs(b)
+        (tmp_path / "stop").symlink_to("/bin/true")
+        await until(lambda: runs(a))
