@@ -237,6 +237,12 @@ class NodeContext:
                 for tag, record in hierarchy.resources.items()
                 if record.stopped
             ),
+            left_failed=tuple(
+                tag
+                for _, hierarchy in active
+                for tag, record in hierarchy.resources.items()
+                if record.left_failed
+            ),
         )
 
     def _unverified_resources(self) -> tuple[Tag, ...]:

@@ -35,6 +35,7 @@ from agent.core.events import (
     RemovalReported,
     ReplicasChanged,
     ReportHeard,
+    Responding,
     RestartRequested,
     Retiring,
     RollbackAssessed,
@@ -111,6 +112,9 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
             return tracking.handle_result(context, event)
         case Suspected():
             _handle_suspected(context, event)
+        case Responding():
+            for machine in context.machines.values():
+                machine.mark_responding(event.tag)
         case Retiring(tags=tags):
             for machine in context.machines.values():
                 machine.retire(tags)
@@ -190,11 +194,11 @@ def _handle_action_finished(context: NodeContext, event: ActionFinished) -> list
         if (tag := machine.running_actions.get(event.action)) is not None:
             record, history = machine.state.resources[tag], machine.state.past
             flags_before, effects = (
-                (record.added, record.stopped, history.untried),
+                (record.added, record.stopped, record.left_failed, history.untried),
                 apply_result(machine, tag, event),
             )
             history.untried = history.untried and not machine.all_active
-            has_changed = flags_before != (record.added, record.stopped, history.untried)
+            has_changed = flags_before != (record.added, record.stopped, record.left_failed, history.untried)
             return [*effects, context.authority.persist()] if has_changed else effects
     return []  # A reload has removed the action's resource.
 

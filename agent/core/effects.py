@@ -29,6 +29,7 @@ class Failure:
     # True if nothing failed: the hierarchy moved to a node that reaches more targets, or an operator moved it
     # to one that reaches fewer
     yielded: bool = False
+    responded: bool = False  # whether the resource still responded; see `policy.shared_faults`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,6 +91,7 @@ class DurableState:
     came_up: tuple[HierarchyId, ...] = ()
     maintenance: tuple[Maintenance, ...] = ()
     stopped: tuple[Tag, ...] = ()  # resources that an operator stopped individually
+    left_failed: tuple[Tag, ...] = ()  # failed resources that are only reported, and not restarted
     voter_list: VoterList = FIRST_VOTERS
     forced: tuple[NodeId, ...] = ()  # the entries of `cluster.forced` that the registers already reflect
     removal: Removal | None = None

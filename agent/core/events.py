@@ -74,7 +74,7 @@ class MessageHeard:
 
 @dataclass(frozen=True)
 class ActionFinished:
-    """A recovery kit action on this node has finished, and no part of the action is still running."""
+    """A recovery kit action on this node has finished. No part of it still runs, unless it `lingers`."""
 
     at: Instant
     action: ActionId
@@ -86,6 +86,16 @@ class ActionFinished:
     more: bool = False
     # For a failure: whether the application is running, and answers its health check with an error.
     responds: bool = False
+    runs: bool = False  # For a failed check: whether the application's processes are still running.
+    lingers: bool = False  # Whether part of an action of this resource could not be killed, and still runs.
+
+
+@dataclass(frozen=True)
+class Responding:
+    """The application of a restore in progress has started, and answers its health check with an error."""
+
+    at: Instant
+    tag: Tag
 
 
 @dataclass(frozen=True)
@@ -339,6 +349,7 @@ Event = (
     | CopyFound
     | ReachFound
     | Suspected
+    | Responding
     | Tracked
     | SwitchbackCleared
     | RollbackAssessed

@@ -139,6 +139,7 @@ def _mark_possibly_running(
     """Mark a hierarchy as possibly left running by a previous agent since the host booted."""
     for tag, record in hierarchy.resources.items():
         record.started, record.added, record.stopped = None, tag in durable.added, tag in durable.stopped
+        record.left_failed = tag in durable.left_failed
     hierarchy.past = RunHistory(
         untried=all(record.added for record in hierarchy.resources.values()),
         in_part=True,

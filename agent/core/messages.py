@@ -175,6 +175,8 @@ class HierarchyReport:
     leaving: bool = False  # whether this owner is about to stop it; see `agent.core.policy.ordering`
     # The node's own digest and the last version that it matched, if the register has another digest.
     differs: Definition | None = None
+    degraded_on: NodeId | None = None  # see `agent.core.policy.shared_faults`
+    responded: bool = False  # whether the node is ineligible only because a resource responded with errors
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -55,6 +55,8 @@ class Resource:
     max_recoveries: int = 3  # more local recoveries than this within the window cause a failover
     recovery_window_ms: int = 3_600_000  # the window for `max_recoveries`
     failover: bool = True  # whether a failure that cannot be recovered locally moves the hierarchy
+    notify_only: bool = False  # whether the configuration disables both local recovery and failover
+    is_address: bool = False  # whether the resource only directs clients to its node
     # Whether to repeat the restore, because a late call to an API without compare-and-swap may undo it.
     reasserts: bool = False
     replicated: bool = False  # whether each node has its own replica of the resource's data

@@ -48,7 +48,7 @@ from agent.core.policy import (
     stop_failure,
     strays,
 )
-from agent.core.policy.reconcile import clear_failures, reconcile, reconcile_stopping
+from agent.core.policy.reconcile import clear_failures, reconcile, reconcile_stopping, review_failures
 from agent.core.policy.shutdown import clear_initial_deadline, may_say_goodbye, warn_of_awaited_owners
 from agent.core.protocol_version import CURRENT_VERSION, downgrade, downgrade_message
 from agent.core.reporting import build_report
@@ -183,6 +183,7 @@ class Node:
             else:
                 manual_fence.expire(self._context, name)
                 effects += definitions.advance(self._context, name, at)
+                effects += review_failures(self._context, name, at)
                 was_delayed = strays.prepare(self._context, name, at)
                 effects += reconcile(self._context, name, at)
                 effects += strays.advance(self._context, name, at, was_delayed=was_delayed)

@@ -101,6 +101,9 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     # An older agent drops the definition, and the others restore it (`registers.inherit_definition`).
     (Register, "definition"): FIRST_VERSION,
     (HierarchyReport, "differs"): FIRST_VERSION,
+    # An older agent treats a degraded hierarchy like any other failed one, and is never its way back.
+    (HierarchyReport, "degraded_on"): FIRST_VERSION,
+    (HierarchyReport, "responded"): FIRST_VERSION,
     (BringInService, "use_local_config"): FIRST_VERSION,  # It applies only to the node that receives it.
     (TrustReplica, "lose_writes_of"): FIRST_VERSION,
     (Forward, "user"): FIRST_VERSION,

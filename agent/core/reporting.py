@@ -67,4 +67,8 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         awaited=machine.state.candidacy.awaited,
         leaving=ordering.is_leaving(context, name),
         differs=definitions.differing_definition(context, name),
+        degraded_on=machine.state.shared_fault.degraded_on,
+        responded=failed is not None
+        and failed.responded
+        and not ineligibility_reason(context, name, at, ignore_failure=True),
     )

@@ -121,6 +121,14 @@ class ResourceRecord:
     added: bool = False  # added or changed by a reload, and not seen to work yet
     retiring: bool = False  # being stopped because a pending configuration changes or removes it
     stopped: bool = False  # stopped by an operator while the rest of the hierarchy keeps running
+    # Whether it has failed beyond local recovery and is still checked, so that its repair is noticed.
+    watched: bool = False
+    left_failed: bool = False  # whether it has failed and is not restarted, because it is `notify_only`
+    fault: Fault = Fault.HERE  # the scope of its failure
+    # What the latest action found; see the fields of `ActionFinished`.
+    runs: bool = False
+    responds: bool = False
+    lingers: bool = False
     track: TrackResult | None = None  # the latest result of its health check, if the resource is `tracked`
     finding: ProbeFinding = ProbeFinding.ABSENT
     # Whether its first conclusive probe beside a healthy owner failed, which shows that the check tests only
@@ -132,6 +140,11 @@ class ResourceRecord:
     def is_busy(self) -> bool:
         """Return whether an action is in progress, other than one that probes or stops a stray."""
         return self.running is not None and not self.running.on_standby
+
+    @property
+    def is_monitored(self) -> bool:
+        """Return whether the resource is checked periodically under the goal UP."""
+        return self.activity is Activity.ACTIVE or (self.watched and not self.needs_recovery)
 
     @property
     def is_excluded(self) -> bool:
@@ -165,6 +178,7 @@ class PendingRelease:
     successor: NodeId | None = None
     held: bool = False
     since: Instant | None = None  # since when the stop has waited for dependent hierarchies
+    planned: bool = False  # whether the stop is planned work, which aborts instead of self-fencing
 
 
 @dataclass
@@ -194,6 +208,7 @@ class Candidacy:
     vouched_off: tuple[NodeId, ...] = ()  # nodes whose hosts an operator confirmed to be running nothing
     vouched_term: int = 0  # the register's term at the latest such confirmation
     confirming: PendingConfirmation | None = None
+    is_last_resort: bool = False  # whether this node is eligible despite its failure, as no other node is
     waits_for: Reason | None = None  # why this node, although first in line, does not take over or start it
     awaited: tuple[HierarchyId, ...] = ()  # the hierarchies for which this owner delays a start or a stop
 
@@ -218,6 +233,7 @@ class RemoveFailure:
     # Serial of the `Persist` that records it; the node self-fences once that is on disk.
     serial: int | None = None
     stays: bool = False  # True if the node does not self-fence and leaves the resource to an operator
+    retry_at: Instant = NEVER  # when the removal of a resource that stays is tried again
 
 
 @dataclass
@@ -256,11 +272,43 @@ class StrayState:
 
 @dataclass
 class PlannedArrival:
-    """A planned move to this node that has not reached service yet. See `policy.rollback`."""
+    """An optional move to this node that has not reached service yet. See `policy.rollback`."""
 
     origin: NodeId  # the previous owner
     first_attempts: dict[Tag, Instant] = field(default_factory=dict)  # when each restore was first started
     helps: bool | None = None  # whether a rollback would help; see `RollbackAssessed`
+
+
+@dataclass
+class Setback:
+    """The record of consecutive moves that did not help. See `policy.move_backoff`."""
+
+    count: int
+    until: Instant  # the end of the backoff
+    fault: Tag | None = None  # the resource that failed on the target during a fault that still lasts
+    is_shared: bool = False  # whether that resource responded with errors on the target
+
+
+@dataclass
+class MoveHistory:
+    """The outcome of the moves that this node started by its own decision. See `policy.move_backoff`."""
+
+    setbacks: dict[NodeId, Setback] = field(default_factory=dict)
+    on_trial: tuple[NodeId, ...] = ()
+    trial_until: Instant = NEVER
+    trial_fault: Tag | None = None  # the resource whose failure caused the move, while that fault lasts
+    aborted: Setback | None = None  # for moves in which this node could not stop the hierarchy
+    aborted_maintenance: int = 0  # the number of this node's maintenance record at the latest abort
+
+
+@dataclass
+class SharedFaultState:
+    """One node's knowledge of a fault that other nodes may share. See `policy.shared_faults`."""
+
+    degraded_on: NodeId | None = None  # the node on which the hierarchy became degraded, while it is
+    began_here: bool = False  # whether that is this node
+    owner_failed_too: bool = False  # whether another owner has had the failure that this node recorded
+    healthy_since: Instant | None = None
 
 
 @dataclass
@@ -279,6 +327,8 @@ class HierarchyState:
     # Local retries while no failover was possible; reset once in service or after a quiet hour.
     tries: int = 0
     tried_at: Instant = NEVER
+    retried: list[Tag] = field(default_factory=list)  # the resources whose failure has had its alarm
+    backoff_until: Instant = NEVER  # until when retries raise no alarm, and restart nothing that is running
     leaving: PendingRelease | None = None
     begun: Instant = NEVER  # when this agent started to manage the hierarchy
     settled_at: Instant | None = None  # when every peer had reported on it, or the startup grace period ended
@@ -302,6 +352,8 @@ class HierarchyState:
     known_definition: KnownDefinition | None = None
     reported_superseded: bool = False  # whether the alarm about a missed configuration change is raised
     arrival: PlannedArrival | None = None
+    moves: MoveHistory = field(default_factory=MoveHistory)
+    shared_fault: SharedFaultState = field(default_factory=SharedFaultState)
     # The nodes that have just passed the check for a switchback; None if a switchback needs no check.
     switchback_cleared: tuple[NodeId, ...] | None = None
 

@@ -17,15 +17,19 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+import psutil
+
 from agent.aws.timeouts import time_budget
 from agent.core.effects import StartAction
 from agent.core.enums import Action, Fault, Health, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, Instant, Tag
 from agent.executor.activity import ActivityLog
+from agent.executor.exit_monitor import processes_of
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.probe import Symptom
+from agent.process.runner import ABANDONED
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
@@ -125,6 +129,8 @@ class ActionRunner:
             Tag, _RunningAction
         ] = {}  # The most recently started action in progress, per resource.
         self._tasks: set[asyncio.Task[None]] = set()
+        # For each resource, functions that return whether a task or a process of its actions is still alive.
+        self._remnants: dict[Tag, list[Callable[[], bool]]] = {}
         self._yield_lock = asyncio.Lock()
         self._queued_results = 0  # The number of finished actions that are queued to report their result.
         self.check_durations_ms: dict[
@@ -194,8 +200,11 @@ class ActionRunner:
             # The health check has its own timeout, so this wait does not count toward the kit's.
             await asyncio.wait([monitor.first_result, cancelled], return_when=asyncio.FIRST_COMPLETED)
         work = _perform(kit, request, monitor, partial(self.record_progress, request.tag))
+        remnants = self._remnants.setdefault(request.tag, [])
+        ABANDONED.set(remnants)
         with time_budget(request.limit_ms / 1_000):
             task = asyncio.create_task(work, name=f"kit of {request.tag}")
+        remnants.append(lambda: not task.done())
         try:
             await _wait_until_deadline(running, task, cancelled)
             in_time = task.done() or cancelled.done()
@@ -237,11 +246,25 @@ class ActionRunner:
         more = self._queued_results >= BATCH_THRESHOLD
         detail = _truncate(self._redact(detail))
         self._activity.add_result(request.tag, request.action, outcome, why=detail, took_ms=running.took_ms)
+        if remnants := [is_alive for is_alive in self._remnants.pop(request.tag, ()) if is_alive()]:
+            self._remnants[request.tag] = remnants
+        is_failed_check = request.action is Action.CHECK and outcome is Outcome.FAILED
         self._on_finished(
             ActionFinished(
-                self._clock_ms(), request.id, outcome, detail, fault, more, responds=running.responds
+                self._clock_ms(),
+                request.id,
+                outcome,
+                detail,
+                fault,
+                more,
+                responds=running.responds,
+                runs=is_failed_check and self._has_processes(request.tag),
+                lingers=bool(remnants),
             )
         )
+
+    def _has_processes(self, tag: Tag) -> bool:
+        return tag in self._kits and any(map(psutil.pid_exists, processes_of(tag, self._kits[tag])))
 
 
 async def _wait_until_deadline(running: _RunningAction, *futures: asyncio.Future[Any]) -> None:

@@ -22,12 +22,12 @@ from dataclasses import dataclass
 from agent.config.toml.durations import format_duration
 from agent.core.context import NodeContext
 from agent.core.enums import Action, Health
-from agent.core.events import Event, Suspected, Tracked
+from agent.core.events import Event, Responding, Suspected, Tracked
 from agent.core.ids import Instant, Tag
 from agent.core.messages import shorten_reason
 from agent.core.model import TrackResult
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import Activity, Goal, ResourceRecord
+from agent.core.state import Goal, ResourceRecord
 from agent.executor.probe import Probe, Symptom
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Check
@@ -69,8 +69,9 @@ class Verdict:
 class HealthMonitor:
     """The state of one resource's health check on this node."""
 
-    def __init__(self, probe: Probe) -> None:
+    def __init__(self, probe: Probe, on_responding: Callable[[], None] = lambda: None) -> None:
         self.probe = probe
+        self._on_responding = on_responding  # Called at the first error response while a start waits.
         self.in_service = False
         # Whether the last action found the application running, with only its health check failing.
         self.runs_unhealthy = False
@@ -97,9 +98,12 @@ class HealthMonitor:
         progress = f"waiting for the health check of {self.probe.settings.target}"
         report_progress(progress)
         clock, result, failing_s = asyncio.get_running_loop().time, _NO_RESULT, 0.0
-        previous_s = clock()
+        previous_s, has_responded = clock(), False
         try:
             while (result := await self.probe.run()).health is Health.FAILED:
+                if self.probe.symptom.is_response and not has_responded:
+                    has_responded = True
+                    self._on_responding()
                 if (timeout_ms := self._start_timeout_ms(is_clean_start=is_clean_start)) is not None:
                     failing_s += clock() - previous_s
                     if failing_s * 1_000 >= timeout_ms:
@@ -162,7 +166,9 @@ class HealthChecks:
         """Replace the health checks. One whose settings are unchanged keeps running, with its results."""
         previous, self._monitors = self._monitors, {}
         for tag, probe in probes.items():
-            monitor = self._monitors[tag] = previous.pop(tag) if tag in previous else HealthMonitor(probe)
+            monitor = self._monitors[tag] = (
+                previous.pop(tag) if tag in previous else self._new_monitor(tag, probe)
+            )
             if not monitor.probe.is_same_check(probe):
                 monitor.probe = probe  # A restore that is waiting continues with the new check.
                 monitor.stop()
@@ -199,6 +205,9 @@ class HealthChecks:
         """Stop all checks, because the agent is exiting."""
         self.use({})
 
+    def _new_monitor(self, tag: Tag, probe: Probe) -> HealthMonitor:
+        return HealthMonitor(probe, lambda: self._feed(Responding(boottime_ms(), tag)))
+
     async def _run(self, tag: Tag, monitor: HealthMonitor) -> None:
         clock, interval_s = asyncio.get_running_loop().time, monitor.probe.settings.interval_ms / 1_000
         while True:
@@ -224,10 +233,7 @@ class HealthChecks:
 
 def _is_running(record: ResourceRecord) -> bool:
     """Return whether a resource is active or has failed in place, and is not being started or stopped."""
-    has_failed = record.activity is Activity.UNKNOWN and record.probed and bool(record.failed_why)
-    return (record.activity is Activity.ACTIVE or has_failed) and (
-        record.running is None or record.running.action in _PASSIVE_ACTIONS
-    )
+    return record.is_monitored and (record.running is None or record.running.action in _PASSIVE_ACTIONS)
 
 
 def _dependency_may_recover(machine: HierarchyMachine, tag: Tag, at: Instant) -> bool:

@@ -22,9 +22,11 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -40,6 +42,10 @@ from recovery_kits.sdk.results import last_lines
 MAX_CONCURRENT_COMMANDS = 256  # Each command uses three of the 1,024 descriptors that a service has.
 _POLL_INTERVAL_S = 0.1  # the interval at which a running command's output is read
 _KILL_POLL_INTERVAL_S = 0.01
+
+# A caller that sets this variable receives, for each process that its commands abandon, a function that
+# returns whether the process is still alive.
+ABANDONED: ContextVar[list[Callable[[], bool]]] = ContextVar("abandoned")
 
 _log = logging.getLogger(__name__)
 
@@ -140,6 +146,7 @@ class Runner:
             return
         stuck = ", ".join(f"{process.pid}" for process in processes if _is_alive(process))
         _log.warning("%s: cannot kill process %s; abandoning it", argv[0], stuck)
+        ABANDONED.get([]).extend(partial(_is_alive, process) for process in processes)
         child.abandon()
         if not child.exited.done():
             self._abandoned[argv] = child

@@ -51,6 +51,7 @@ _CLASSES: dict[str, type[Any]] = {
     "CopyFound": events.CopyFound,
     "ReachFound": events.ReachFound,
     "Suspected": events.Suspected,
+    "Responding": events.Responding,
     "Tracked": events.Tracked,
     "SwitchbackCleared": events.SwitchbackCleared,
     "RollbackAssessed": events.RollbackAssessed,

@@ -8,7 +8,7 @@ import pytest
 
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Fault, Quorum
-from agent.core.events import ConfigLoaded
+from agent.core.events import ConfigLoaded, Departing
 from agent.core.ids import HierarchyId, Instant, Tag
 from agent.core.messages import (
     BringInService,
@@ -183,7 +183,7 @@ def test_running_resource_with_missing_scripts_is_not_considered_stopped() -> No
     host.failing = {(action, APP): Fault.MISSING for action in (Action.RESTORE, *EVERY_REMOVE)}
     host.failing[Action.CHECK, APP] = Fault.HERE
     host.start_agent(same_boot=True)
-    host.send_command(TakeOutOfService(hierarchy=DB))
+    host.handle_event(Departing(Instant(host.now)))
     host.advance_time(5_000)
     assert APP in host.runs
     assert host.node.context.authority.register(DB).owner == ME, "nobody else may start it"
@@ -222,13 +222,13 @@ def test_cluster_wide_fault_alarms_without_failover() -> None:
 def test_unremovable_resource_self_fences_once_then_waits_for_operator() -> None:
     host = Host()
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
-    host.send_command(TakeOutOfService(hierarchy=DB))
+    host.handle_event(Departing(Instant(host.now)))
     host.advance_time(2_000)
     assert host.self_fence_reasons == ["app cannot be removed: scripted"]
     host.start_agent(same_boot=False)
     assert host.with_message("was-reset", tag="app")
     assert host.runs == {DISK, APP, ADDRESS}, "nobody else runs it, so it may try again"
-    host.send_command(TakeOutOfService(hierarchy=DB))
+    host.handle_event(Departing(Instant(host.now)))
     host.advance_time(60_000)
     assert not host.self_fence_reasons
     (alarm,) = [each for each in host.notices if each.kind is Kind.NOWHERE_TO_GO]
@@ -244,11 +244,8 @@ def test_switchover_with_unremovable_resource_suggests_manual_stop() -> None:
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     host.send_command(TakeOutOfService(hierarchy=DB))
     host.advance_time(2_000)
-    host.start_agent(same_boot=False)
     host.receive_peer_report(standby())
-    for _ in range(2):
-        host.send_command(BringInService(hierarchy=DB, node=PEER))
-        host.advance_time(2_000)
+    host.send_command(BringInService(hierarchy=DB, node=PEER))
     *_, answer = (each for each in host.notices if each.kind is Kind.COMMAND)
     assert "Stop it manually on that node, then run: kage recover app" in answer.text
 
@@ -257,13 +254,13 @@ def test_self_fence_without_reboot_does_not_count_as_done() -> None:
     host = Host()
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     for _ in range(2):
-        host.send_command(TakeOutOfService(hierarchy=DB))
+        host.handle_event(Departing(Instant(host.now)))
         host.advance_time(2_000)
         assert host.self_fence_reasons == ["app cannot be removed: scripted"]
         host.start_agent(same_boot=True)
     host.start_agent(same_boot=False)
     host.start_agent(same_boot=True)
-    host.send_command(TakeOutOfService(hierarchy=DB))
+    host.handle_event(Departing(Instant(host.now)))
     host.advance_time(2_000)
     assert not host.self_fence_reasons
 

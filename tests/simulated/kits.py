@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 from agent.core.effects import ControlKit, StartAction
 from agent.core.enums import Action, Fault, Outcome
-from agent.core.events import ActionFinished, KitAnswered
-from agent.core.ids import ActionId
+from agent.core.events import ActionFinished, KitAnswered, Responding
+from agent.core.ids import ActionId, Tag
+from tests.simulated.applications import ApplicationFaults
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.user_checks import UserChecks
 
@@ -27,6 +28,8 @@ class Kits:
     def __init__(self, world: World) -> None:
         self._world = world
         self.user_checks = UserChecks(world)
+        self.applications = ApplicationFaults(world)
+        self.unkillable = set[Tag]()  # The resources whose actions leave a hung process behind.
 
     def start_action(self, machine: Machine, agent: Agent, start: StartAction) -> None:
         """Start a resource action and schedule its completion.
@@ -54,6 +57,9 @@ class Kits:
             scripted.fault,
         )
         limit_ms = max(start.limit_ms, start.most_ms) if scripted.progress else start.limit_ms
+        if outcome is None and start.action in START_ACTIONS and self.applications.responds(machine, start):
+            world.deliver_to(machine, agent, takes_ms, self._report_errors, machine, agent, start)
+            takes_ms += start.limit_ms // 10  # This is the health check's start timeout.
         if scripted.hangs or takes_ms > limit_ms:
             takes_ms, outcome = limit_ms, Outcome.TIMED_OUT
             detail = detail or f"out of time after {takes_ms} ms"
@@ -76,6 +82,10 @@ class Kits:
         at, text = machine.clock(self._world.now), f"{command.verb} of {command.tag} on {machine.name}"
         self._world.step(machine, agent, KitAnswered(at, command.request, accepted=True, text=text))
 
+    def _report_errors(self, machine: Machine, agent: Agent, start: StartAction) -> None:
+        if start.id in agent.actions:
+            self._world.step(machine, agent, Responding(machine.clock(self._world.now), start.tag))
+
     def _finish_action(
         self,
         machine: Machine,
@@ -88,6 +98,11 @@ class Kits:
         start = agent.actions.pop(action, None)
         if start is None:
             return
+        responds = outcome is None and self.applications.responds(machine, start)
+        if outcome is None and self.applications.fails(machine, start):
+            outcome, detail, fault = Outcome.FAILED, "lasting fault", Fault.HERE
+        if responds:
+            machine.working.add(start.tag)
         outcome = outcome or self.user_checks.remote_outcome(machine, start)
         if (
             outcome is None
@@ -103,4 +118,10 @@ class Kits:
         elif outcome is Outcome.OK and start.action is not Action.CHECK:
             machine.working.add(start.tag)
         at = machine.clock(self._world.now)
-        self._world.step(machine, agent, ActionFinished(at, action, outcome, detail, fault))
+        self._world.step(
+            machine,
+            agent,
+            ActionFinished(
+                at, action, outcome, detail, fault, responds=responds, lingers=start.tag in self.unkillable
+            ),
+        )

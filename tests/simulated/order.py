@@ -4,7 +4,8 @@ Invariants:
 - (a) The effects of a step are in this order: persist, send, fence, cancel actions, start actions, answer
   commands, emit notices.
 - (b) A resource is restored after its dependencies and removed before them. Each resource runs at most one
-  action at a time.
+  action at a time. A dependency that responds with errors counts only after a check has found such errors
+  in the running hierarchy.
 - (c) No node runs in a busy loop: the number of steps per `dead_after` is bounded.
 """
 
@@ -30,8 +31,8 @@ from agent.core.effects import (
     StartAction,
 )
 from agent.core.enums import Action, Outcome
-from agent.core.events import ActionFinished, Event
-from agent.core.ids import ActionId, Tag
+from agent.core.events import ActionFinished, Event, Responding
+from agent.core.ids import ActionId, HierarchyId, Tag
 from agent.core.model import Resource
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.rule import Checker, raise_violation
@@ -59,6 +60,7 @@ class InferredState(Enum):
     UP = "up"
     DOWN = "down"
     BROKEN = "broken"
+    RESPONDING = "responding"
 
 
 class OrderChecker(Checker):
@@ -70,6 +72,7 @@ class OrderChecker(Checker):
         self._max_steps = MAX_STEPS * len(world.machines) ** 2
         self._inferred_states: dict[tuple[int, Tag], InferredState] = {}  # By agent incarnation and resource.
         self._started: dict[tuple[int, ActionId], StartAction] = {}
+        self._degraded = set[HierarchyId]()
 
     def on_step(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
         """Update the inferred resource state from an action result, then check the effects of the step."""
@@ -80,6 +83,12 @@ class OrderChecker(Checker):
             self._inferred_states[agent.incarnation, start.tag] = _infer_state(
                 belief, start.action, event.outcome
             )
+            if event.responds:
+                self._inferred_states[agent.incarnation, start.tag] = InferredState.RESPONDING
+                if start.action is not Action.RESTORE:
+                    self._degraded.add(start.hierarchy)
+        elif isinstance(event, Responding):
+            self._inferred_states[agent.incarnation, event.tag] = InferredState.RESPONDING
         if len(effects) > 1:
             ranks = [ORDER[type(effect)] for effect in effects]
             if ranks != sorted(ranks):
@@ -106,7 +115,7 @@ class OrderChecker(Checker):
             if waits := [
                 resource.tag
                 for resource in resources
-                if resource.tag in below and not self._is_up(agent, resource)
+                if resource.tag in below and not self._is_up(agent, start.hierarchy, resource)
             ]:
                 self._fail(machine, f"(b) {start} before its children {waits}")
         if start.action in (Action.REMOVE, Action.FORCE_REMOVE):
@@ -124,10 +133,14 @@ class OrderChecker(Checker):
                 InferredState.BROKEN
             )  # Until the action has finished.
 
-    def _is_up(self, agent: Agent, resource: Resource) -> bool:
+    def _is_up(self, agent: Agent, name: HierarchyId, resource: Resource) -> bool:
         belief = self._inferred_state(agent, resource.tag)
         unchecked = resource.check_interval_ms == 0 and belief is InferredState.UNKNOWN
-        return belief is InferredState.UP or unchecked
+        return (
+            belief is InferredState.UP
+            or unchecked
+            or (belief is InferredState.RESPONDING and name in self._degraded)
+        )
 
     def _inferred_state(self, agent: Agent, tag: Tag) -> InferredState:
         return self._inferred_states.get((agent.incarnation, tag), InferredState.UNKNOWN)

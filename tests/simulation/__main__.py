@@ -18,9 +18,9 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from tests.simulated.world import World
-from tests.simulation import faults, options, relations, run, voters
+from tests.simulation import faults, options, relations, run, shared_faults, voters
 
-WORLDS = ("all", "changing", "voters", "relations")
+WORLDS = ("all", "changing", "voters", "relations", "shared")
 MAX_FAILURES_SHOWN = 5
 BATCH_SIZE = 10  # The number of seeds that a worker process runs at a time.
 
@@ -44,7 +44,8 @@ def main() -> int:
         default="all",
         help="changing: only the seeds with configuration changes; "
         "voters: a separate set of clusters in which voters are added, removed and replaced; "
-        "relations: a separate set with hierarchies that wait for and avoid each other",
+        "relations: a separate set with hierarchies that wait for and avoid each other; "
+        "shared: a separate set in which an application fails on some or all nodes",
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--replay", type=Path, help="replay this scenario file instead of running seeds")
@@ -59,7 +60,11 @@ def main() -> int:
     started_at, cpu = time.monotonic(), os.times()
     step = 2 if args.worlds == "changing" else 1  # Only even seeds change the configuration (see `faults`).
     seeds = range(args.first, args.first + step * args.seeds, step)
-    run_one = {"voters": voters.run_seed, "relations": relations.run_seed}.get(args.worlds, _run_seed)
+    run_one = {
+        "voters": voters.run_seed,
+        "relations": relations.run_seed,
+        "shared": shared_faults.run_seed,
+    }.get(args.worlds, _run_seed)
     total, failed = run_seeds(seeds, args.scale, args.jobs, run_one)
     after = os.times()
     cpu_s = after.children_user + after.children_system - cpu.children_user - cpu.children_system
@@ -67,8 +72,9 @@ def main() -> int:
     for seed in failed[:MAX_FAILURES_SHOWN]:
         if run_one is _run_seed:
             report_failure(seed, args.scale, args.into)
-        elif args.worlds == "relations":
-            violation = relations.find_violation(seed, args.scale)
+        elif args.worlds in ("relations", "shared"):
+            module = relations if args.worlds == "relations" else shared_faults
+            violation = module.find_violation(seed, args.scale)
             print(f"\nSeed {seed} fails: {violation}", *getattr(violation, "__notes__", ()), sep="\n")
         else:
             _report_voter_failure(seed, args.scale)

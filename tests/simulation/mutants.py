@@ -33,11 +33,13 @@ from tests.simulation import (
     mutations_relations,
     mutations_resumption,
     mutations_self_fencing,
+    mutations_shared_faults,
     mutations_strays,
     mutations_voters,
     options,
     relations,
     run,
+    shared_faults,
 )
 from tests.simulation.mutations import MUTANTS
 
@@ -57,6 +59,7 @@ MUTANT_MODULES = (
     mutations_resumption,
     mutations_departure,
     mutations_self_fencing,
+    mutations_shared_faults,
     mutations_strays,
 )
 NEED_OPERATOR_FAULTS = (
@@ -94,6 +97,8 @@ def find_detecting_seed(name: str, seeds: Iterable[int]) -> tuple[int, int, str]
 
 def _find_violation(name: str, seed: int) -> AssertionError | None:
     """Run a seed in the kind of cluster in which the named mutant has an effect."""
+    if name in shared_faults.MUTANT_NAMES:
+        return shared_faults.find_violation(seed)
     if name in mutations_relations.MUTANT_NAMES:
         return relations.find_violation(seed, SCALE)
     chosen = options.generate(seed, scale=SCALE)

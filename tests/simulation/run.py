@@ -36,6 +36,7 @@ FAST_CHECKERS = (OwnershipChecker, OrderChecker)  # The checkers that are cheap 
 # In units of `dead_after`: time for failures to expire, hosts to boot and campaigns to be retried.
 RECOVERY_TIMEOUT = 150
 SETTLE_TIME = 3  # In units of `dead_after`: time in which a watchdog that missed a keepalive can still fire.
+SHARED_FAULT_SEEDS = (6, 9)  # Modulo 11. With the first of them, the application still responds.
 STABLE_TIME = 5  # In units of `dead_after`: how long a recovered hierarchy must stay healthy.
 
 
@@ -98,10 +99,13 @@ def run_to_end(
     """
     injector.schedule(faults)
     last = faults[-1].at if faults else 0
+    if options.seed % 11 in SHARED_FAULT_SEEDS:
+        world.at(last // 3, _fail_everywhere, world, options.seed % 11 == SHARED_FAULT_SEEDS[0])
     try:
         world.run(last + 3 * options.grant_ms)
         world.run(max(0, world.all_resumed_at() - world.now))
         injector.heal()
+        world.kits.applications.heal()
         world.run(SETTLE_TIME * options.grant_ms)
         if not world.run_until(lambda: _configs_converged(world), RECOVERY_TIMEOUT * options.grant_ms):
             raise ViolationError(f"(5) nodes have different configurations: {describe_registers(world)}")
@@ -117,12 +121,49 @@ def run_to_end(
                     f"(5) {name} recovered but did not stay healthy: {describe_registers(world)}"
                 )
             _await_healthy(world, name)
+        if options.seed % 2:  # The other clusters lose a host while failure records may still apply.
+            _await_redundancy(world)
         _check_tolerates_host_loss(world, options)
         world.verify()
     except (ViolationError, AssertionError) as error:
         error.add_note(format_notices(world))
         raise
     return world
+
+
+def _fail_everywhere(world: World, responds: bool) -> None:
+    """Give the lowest resource of the first hierarchy the same lasting fault on every host."""
+    world.counts["fault shared by all nodes"] += 1
+    for node in world.machines:
+        world.kits.applications.fail(node, world.cluster.hierarchies[0].resources[0].tag, responds=responds)
+
+
+def ineligible_nodes(world: World, name: HierarchyId) -> dict[NodeId, str]:
+    """Return the reason for each node of the hierarchy that reports that it could not take over."""
+    reports = {
+        node: report
+        for node in world.cluster.hierarchy(name).nodes
+        if (agent := world.machines[node].agent) is not None and agent.node.state.published is not None
+        for report in agent.node.state.published.hierarchies
+        if report.register.hierarchy == name
+    }
+    return {node: report.why_not for node, report in reports.items() if not report.eligible}
+
+
+def _await_redundancy(world: World) -> None:
+    """Require that every node of each running hierarchy becomes eligible again without a command."""
+    names = [spec.name for spec in world.cluster.hierarchies]
+
+    def missing() -> list[dict[NodeId, str]]:
+        return [nodes for name in names if world.occupied(name) and (nodes := ineligible_nodes(world, name))]
+
+    if not missing():
+        return
+    if not world.run_until(lambda: not missing(), RECOVERY_TIMEOUT * world.grant_ms):
+        raise ViolationError(f"(5) standbys do not return after healing: {missing()}")
+    world.run(STABLE_TIME * world.grant_ms)  # A switchback may follow.
+    for name in names:
+        _await_healthy(world, name)
 
 
 def _configs_converged(world: World) -> bool:

@@ -71,6 +71,8 @@ class ConfigurableKit(Protocol):
 
 Kits = Mapping[str, type[ConfigurableKit]]
 _COMMON_KEYS = parameters_of(ResourceTable)
+# The kits that direct clients to a node without declaring a virtual IP address or a route.
+_ADDRESS_KITS = frozenset({"elastic-ip", "eni", "lb-health", "private-ip", "route53", "target-group"})
 _START_TIMEOUTS = frozenset({"restore", "recover", "restore_most"})
 
 
@@ -128,6 +130,8 @@ class ResourceDraft:
             max_recoveries=self.settings.max_recoveries,
             recovery_window_ms=self.settings.recovery_window_ms,
             failover=self.settings.failover,
+            notify_only=not (self.settings.local_recovery or self.settings.failover),
+            is_address=bool(self.answers_on or self.leads) or self.settings.kit in _ADDRESS_KITS,
             reasserts=self.reasserts,
             replicated=self.replicated,
             may_lose=self.may_lose,

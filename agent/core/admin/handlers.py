@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from agent.core.authority.forced_quorum import way_out
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Send, Severity, notify
-from agent.core.enums import Fencing, PeerStanding, Quorum, Reason, ResourceState, Trust
+from agent.core.enums import Fencing, PeerStanding, Phase, Quorum, Reason, ResourceState, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId, RequestId, later
 from agent.core.messages import (
     AskKit,
@@ -45,7 +45,7 @@ from agent.core.policy.reconcile import clear_failures, record_failure, retry_fa
 from agent.core.policy.replica_rules import DESYNC_SUBCOMMANDS
 from agent.core.protocol_version import MAINTENANCE_VERSION
 from agent.core.resources import manual_stop
-from agent.core.state import Goal, TrustOverride
+from agent.core.state import Goal, MoveHistory, TrustOverride
 
 COMMAND_RETRY_MS = 60_000  # how long a command that cannot be executed immediately is retried
 
@@ -116,7 +116,8 @@ def _bring_in_service(context: NodeContext, command: BringInService, at: Instant
         return _reject(f"{node} is not configured to run {name} (configured nodes: {', '.join(spec.nodes)})")
     if owner == me and node in {None, me} and context.machines[name].state.leaving is not None:
         return _cancel_release(context, name, at)
-    if owner == me and node in {None, me} and context.machines[name].state.trouble is not None:
+    is_left_failed = any(record.left_failed for _, record in context.machines[name].resources())
+    if owner == me and node in {None, me} and (context.machines[name].state.trouble or is_left_failed):
         retry_failed_resources(context.machines[name])
         return _accept(f"retrying the failed resources of {name} on {me}")
     if owner is not None and (owner == me or _is_alive(context, owner)):
@@ -198,7 +199,7 @@ def _handle_live_owner(
     name, node, me = command.hierarchy, command.node, context.state.me
     if owner != me and command.owner_is_off in context.authority.register(name).suspects:
         return ForwardTo(owner)  # The owner is waiting for this confirmation.
-    if node in {None, owner} and command.ignore_order and owner != me:
+    if node in {None, owner} and owner != me and (command.ignore_order or _needs_start(context, owner, name)):
         return ForwardTo(owner)
     candidacy = context.machines[name].state.candidacy
     if node in {None, me} and command.ignore_order and candidacy.waits_for is Reason.START_ORDER:
@@ -235,9 +236,14 @@ def _take_over(context: NodeContext, name: HierarchyId, at: Instant) -> Decision
 def _cancel_release(context: NodeContext, name: HierarchyId, at: Instant) -> Decision:
     """Cancel the release of a hierarchy that this node is stopping, so that it starts on this node again."""
     machine, me = context.machines[name], context.state.me
+    leaving = machine.state.leaving
+    assert leaving is not None, name
     if reason := stop_failure.stuck_rejection(machine, me):
-        return _reject(reason)
-    machine.state.leaving = None
+        if not stop_failure.may_abort(context, machine, at):
+            return _reject(reason)
+        leaving.successor, leaving.held = me, False  # The failed stop is aborted like a restart in place.
+    else:
+        machine.state.leaving = None
     effects = clear_failures(context, name, at, message("reason-asked"))
     return _accept(f"bringing {name} back into service on {me}", effects)
 
@@ -302,6 +308,7 @@ def _recover(context: NodeContext, command: Recover, at: Instant) -> Decision | 
     if all(resource.tag != tag for resource in machine.spec.resources):
         return _reject(f"{name} has no resource named {tag}")
     effects = clear_failures(context, name, at, message("operator-cleared"))
+    machine.state.moves = MoveHistory()
     for _, record in machine.resources():
         record.recoveries.clear()
     others = (
@@ -503,6 +510,14 @@ def _first_eligible(context: NodeContext, name: HierarchyId, at: Instant) -> Nod
     candidates = placement_candidates(context, context.machines[name].spec, at)
     avoided = {candidate.node: candidate.avoided for candidate in candidates if candidate.can_take_over}
     return min(avoided, key=lambda node: avoided[node], default=None)
+
+
+def _needs_start(context: NodeContext, owner: NodeId, name: HierarchyId) -> bool:
+    """Return whether a peer that owns the hierarchy has a failed resource, or has failed to stop one."""
+    report = context.peer_report(owner, name)
+    if report is None or report.phase is Phase.STOPPING:
+        return False
+    return report.phase is Phase.STUCK or _failed_tag(report) is not None
 
 
 def _needs_recover(context: NodeContext, peer: NodeId, name: HierarchyId) -> bool:

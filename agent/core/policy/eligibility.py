@@ -5,6 +5,8 @@ This node evaluates its own eligibility from local state. For peers, it relies o
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from agent.core import identity_conflicts
 from agent.core.authority.forced_quorum import way_out
 from agent.core.context import NodeContext
@@ -17,7 +19,9 @@ from agent.core.policy.placement import Candidate, reported_ineligibility
 from agent.core.policy.replica_rules import REPLACED_DISK, REPLICA_DEFECTS
 
 
-def ineligibility_reason(context: NodeContext, name: HierarchyId, at: Instant) -> str:
+def ineligibility_reason(
+    context: NodeContext, name: HierarchyId, at: Instant, *, ignore_failure: bool = False
+) -> str:
     """Return the reason why this node cannot take over the hierarchy now, or "" if it is eligible."""
     machine = context.machines[name]
     if reason := _node_ineligibility_reason(context, name):
@@ -36,7 +40,12 @@ def ineligibility_reason(context: NodeContext, name: HierarchyId, at: Instant) -
         return reason
     if replica_trust(context, name, at) is Trust.IN_SYNC and (reason := out_of_sync_reason(context, name)):
         return reason
-    if (failed := active_failure(context, name, at)) is not None and _has_live_peer(context, name):
+    failed = (
+        None
+        if ignore_failure or machine.state.candidacy.is_last_resort
+        else active_failure(context, name, at)
+    )
+    if failed is not None and _has_live_peer(context, name):
         return f"{failed.tag} failed on {context.state.me}: {failed.why}"
     return _self_fence_reason(context, name, at) or tracking.ineligibility_reason(machine)
 
@@ -90,7 +99,9 @@ def placement_candidates(context: NodeContext, spec: Hierarchy, at: Instant) -> 
     return avoidance.count_avoided(context, spec, lambda name: candidates(context, name, at))
 
 
-def best_successor(context: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
+def best_successor(
+    context: NodeContext, name: HierarchyId, at: Instant, *, excluded: Collection[NodeId] = ()
+) -> NodeId | None:
     """Return the best peer to take over from this node, or None if no peer is eligible.
 
     The peer that reaches the most targets wins. Ties are broken by `avoid`, and then by priority.
@@ -98,7 +109,7 @@ def best_successor(context: NodeContext, name: HierarchyId, at: Instant) -> Node
     scores = {
         candidate.node: (reachability.lead(context, name, candidate.node), -candidate.avoided)
         for candidate in placement_candidates(context, context.machines[name].spec, at)
-        if candidate.node != context.state.me and candidate.can_take_over
+        if candidate.node != context.state.me and candidate.can_take_over and candidate.node not in excluded
     }
     return max(scores, key=lambda node: scores[node], default=None)
 
@@ -110,6 +121,27 @@ def eligible_peers(context: NodeContext, name: HierarchyId, at: Instant) -> list
         for candidate in candidates(context, name, at)
         if candidate.node != context.state.me and candidate.can_take_over
     ]
+
+
+def is_fallback(context: NodeContext, name: HierarchyId, node: NodeId | None) -> bool:
+    """Return whether a live peer takes the hierarchy back although a resource responded with errors there."""
+    if node is None or context.peer_status(node) is not PeerStanding.ALIVE:
+        return False
+    report = context.peer_report(node, name)
+    return report is not None and report.responded
+
+
+def is_last_resort(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
+    """Return whether a hierarchy without a live owner needs this node despite the node's failure record."""
+    register = context.authority.register(name)
+    if register.held or register.unattended or active_failure(context, name, at) is None:
+        return False
+    if register.successor == context.state.me:
+        return True
+    is_expected_elsewhere = is_fallback(context, name, register.successor) or eligible_peers(
+        context, name, at
+    )
+    return context.machines[name].state.settled and not is_expected_elsewhere
 
 
 def _candidate(context: NodeContext, node: NodeId, name: HierarchyId, at: Instant) -> Candidate:

@@ -8,7 +8,7 @@ from agent.core.context import NodeContext
 from agent.core.enums import REASONS, Reason
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import shorten_reason
-from agent.core.policy import maintenance, ordering, reachability, strays, takeover
+from agent.core.policy import maintenance, move_backoff, ordering, reachability, strays, takeover
 from agent.core.policy.eligibility import ineligibility_reason, placement_candidates
 from agent.core.state import Candidacy, Goal
 
@@ -28,7 +28,7 @@ def explain(context: NodeContext, name: HierarchyId, at: Instant) -> NodeExplana
     """Explain why this node does or does not run a configured hierarchy, without changing any state."""
     me, owner = context.state.me, context.authority.register(name).owner
     if owner == me:
-        return _explain_as_owner(context, name)
+        return _explain_as_owner(context, name, at)
     decision = takeover.evaluate(context, name, at)
     reason, blocker = decision.reason, decision.blocker
     if blocker is None:
@@ -78,7 +78,7 @@ def _describe_wait(candidacy: Candidacy) -> str:
     return f", but has not {action} it yet: {REASONS[candidacy.waits_for]}{awaited}"
 
 
-def _explain_as_owner(context: NodeContext, name: HierarchyId) -> NodeExplanation:
+def _explain_as_owner(context: NodeContext, name: HierarchyId, at: Instant) -> NodeExplanation:
     """Explain a hierarchy that this node owns, including anything that keeps its resources from running."""
     me, hierarchy = context.state.me, context.machines[name].state
     waits_for = hierarchy.candidacy.waits_for
@@ -100,6 +100,7 @@ def _explain_as_owner(context: NodeContext, name: HierarchyId) -> NodeExplanatio
         f"{me} is in maintenance" if maintenance.node_record(context.state, me) is not None else "",
         strays.describe_delay(context.machines[name]),
         reachability.describe_outlook(context, name),
+        move_backoff.describe(context.machines[name], at),
     )
     return NodeExplanation(
         owns=True, reason=waits_for or Reason.OWNER_RUNS_IT, text="; ".join(filter(None, clauses))

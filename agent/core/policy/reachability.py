@@ -22,6 +22,7 @@ from agent.core.effects import Failure
 from agent.core.events import ReachFound
 from agent.core.ids import HierarchyId, Instant, NodeId, later
 from agent.core.messages import ReachabilityReport
+from agent.core.policy import move_backoff
 
 STABLE_LEAD_MS = 5_000
 
@@ -58,7 +59,12 @@ def handover_target(context: NodeContext, name: HierarchyId, at: Instant) -> Nod
     since = context.machines[name].state.outreached
     if not since or any(failure.hierarchy == name for failure in context.state.failures):
         return None
-    ready = [node for node in since if context.deadlines.passed(later(since[node], STABLE_LEAD_MS), at)]
+    ready = [
+        node
+        for node in since
+        if context.deadlines.passed(later(since[node], STABLE_LEAD_MS), at)
+        and not move_backoff.delays_optional_move(context, context.machines[name], node, at)
+    ]
     return max(ready, key=lambda node: lead(context, name, node), default=None)
 
 
@@ -115,7 +121,9 @@ def describe_outlook(context: NodeContext, name: HierarchyId) -> str:
     )
     if hierarchy.hands_off:
         outcome = "the hierarchy does not move while it is in maintenance"
-    elif moved:
+    elif moved or move_backoff.delays_optional_move(
+        context, context.machines[name], ahead, context.state.stepped_at
+    ):
         outcome = (
             "the hierarchy does not move because it was moved recently. "
             f"To move it, run: kage switchover {name} --node {ahead}"

@@ -17,13 +17,15 @@ from agent.core.context import NodeContext
 from agent.core.effects import CancelAction, Effect, Failure, FenceMyself, Kind, Severity, notify
 from agent.core.enums import (
     Action,
+    Fault,
     OnAuthorityLost,
     OnShutdown,
     Phase,
     Quorum,
     Reason,
 )
-from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
+from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag, later
+from agent.core.model import Resource
 from agent.core.phrases import Phrase, Text, message
 from agent.core.policy import (
     adoption,
@@ -31,10 +33,12 @@ from agent.core.policy import (
     departure,
     initial_probes,
     maintenance,
+    move_backoff,
     ordering,
     preconditions,
     reachability,
     rollback,
+    shared_faults,
     shutdown,
     stop_failure,
     strays,
@@ -42,13 +46,25 @@ from agent.core.policy import (
     takeover,
     tracking,
 )
-from agent.core.policy.eligibility import best_successor, candidates, eligible_peers, out_of_sync_reason
+from agent.core.policy.eligibility import (
+    active_failure,
+    best_successor,
+    candidates,
+    eligible_peers,
+    is_fallback,
+    out_of_sync_reason,
+)
 from agent.core.policy.placement import describe_no_successor
-from agent.core.resources.action_results import no_failover_reason
+from agent.core.resources.action_results import (
+    escalate_remaining_failures,
+    is_repeated_failure,
+    no_failover_reason,
+)
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Candidacy, Goal, PendingRelease, UnrecoveredFailure
 
-# Backoff bounds for local retries while a failover is not possible.
+# While a failover is not possible, a resource that is down is retried at the initial interval. The alarms,
+# and the restarts of a resource that is still running, back off up to the maximum.
 INITIAL_RETRY_MS, MAX_RETRY_MS = 30_000, 600_000
 BACKOFF_RESET_MS = 3_600_000  # The backoff is reset after this time without a failure.
 
@@ -67,6 +83,9 @@ def reconcile(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effe
         return _stop_or_self_fence(context, machine, at)
     if machine.state.stuck:
         effects = departure.maintain_pin(context, name, at)
+        is_move = machine.state.leaving is not None and machine.state.leaving.successor is not None
+        if is_move and stop_failure.may_abort(context, machine, at):
+            return effects + _abort_move(context, machine, at)
         return effects + stop_failure.handle_stop_failure(context, machine, at)
     if probing:
         effects = initial_probes.advance(context, machine, at)
@@ -75,6 +94,27 @@ def reconcile(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effe
     if status is AuthorityStatus.HELD:
         return [] if context.is_lease_too_short(name, at) else _reconcile_as_owner(context, machine, at)
     return _reconcile_without_lease(context, machine, status, at)
+
+
+def review_failures(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
+    """Update what this node knows about failures on other nodes, and clear its own if their cause is gone."""
+    machine = context.machines[name]
+    move_backoff.review_trial(context, machine, at)
+    is_over = shared_faults.observe(context, machine, at)
+    return clear_failures(context, name, at, message("shared-fault-over")) if is_over else []
+
+
+def _abort_move(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+    """Start the hierarchy in place after the failed stop of a planned move, once no action is in progress."""
+    hierarchy, unremoved = machine.state, machine.state.unremoved
+    if machine.running_actions or unremoved is None:
+        return []
+    hierarchy.unremoved, hierarchy.leaving, hierarchy.arrival = None, None, None
+    move_backoff.record_abort(context, machine, at)
+    text = message("move-aborted", tag=unremoved.tag, node=context.state.me, why=unremoved.why)
+    notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=unremoved.tag)
+    # A resource that stayed has had its alarm, and an operator has since requested the start.
+    return [*([] if unremoved.stays else [notice]), *_bring_in_service(context, machine, at)]
 
 
 def _reconcile_without_lease(
@@ -113,15 +153,27 @@ def fail_over(
     context: NodeContext, machine: HierarchyMachine, fault: UnrecoveredFailure, at: Instant
 ) -> list[Effect]:
     """Fail over after a failure that local recovery could not fix, or retry locally if that is impossible."""
-    name = machine.spec.name
-    successor = rollback.target(context, machine, at) or best_successor(context, name, at)
-    obstacle = no_failover_reason(machine, fault)
+    name, responds = machine.spec.name, machine.state.resources[fault.tag].responds
+    if responds and machine.spec_of(fault.tag).failover:
+        shared_faults.mark_degraded(context, machine)
+    origin, futile = (
+        rollback.target(context, machine, at),
+        move_backoff.futile_targets(context, machine, fault.tag, at),
+    )
+    successor = origin or best_successor(context, name, at, excluded=futile)
+    # A move is rolled back even for a resource without `failover`, if that keeps other resources down.
+    blocks_move = origin is not None and fault.fault is not Fault.EVERYWHERE and machine.dependents(fault.tag)
+    obstacle = "" if blocks_move else no_failover_reason(machine, fault)
     if not obstacle and successor is None:
-        obstacle = describe_no_successor(candidates(context, name, at))
+        obstacle = (
+            f"moving it to {', '.join(futile)} did not help (to try again, run: kage recover {fault.tag})"
+            if futile
+            else describe_no_successor(candidates(context, name, at))
+        )
     if obstacle:
         return _retry_locally(context, machine, fault, at=at, reason=obstacle)
     until = later(at, machine.spec.failure_timeout_ms)
-    failure = Failure(hierarchy=name, tag=fault.tag, until=until, why=fault.why)
+    failure = Failure(hierarchy=name, tag=fault.tag, until=until, why=fault.why, responded=responds)
     return _hand_over(
         context, machine, failure, at, to=successor, reason=message("about", what=fault.tag, why=fault.why)
     )
@@ -139,12 +191,16 @@ def _hand_over(
     """Record `failure` against this node, raise a failover alarm, and stop the hierarchy to hand it over."""
     name = machine.spec.name
     record_failure(context, failure)
-    machine.state.leaving = PendingRelease(successor=to)
-    text = (
-        message("rolling-back", to=str(to), why=reason)
-        if to is not None and to == rollback.target(context, machine, at)
-        else message("failing-over", to=str(to), why=reason)
+    machine.state.leaving = PendingRelease(successor=to, planned=failure.yielded)
+    move_backoff.begin_trial(
+        machine, eligible_peers(context, name, at), at, fault=None if failure.yielded else failure.tag
     )
+    if is_fallback(context, name, to):
+        text = message("failover-undone", to=str(to), why=reason)
+    elif to is not None and to == rollback.target(context, machine, at):
+        text = message("rolling-back", to=str(to), why=reason)
+    else:
+        text = message("failing-over", to=str(to), why=reason)
     notice = notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text, hierarchy=name)
     return [context.authority.persist(), notice, *machine.set_goal(Goal.DOWN, at)]
 
@@ -164,7 +220,10 @@ def start_move(
     `to` is this node, the hierarchy is restarted in place.
     """
     machine = context.machines[name]
-    machine.state.leaving = leaving = PendingRelease(successor=to, held=held)
+    # A stop that began as a failover remains one, whichever command redirects it.
+    previous = machine.state.leaving
+    is_planned = previous.planned if previous is not None else machine.state.goal is Goal.UP
+    machine.state.leaving = leaving = PendingRelease(successor=to, held=held, planned=is_planned)
     is_stopped = held or (to is None and (machine.state.hands_off or _waits_for_reboot(context, machine)))
     text = (
         message("move-out", why=reason)
@@ -232,15 +291,30 @@ def clear_failures(context: NodeContext, name: HierarchyId, at: Instant, reason:
 
 
 def retry_failed_resources(machine: HierarchyMachine) -> None:
-    """Reset the recovery counts of the failed resources, so that each is recovered or restored again."""
-    machine.state.trouble = None
+    """Recover or restore every failed resource at an operator's request, with new recovery counts."""
+    machine.state.trouble, machine.state.backoff_until = None, NEVER
     for spec, resource in machine.resources():
         if resource.failed_why:
             resource.recoveries.clear()
-            if machine.state.arrived and spec.local_recovery and resource.started is not False:
-                resource.needs_recovery = True
-            else:
-                resource.failed_why = ""  # The resource is restored instead of recovered.
+            _retry_resource(machine, spec)
+
+
+def _retry_automatically(machine: HierarchyMachine, *, including_running: bool) -> None:
+    """Recover or restore each failed resource once, as far as its policy allows."""
+    machine.state.trouble = None
+    for spec, resource in machine.resources():
+        is_spared = (resource.left_failed and spec.notify_only) or (resource.runs and not including_running)
+        if resource.failed_why and not is_spared:
+            _retry_resource(machine, spec)
+
+
+def _retry_resource(machine: HierarchyMachine, spec: Resource) -> None:
+    resource = machine.state.resources[spec.tag]
+    has_started = (machine.state.arrived or resource.responds) and resource.started is not False
+    if has_started and spec.local_recovery:
+        resource.needs_recovery = True
+    else:
+        resource.failed_why = ""  # The resource is restored instead of recovered.
 
 
 def recheck_changed_resources(machine: HierarchyMachine, tags: Collection[Tag], at: Instant) -> list[Effect]:
@@ -250,7 +324,8 @@ def recheck_changed_resources(machine: HierarchyMachine, tags: Collection[Tag], 
     """
     resources = {tag: resource for tag, resource in machine.state.resources.items() if tag in tags}
     if resources and machine.state.trouble is not None:
-        retry_failed_resources(machine)
+        machine.state.backoff_until = NEVER
+        _retry_automatically(machine, including_running=True)
     for tag, resource in resources.items():
         resource.recoveries.clear()
         machine.recheck(tag, at)
@@ -318,6 +393,7 @@ def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
     hierarchy, name = machine.state, machine.spec.name
     if hierarchy.hands_off:
         return machine.advance(at)
+    escalate_remaining_failures(machine)
     if hierarchy.trouble is not None:
         return fail_over(context, machine, hierarchy.trouble, at)
     if (rolling_back := _roll_back(context, machine, at)) is not None:
@@ -335,6 +411,7 @@ def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
             reason=reason,
         )
     if (target := switchback.due_target(context, machine, at)) is not None:
+        move_backoff.begin_trial(machine, (target,), at)
         return start_move(context, name, at, message("switchback", node=target), to=target)
     return machine.advance(at)
 
@@ -384,6 +461,8 @@ def _apply_maintenance(context: NodeContext, machine: HierarchyMachine, at: Inst
         return start_move(context, name, at, message("stopped-for-maintenance"), to=None)
     if not maintenance.must_move_away(state, name) or preconditions.runs_without_fencing(context, name):
         return None
+    if move_backoff.delays_maintenance_move(context, machine, at):
+        return None
     is_stranded = machine.state.goal is Goal.UP and bool(ordering.not_running(context, name))
     if is_stranded or (to := best_successor(context, name, at)) is None:
         return None
@@ -413,12 +492,22 @@ def _bring_in_service(context: NodeContext, machine: HierarchyMachine, at: Insta
     elif machine.state.goal is Goal.PROBE and machine.state.hands_off:
         maintenance.adopt(machine, at)
         return machine.advance(at)
+    _prepare_resources(machine, at)
+    if (failure := active_failure(context, name, at)) is not None and failure.responded:
+        effects += clear_failures(context, name, at, message("trying-here-again"))
+    return effects + machine.set_goal(Goal.UP, at)
+
+
+def _prepare_resources(machine: HierarchyMachine, at: Instant) -> None:
+    """Discard the resources' failures before a start, except those that a previous agent only reported."""
     for spec, resource in machine.resources():
         resource.failed_why = ""
         resource.check_at = later(at, spec.check_interval_ms)
         if adoption.is_assumed_running(machine, spec):
             resource.activity = Activity.ACTIVE
-    return effects + machine.set_goal(Goal.UP, at)
+        resource.left_failed = resource.left_failed and resource.activity is not Activity.ACTIVE
+        if resource.left_failed:
+            resource.failed_why, resource.watched = "the resource had failed before the agent started", True
 
 
 def _decline_start(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
@@ -450,7 +539,7 @@ def _continue_move(
     stays = _waits_for_reboot(context, machine)
     if successor == context.state.me and successor in eligible:
         return effects + _bring_in_service(context, machine, at)  # This is a restart in place.
-    if successor not in eligible:
+    if successor not in eligible and not is_fallback(context, name, successor):
         successor = None if leaving.held or stays else _automatic_successor(context, machine, at)
     if context.state.departing and successor is None and not leaving.held:
         return effects + _apply_on_shutdown(context, machine, at)
@@ -573,18 +662,40 @@ def _stop_or_self_fence(context: NodeContext, machine: HierarchyMachine, at: Ins
 def _retry_locally(
     context: NodeContext, machine: HierarchyMachine, fault: UnrecoveredFailure, *, at: Instant, reason: str
 ) -> list[Effect]:
-    """Retry a failed hierarchy locally with exponential backoff, with one alarm for each failed attempt."""
-    if fault.told and not context.deadlines.passed(fault.retry_at, at):
-        return machine.advance(at)
+    """Retry a failed hierarchy locally, and raise an alarm once in each period of the exponential backoff.
+
+    A resource that is down is retried more often, because that interrupts no client.
+    """
+    hierarchy, record = machine.state, machine.state.resources[fault.tag]
     if fault.told:
-        retry_failed_resources(machine)
+        is_period_over = context.deadlines.passed(hierarchy.backoff_until, at)
+        if is_period_over or context.deadlines.passed(fault.retry_at, at):
+            _retry_automatically(machine, including_running=is_period_over)
+            escalate_remaining_failures(machine)
+            context.deadlines.mark_dirty()
         return machine.advance(at)
-    if at - machine.state.tried_at > BACKOFF_RESET_MS:
-        machine.state.tries = 0
-    machine.state.tried_at = at
-    wait_ms = min(INITIAL_RETRY_MS << min(machine.state.tries, 10), MAX_RETRY_MS)
-    machine.state.tries += 1
-    machine.state.trouble = replace(fault, told=True, retry_at=later(at, wait_ms))
+    hierarchy.trouble = replace(fault, told=True, retry_at=later(at, INITIAL_RETRY_MS))
+    context.deadlines.mark_dirty()
+    if is_repeated_failure(machine, fault.tag, at):
+        return machine.advance(at)
+    if at >= hierarchy.backoff_until:
+        _start_backoff_period(machine, at)
+    hierarchy.retried = [tag for tag, resource in hierarchy.resources.items() if resource.failed_why]
+    wait_ms = hierarchy.backoff_until - at if record.runs else INITIAL_RETRY_MS
     text = message("stays-here", why=fault.why, because=reason, seconds=wait_ms // 1000)
     notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=fault.tag)
     return [notice, *machine.advance(at)]
+
+
+def _start_backoff_period(machine: HierarchyMachine, at: Instant) -> None:
+    hierarchy = machine.state
+    if at - hierarchy.tried_at > BACKOFF_RESET_MS:
+        hierarchy.tries = 0
+    # A restart is unlikely to cure a fault that other nodes have too.
+    is_shared = any(setback.is_shared for setback in hierarchy.moves.setbacks.values())
+    period_ms = MAX_RETRY_MS if is_shared else min(INITIAL_RETRY_MS << min(hierarchy.tries, 10), MAX_RETRY_MS)
+    hierarchy.tries, hierarchy.tried_at, hierarchy.backoff_until = (
+        hierarchy.tries + 1,
+        at,
+        later(at, period_ms),
+    )

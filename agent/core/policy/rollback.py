@@ -5,7 +5,9 @@ previous owner is known to have run the hierarchy moments ago, so the target han
 
 Invariants:
 - A move counts as planned only if the previous owner was eligible when it released the hierarchy to this
-  node. A failover is therefore never rolled back, and neither is a rollback, which records a failure.
+  node. A rollback records a failure, and is therefore never rolled back itself.
+- A failover is rolled back only if the application still responded (`policy.shared_faults`), and no eligible
+  node is left to try.
 - Nothing is rolled back once the hierarchy has been in service on this node.
 - A restore that is in progress may be advancing, and its own timeout limits it. It is therefore interrupted
   only if it is a retry and this node is known to have no access to AWS.
@@ -19,7 +21,7 @@ from agent.core.context import NodeContext
 from agent.core.events import RollbackAssessed
 from agent.core.ids import Instant, NodeId, later
 from agent.core.model import Resource
-from agent.core.policy.eligibility import eligible_peers
+from agent.core.policy.eligibility import eligible_peers, is_fallback
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, PlannedArrival
 
@@ -27,15 +29,19 @@ EARLY_TIMEOUT_MS = 30_000  # the limit for a restore if only the previous owner 
 
 
 def record_origin(context: NodeContext, machine: HierarchyMachine) -> None:
-    """Record, before a takeover, whether a healthy owner has released the hierarchy to this node."""
+    """Record, before a takeover, the node to which a move to this node can be rolled back."""
     name, me = machine.spec.name, context.state.me
     register = context.authority.register(name)
     machine.state.arrival = None
     if register.successor != me or register.previous is None or register.previous == me:
         return
     report = context.peer_report(register.previous, name)
-    if report is not None and report.eligible and not report.yielded:
+    if report is not None and report.eligible:
         machine.state.arrival = PlannedArrival(register.previous)
+    elif (origin := machine.state.shared_fault.degraded_on) is not None and is_fallback(
+        context, name, origin
+    ):
+        machine.state.arrival = PlannedArrival(origin)
 
 
 def record_assessment(context: NodeContext, event: RollbackAssessed) -> None:
@@ -52,11 +58,13 @@ def timeout_ms(machine: HierarchyMachine, spec: Resource) -> int:
 
 
 def target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
-    """Return the previous owner if a planned move to this node is unfinished and that node is eligible."""
+    """Return the previous owner if a move to this node is unfinished and can be rolled back."""
     arrival = machine.state.arrival
     if arrival is None or machine.state.arrived:
         return None
-    return arrival.origin if arrival.origin in eligible_peers(context, machine.spec.name, at) else None
+    eligible = eligible_peers(context, machine.spec.name, at)
+    is_last_choice = not eligible and is_fallback(context, machine.spec.name, arrival.origin)
+    return arrival.origin if arrival.origin in eligible or is_last_choice else None
 
 
 def overdue_resource(context: NodeContext, machine: HierarchyMachine, at: Instant) -> Resource | None:

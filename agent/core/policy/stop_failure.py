@@ -1,7 +1,10 @@
 """Handling of a resource that cannot be removed: the node self-fences, but not repeatedly.
 
 Invariants:
-- A move never stalls halfway. Self-fencing stops the resource, so that other nodes may start it.
+- A failover or a host shutdown never stalls halfway. Self-fencing stops the resource, so that other nodes may
+  start it.
+- A planned move is aborted instead (`may_abort`), and a planned stop leaves the resource as it is.
+- The owner keeps trying to remove a resource that is left as it is.
 - The same resource causes at most one self-fence within twice `failure_timeout`, and the node remembers this
   across reboots and agent restarts. A service that fails on every node and has a broken stop script therefore
   cannot reset the hosts in an endless loop. The second time, the resource is left as it is and an alarm is
@@ -19,12 +22,15 @@ from __future__ import annotations
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, FenceMyself, Kind, SelfFenceRecord, Severity, notify
+from agent.core.enums import Action
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.phrases import Phrase, message
-from agent.core.policy.eligibility import active_failure
+from agent.core.policy import definitions, preconditions, tracking
+from agent.core.policy.eligibility import active_failure, out_of_sync_reason
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import RecentSelfFence, RemoveFailure
 
+RETRY_MS = 30_000  # the interval between attempts to remove a resource that is left as it is
 PERSIST_TIMEOUT_MS = (
     1_000  # The node self-fences after this time even if the self-fence record is not on disk.
 )
@@ -40,8 +46,11 @@ def handle_stop_failure(context: NodeContext, machine: HierarchyMachine, at: Ins
         return []
     has_no_authority = context.authority.status(name, at) is AuthorityStatus.NONE
     must_fence = machine.state.past.was_up and has_no_authority and not context.is_lease_exempt(name)
+    leaving = machine.state.leaving
+    if leaving is not None and leaving.planned and context.state.departing:
+        leaving.planned = unremoved.stays = False
     if unremoved.stays and not must_fence:
-        return []
+        return _retry_when_due(context, machine, unremoved, at)
     if unremoved.serial is None:
         if not machine.state.past.was_up and not machine.state.past.unknown:
             return _leave_to_operator(machine, unremoved, at, message("no-reset-not-started"))
@@ -49,6 +58,8 @@ def handle_stop_failure(context: NodeContext, machine: HierarchyMachine, at: Ins
             return _leave_to_operator(machine, unremoved, at, message("no-reset-never-worked"))
         if not must_fence and _recently_self_fenced(context, name, unremoved.tag, at):
             return _leave_to_operator(machine, unremoved, at, message("no-reset-again"))
+        if not must_fence and leaving is not None and leaving.planned and leaving.successor is None:
+            return _leave_to_operator(machine, unremoved, at, message("no-reset-planned", hierarchy=name))
         return _record_self_fence(context, machine, unremoved, at)
     if context.state.ownership.durable_serial < unremoved.serial and not context.deadlines.passed(
         later(unremoved.since, PERSIST_TIMEOUT_MS), at
@@ -56,6 +67,27 @@ def handle_stop_failure(context: NodeContext, machine: HierarchyMachine, at: Ins
         return []
     machine.state.ending = True
     return [FenceMyself(f"{unremoved.tag} cannot be removed: {unremoved.why}")]
+
+
+def may_abort(context: NodeContext, machine: HierarchyMachine, at: Instant) -> bool:
+    """Return whether planned work has failed to stop the hierarchy, and this node may start it again.
+
+    The node must hold its lease, and no remnant of a stop action may be able to stop the service later.
+    """
+    name, leaving, unremoved = machine.spec.name, machine.state.leaving, machine.state.unremoved
+    if leaving is None or not leaving.planned:
+        return False
+    return (
+        unremoved is not None
+        and unremoved.serial is None
+        and context.authority.status(name, at) is AuthorityStatus.HELD
+        and not context.state.departing
+        and not any(record.lingers for _, record in machine.resources())
+        and not preconditions.awaits_fencing(context, name)
+        and not definitions.is_superseded(context, name)
+        and not out_of_sync_reason(context, name)
+        and not tracking.failed_check(machine)
+    )
 
 
 def retry_removal(machine: HierarchyMachine) -> bool:
@@ -90,6 +122,20 @@ def stuck_rejection(machine: HierarchyMachine, me: NodeId) -> str:
         f"{unremoved.tag} cannot be removed on {me}. Stop it manually on that node, "
         f"then run: kage recover {unremoved.tag}"
     )
+
+
+def _retry_when_due(
+    context: NodeContext, machine: HierarchyMachine, unremoved: RemoveFailure, at: Instant
+) -> list[Effect]:
+    """Repeat the removal of a resource that stays, unless that could affect the service on another node."""
+    record = machine.state.resources.get(unremoved.tag)
+    is_owner = context.authority.register(machine.spec.name).owner == context.state.me
+    if record is None or record.running is not None or not is_owner:
+        return []
+    if not context.deadlines.passed(unremoved.retry_at, at):
+        return []
+    unremoved.retry_at = later(at, RETRY_MS)
+    return [machine.start_action(machine.spec_of(unremoved.tag), Action.REMOVE, at)]
 
 
 def _never_worked(context: NodeContext, machine: HierarchyMachine, tag: Tag, at: Instant) -> bool:
@@ -134,7 +180,7 @@ def _leave_to_operator(
     machine: HierarchyMachine, unremoved: RemoveFailure, at: Instant, reason: Phrase
 ) -> list[Effect]:
     """Leave an unremovable resource to the operator instead of self-fencing, and raise an alarm."""
-    unremoved.stays = True
+    unremoved.stays, unremoved.retry_at = True, later(at, RETRY_MS)
     text = message(
         "unremoved-stays", tag=unremoved.tag, why=unremoved.why, no_reset=reason, hierarchy=machine.spec.name
     )

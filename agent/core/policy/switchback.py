@@ -6,7 +6,7 @@ from agent.core.context import NodeContext
 from agent.core.enums import Switchback
 from agent.core.ids import Instant, NodeId, later
 from agent.core.model import Hierarchy
-from agent.core.policy import ordering, reachability
+from agent.core.policy import move_backoff, ordering, reachability
 from agent.core.policy.eligibility import placement_candidates
 from agent.core.resources.machine import HierarchyMachine
 
@@ -33,7 +33,9 @@ def preferred_node(context: NodeContext, spec: Hierarchy, at: Instant) -> NodeId
         (
             node
             for node in higher_priority
-            if node in eligible and reachability.allows_switchback(context, spec.name, node)
+            if node in eligible
+            and reachability.allows_switchback(context, spec.name, node)
+            and not move_backoff.delays_optional_move(context, context.machines[spec.name], node, at)
         ),
         None,
     )
@@ -47,7 +49,8 @@ def due_target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
     """
     hierarchy = machine.state
     target = preferred_node(context, machine.spec, at) if hierarchy.arrived else None
-    if target is None:
+    # A failure says nothing about the target, and the move would interrupt the resource's recovery.
+    if target is None or any(record.failed_why for record in hierarchy.resources.values()):
         hierarchy.better_since = None
         return None
     if hierarchy.better_since is None:

@@ -24,7 +24,12 @@ from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.phrases import message
 from agent.core.policy import maintenance, preconditions, resumption, rollback
-from agent.core.policy.eligibility import ineligibility_reason, placement_candidates, replica_trust
+from agent.core.policy.eligibility import (
+    ineligibility_reason,
+    is_last_resort,
+    placement_candidates,
+    replica_trust,
+)
 from agent.core.policy.placement import PlacementView, placement_blocker, takeover_reason
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Candidacy
@@ -74,6 +79,9 @@ def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> lis
         machine.state.candidacy = Candidacy()
         return []  # This is a fast path for the common case; `evaluate` would reach the same result.
     rollback.record_origin(context, machine)
+    if is_last_resort(context, name, at):
+        # The flag stays set, or two failed nodes would each keep yielding to the other.
+        machine.state.candidacy.is_last_resort = True
     effects = preconditions.apply_confirmation_timeout(context, name, at)
     decision, candidacy = evaluate(context, name, at), machine.state.candidacy
     reason, blocker, candidacy.free_since = decision.reason, decision.blocker, decision.free_since

@@ -5,6 +5,8 @@ Invariants:
   inconclusive restore or recovery is retried.
 - A failed check first leads to a local recovery, as far as the resource's policy allows. The resource's
   dependencies are checked and recovered before it, because they may have caused the failure.
+- A resource whose check has failed beyond local recovery is still checked, so that its repair needs no
+  restart. A `notify_only` resource is then restarted only by an operator, or with its whole hierarchy.
 - A failed remove leads to a forced remove. If that fails too, `policy.stop_failure` decides whether the node
   self-fences. A cancelled remove has not failed, and is repeated.
 - A check result or a failure that was obtained with parameters that are no longer active is ignored.
@@ -55,6 +57,7 @@ def apply_result(machine: HierarchyMachine, tag: Tag, result: ActionFinished) ->
     effects = _result_notices(machine, tag, finished, result)
     if finished.on_standby:
         return effects + standby_probes.apply_result(machine, spec, finished, result)
+    record.lingers = result.lingers
     if machine.state.goal is Goal.DOWN:
         return effects + _apply_while_stopping(machine, spec, finished.action, result)
     return effects + _apply_while_not_stopping(machine, spec, finished, result)
@@ -75,6 +78,24 @@ def no_failover_reason(machine: HierarchyMachine, failure: UnrecoveredFailure) -
             "the resource has never worked with this configuration, and the other resources work on this node"
         )
     return ""
+
+
+def is_repeated_failure(machine: HierarchyMachine, tag: Tag, at: Instant) -> bool:
+    """Return whether a resource has failed again in a local retry, so soon that it needs no new alarm."""
+    return tag in machine.state.retried and at < machine.state.backoff_until
+
+
+def escalate_remaining_failures(machine: HierarchyMachine) -> None:
+    """Make the most serious failure that no action is repairing the hierarchy's failure.
+
+    A hierarchy records one failure at a time, so another may be left when that one is repaired or removed.
+    """
+    for spec, record in machine.resources():
+        if record.failed_why and record.activity is not Activity.ACTIVE:
+            is_idle = record.running is None or record.running.action is Action.CHECK
+            is_left_alone = record.is_excluded or (record.left_failed and spec.notify_only)
+            if is_idle and not record.needs_recovery and not is_left_alone:
+                _escalate(machine, spec, record.failed_why, record.fault)
 
 
 def _result_notices(
@@ -111,10 +132,14 @@ def _apply_while_not_stopping(
         record.activity = Activity.UNKNOWN if finished.action is Action.RESTORE else record.activity
         machine.recheck(spec.tag, result.at)
         return []
+    if finished.action is not Action.CHECK or result.outcome in {Outcome.OK, Outcome.FAILED}:
+        record.runs, record.responds = result.runs or result.responds, result.responds
     match finished.action:
         case Action.CHECK if not record.probed or machine.state.goal is Goal.PROBE:
             _apply_probe(record, result)
             return []
+        case Action.CHECK if record.watched and record.activity is not Activity.ACTIVE:
+            return _apply_check_after_failure(machine, spec, record, result)
         case Action.CHECK | Action.REASSERT:
             has_result = result.outcome is not Outcome.TIMED_OUT
             if record.doubted_at is not None and finished.since >= record.doubted_at and has_result:
@@ -178,6 +203,15 @@ def _apply_check(
             return _mark_failed(machine, spec, result.detail or "quick-check failed", result.at)
 
 
+def _apply_check_after_failure(
+    machine: HierarchyMachine, spec: Resource, record: ResourceRecord, result: ActionFinished
+) -> list[Effect]:
+    """Apply the check of a resource that is known to have failed. Only a check that passes is news."""
+    record.check_at, record.doubted_at = machine.next_check(spec, result.at), None
+    has_passed = result.outcome is Outcome.OK and result.fault is not Fault.IN_PART
+    return _apply_check(machine, spec, record, result) if has_passed else []
+
+
 def _mark_unknown(machine: HierarchyMachine, spec: Resource, reason: str, at: Instant) -> list[Effect]:
     """Mark a resource's health as unknown, and raise an alarm unless it was already unknown."""
     record = machine.state.resources[spec.tag]
@@ -196,6 +230,9 @@ def _mark_healthy(
     previous_problem = record.failed_why or record.unknown_why
     record.activity, record.timeouts = Activity.ACTIVE, 0
     record.failed_why, record.unknown_why, record.needs_recovery = "", "", False
+    record.watched = record.left_failed = False
+    if spec.tag in machine.state.retried:
+        machine.state.retried.remove(spec.tag)
     failure = machine.state.trouble
     if failure is not None and failure.tag == spec.tag:
         machine.state.trouble = None
@@ -211,11 +248,13 @@ def _mark_failed(machine: HierarchyMachine, spec: Resource, reason: str, at: Ins
     if machine.state.hands_off:
         return _mark_failed_in_maintenance(machine, spec, reason, at)
     record.failed_why, record.unknown_why, record.timeouts, record.activity = reason, "", 0, Activity.UNKNOWN
-    record.doubted_at = None
+    record.doubted_at, record.watched, record.fault = None, True, Fault.HERE
     effects: list[Effect] = [machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, reason, tag=spec.tag)]
     window_start = at - spec.recovery_window_ms
     record.recoveries = [recovered_at for recovered_at in record.recoveries if recovered_at > window_start]
-    if not spec.local_recovery:
+    if spec.notify_only and machine.state.arrived:
+        record.left_failed = True
+    elif not spec.local_recovery:
         _escalate(machine, spec, reason)
     elif len(record.recoveries) >= spec.max_recoveries:
         exhausted = (
@@ -268,7 +307,8 @@ def _apply_recover(
         case Outcome.CANCELLED:
             return []
         case Outcome.FAILED | Outcome.TIMED_OUT:
-            record.needs_recovery = False
+            record.needs_recovery, record.watched = False, True
+            record.check_at = machine.next_check(spec, result.at)
             _escalate(
                 machine,
                 spec,
@@ -301,7 +341,13 @@ def _apply_restore(
         case Outcome.FAILED | Outcome.TIMED_OUT:
             record.activity = Activity.INACTIVE if record.started is False else Activity.UNKNOWN
             record.failed_why = f"restore: {result.detail or result.outcome.value}"
-            _escalate(machine, spec, record.failed_why, result.fault)
+            # A check that passes after a failed start proves a repair only if the application had started.
+            record.watched = record.responds or record.left_failed
+            record.check_at = machine.next_check(spec, result.at)
+            if not record.left_failed:
+                _escalate(machine, spec, record.failed_why, result.fault)
+                if is_repeated_failure(machine, spec.tag, result.at):
+                    return []
             text = record.failed_why
             return [machine.notify(result.at, Kind.RESOURCE_FAILED, Severity.ALARM, text, tag=spec.tag)]
 
@@ -309,13 +355,18 @@ def _apply_restore(
 def _escalate(machine: HierarchyMachine, spec: Resource, reason: str, fault: Fault = Fault.HERE) -> None:
     """Record a failure that cannot be repaired locally as the hierarchy's failure.
 
-    The first failure is retained, unless it cannot cause a failover and the new one can.
+    The first failure is retained, unless the new one is a stronger reason to fail over.
     """
     failure, existing = UnrecoveredFailure(tag=spec.tag, why=reason, fault=fault), machine.state.trouble
-    if existing is None or (
-        no_failover_reason(machine, existing) and not no_failover_reason(machine, failure)
-    ):
+    machine.state.resources[spec.tag].fault = fault
+    if existing is None or _seriousness(machine, failure) > _seriousness(machine, existing):
         machine.state.trouble = failure
+
+
+def _seriousness(machine: HierarchyMachine, failure: UnrecoveredFailure) -> tuple[bool, bool]:
+    """Rank a failure by whether it can cause a failover, and then by whether its resource is silent."""
+    record = machine.state.resources[failure.tag]
+    return not no_failover_reason(machine, failure), not record.responds
 
 
 def _retry_later(machine: HierarchyMachine, spec: Resource, detail: str, at: Instant) -> list[Effect]:
@@ -365,11 +416,18 @@ def _apply_while_stopping(
             record.activity = Activity.UNKNOWN
         return []
     _apply_remove(record, result)
+    unremoved = machine.state.unremoved
+    is_retry = unremoved is not None and unremoved.stays and unremoved.tag == spec.tag
+    if is_retry and record.activity is Activity.INACTIVE:
+        machine.state.unremoved = None
     if record.activity is Activity.INACTIVE or result.outcome is Outcome.CANCELLED:
         return []
     if action is Action.REMOVE:
         return [machine.start_action(spec, Action.FORCE_REMOVE, result.at)]
-    machine.state.unremoved = RemoveFailure(spec.tag, result.detail or result.outcome.value, since=result.at)
+    if not is_retry:
+        machine.state.unremoved = RemoveFailure(
+            spec.tag, result.detail or result.outcome.value, since=result.at
+        )
     return []
 
 

@@ -4,7 +4,8 @@ The machine knows nothing about other nodes. `policy.reconcile` checks that this
 sets the goal UP.
 
 Invariants:
-- A resource is restored only when all its dependencies are in service.
+- A resource is restored only when all its dependencies are in service. While the hierarchy is degraded
+  (`policy.shared_faults`), a dependency that responds with errors counts as in service.
 - A resource is removed only when all resources that depend on it are known to be out of service.
 - Each resource has at most one action in progress. Independent branches run in parallel.
 - Periodic checks are spread over their interval, so no check waits for all the others, however many there
@@ -21,7 +22,7 @@ from itertools import chain
 from agent.core.deadlines import Deadlines
 from agent.core.effects import CancelAction, Effect, Kind, Notify, Severity, StartAction, notify
 from agent.core.enums import REMOVALS, Action, Outcome, Phase
-from agent.core.ids import FOREVER, ActionId, Instant, Tag, later
+from agent.core.ids import FOREVER, NEVER, ActionId, Instant, Tag, later
 from agent.core.messages import ResourceReport
 from agent.core.model import Hierarchy, Limits, Resource
 from agent.core.phrases import Text, message
@@ -86,9 +87,10 @@ class HierarchyMachine:
 
     @property
     def all_active(self) -> bool:
-        """Return whether every resource is running on this node, except those that an operator stopped."""
+        """Return whether every resource is running on this node, except those that must stay stopped."""
         return all(
-            record.activity is Activity.ACTIVE or record.stopped for record in self.state.resources.values()
+            record.activity is Activity.ACTIVE or record.stopped or record.left_failed
+            for record in self.state.resources.values()
         )
 
     @property
@@ -253,6 +255,12 @@ class HierarchyMachine:
             if (record := self.state.resources.get(tag)) is not None and record.activity is Activity.ACTIVE:
                 record.reassert_at = (at, *record.reassert_at)
 
+    def mark_responding(self, tag: Tag) -> None:
+        """Record that a resource answers its health check with an error, if it is being restored."""
+        record = self.state.resources.get(tag)
+        if record is not None and record.running is not None and record.running.action is Action.RESTORE:
+            record.responds = not record.running.cancelled
+
     def recheck(self, tag: Tag, at: Instant) -> None:
         """Schedule an immediate check of a resource, ahead of any recovery and of starting its dependents."""
         record = self.state.resources[tag]
@@ -344,7 +352,7 @@ class HierarchyMachine:
             self.start_action(spec, Action.CHECK, at)
             for spec, record in due
             if record.running is None
-            and record.activity is Activity.ACTIVE
+            and record.is_monitored
             and not record.is_excluded
             and spec.check_interval_ms
             and (record.doubted_at is not None or self._deadlines.passed(record.check_at, at))
@@ -364,7 +372,7 @@ class HierarchyMachine:
         if self.state.arrived or not self.all_active:
             return []
         self.state.arrived, self.state.tries, self.state.trouble = True, 0, None
-        self.state.arrival = None
+        self.state.arrival, self.state.backoff_until = None, NEVER
         took_ms = at - self.state.goal_since
         return [self.notify(at, Kind.IN_SERVICE, Severity.INFO, message("in-service"), took_ms=took_ms)]
 
@@ -425,6 +433,8 @@ class HierarchyMachine:
         if action is Action.RESTORE and self.state.arrival is not None:
             self.state.arrival.first_attempts.setdefault(spec.tag, at)
         record.started = record.started if action in {Action.CHECK, *REMOVALS} else True
+        if action is not Action.CHECK:
+            record.watched = record.runs = record.responds = False
         if action in REMOVALS and not on_standby:
             # No resource may rely on it from now on, even if the goal changes.
             record.activity = Activity.UNKNOWN
@@ -475,9 +485,19 @@ class HierarchyMachine:
             self.state.resources[tag] for tag in chain(spec.depends_on, self.dependencies(spec.tag))
         )
         return all(
-            record.activity is Activity.ACTIVE and not record.failed_why and record.doubted_at is None
+            (record.activity is Activity.ACTIVE and not record.failed_why and record.doubted_at is None)
+            or (record.responds and self._tolerates_errors(spec, record))
             for record in dependencies
         )
+
+    def _tolerates_errors(self, spec: Resource, dependency: ResourceRecord) -> bool:
+        """Return whether the resource `spec` may start above a dependency that responds with errors.
+
+        On a new node, the dependency may only be warming up. Until its restore has failed, only addresses
+        start above it, because another application could fail and undo a move that would have helped.
+        """
+        fault = self.state.shared_fault
+        return fault.degraded_on is not None and (spec.is_address or fault.began_here or dependency.watched)
 
     def _may_be_broken(self, tag: Tag) -> bool:
         """Return whether a resource must be recovered or checked before its dependents are recovered."""
@@ -490,10 +510,11 @@ class HierarchyMachine:
         return all(record.activity is Activity.INACTIVE and not record.is_busy for record in parents)
 
     def _reset_recovery_state(self) -> None:
-        self.state.trouble = None
+        self.state.trouble, self.state.backoff_until = None, NEVER
         for record in self.state.resources.values():
             record.needs_recovery, record.timeouts, record.retries = False, 0, 0
             record.retiring = record.stopped = False  # The next start includes every resource.
+            record.watched = record.left_failed = record.responds = False
             record.reassert_at, record.doubted_at = (), None
             record.retry_at = self.state.goal_since
 

@@ -44,4 +44,6 @@ def start(machine: HierarchyMachine, tag: Tag) -> str:
         return f"{name} is not in service on the target node. To start it, run: kage start {name} --hierarchy"
     for needed in (tag, *machine.dependencies(tag)):
         resources[needed].stopped = False
+        if resources[needed].left_failed:
+            resources[needed].failed_why = ""  # The resource is restored.
     return ""

@@ -30,7 +30,6 @@ from tests.core.reference import (
 )
 from tests.simulated.script import ACCEPTED, FAILS, HANGS, NOT_SHOWN, UNANSWERED, WORKS
 from tests.simulated.world import World
-from tests.support.messages import fields
 
 
 def test_long_reason_is_shortened_in_middle_at_word_boundaries() -> None:
@@ -162,7 +161,7 @@ def test_failed_dependency_is_recovered_before_its_dependent() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_hierarchy_failing_everywhere_retries_on_last_node_with_backoff() -> None:
+def test_hierarchy_failing_everywhere_retries_on_last_node_every_30_s() -> None:
     world = World(cluster(groupware(failure_timeout_ms=3_600_000)))
     for node in (A, B):
         world.script.always(node, CYSS, Action.RESTORE, FAILS)
@@ -172,11 +171,10 @@ def test_hierarchy_failing_everywhere_retries_on_last_node_with_backoff() -> Non
     assert (
         len(start_times(world, Action.RESTORE, A, CYSS)) == 1
     )  # The hierarchy does not move back and forth.
-    assert 2 <= len(tries) <= 6
-    gaps = [later - earlier for earlier, later in itertools.pairwise(tries)]
-    assert gaps == sorted(gaps)
+    assert [(later - earlier) // 1_000 for earlier, later in itertools.pairwise(tries)] == [30] * 6
+    assert len(notices_of_kind(world, Kind.RESOURCE_FAILED, B)) == 3
     world.script.clear()
-    world.run(300_000)
+    world.run(31_000)
     assert world.in_service(GROUPWARE) == [B]
 
 
@@ -192,14 +190,14 @@ def test_failure_is_retried_locally_when_failover_is_disabled() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_missing_failover_target_alarms_once_per_attempt() -> None:
+def test_missing_failover_target_alarms_less_often_than_it_retries() -> None:
     world = running()
     world.power_off(B)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
     world.break_resource(A, CYDE)
     world.run(200_000)
     alarms, tries = notices_of_kind(world, Kind.NOWHERE_TO_GO), start_times(world, Action.RECOVER, tag=CYDE)
-    assert len(alarms) == len(tries) <= 5
+    assert (len(alarms), len(tries)) == (3, 7)
 
 
 def test_resource_without_local_recovery_is_restored_if_no_target_exists() -> None:
@@ -237,7 +235,8 @@ def test_failed_force_remove_self_fences_and_standby_takes_over() -> None:
     world = running()
     world.script.always(A, FS, Action.REMOVE, HANGS)
     world.script.always(A, FS, Action.FORCE_REMOVE, FAILS)
-    world.command(A, bring_in_service(B))
+    world.script.always(A, CYDE, Action.RECOVER, FAILS)
+    world.break_resource(A, CYDE, killed=True)
     world.run(120_000 + 10_000)
     assert world.fenced == [A]
     assert world.in_service(GROUPWARE) == [B]
@@ -248,7 +247,7 @@ def test_self_fencing_node_rejects_out_of_service_command() -> None:
     setattr(world, "power_off", lambda _name: None)  # noqa: B010 (keeps the self-fence from taking effect)
     for action in (Action.REMOVE, Action.FORCE_REMOVE):
         world.script.always(A, CYSS, action, FAILS)
-    world.command(A, bring_in_service(B))
+    world.depart(A)
     world.run(1_000)
     asked = world.command(A, take_out_of_service())
     assert not world.answers[asked].accepted
@@ -263,15 +262,14 @@ def test_retry_backoff_resets_after_one_healthy_hour() -> None:
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
     world.break_resource(A, CYDE)
     world.run(200_000)
-    waits = [fields(each, "stays-here")["seconds"] for each in notices_of_kind(world, Kind.NOWHERE_TO_GO)]
-    assert waits[:3] == [30, 60, 120]
+    assert len(notices_of_kind(world, Kind.NOWHERE_TO_GO)) == 3
     world.script.clear()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=700_000)
     world.run(3_700_000)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
     world.break_resource(A, CYDE)
-    world.run(30_000)
-    assert fields(notices_of_kind(world, Kind.NOWHERE_TO_GO)[-1], "stays-here")["seconds"] == 30
+    world.run(200_000)
+    assert len(notices_of_kind(world, Kind.NOWHERE_TO_GO)) == 6
 
 
 def test_last_surviving_node_takes_over_despite_earlier_failure() -> None:

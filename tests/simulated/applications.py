@@ -1,0 +1,43 @@
+"""Lasting faults of simulated applications, which no restart cures, such as a remote database outage."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from agent.core.effects import StartAction
+from agent.core.enums import Action
+from agent.core.ids import NodeId, Tag
+from tests.simulated.machine import Machine
+
+if TYPE_CHECKING:
+    from tests.simulated.world import World
+
+
+class ApplicationFaults:
+    """The applications that cannot start on a host, or that start and then respond with errors."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._responds: dict[tuple[NodeId, Tag], bool] = {}
+
+    def fail(self, node: NodeId, tag: Tag, *, responds: bool) -> None:
+        """Make the application fail on a host until `heal` is called."""
+        self._responds[node, tag] = responds
+        if not responds:
+            self._world.machines[node].working.discard(tag)
+
+    def heal(self) -> None:
+        """End every fault. An application that is running passes its next check."""
+        self._responds.clear()
+
+    def fails(self, machine: Machine, start: StartAction) -> bool:
+        """Return whether a fault makes an action fail that would otherwise succeed."""
+        if (machine.name, start.tag) not in self._responds:
+            return False
+        if start.action is Action.CHECK:
+            return start.tag in machine.working
+        return start.action in (Action.RESTORE, Action.RECOVER)
+
+    def responds(self, machine: Machine, start: StartAction) -> bool:
+        """Return whether the action fails although the application is running."""
+        return self.fails(machine, start) and self._responds[machine.name, start.tag]
