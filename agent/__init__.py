@@ -8,7 +8,7 @@ _moved.install()
 def version() -> str:
     """Return the installed version of Kagemusha, or "0+unknown" in a source tree that is not installed.
 
-    The version comes from the Git tag at build time. An editable installation reports the version at the time
+    The version is determined at build time. An editable installation reports the version at the time
     of `make setup`.
     """
     from importlib.metadata import PackageNotFoundError  # noqa: PLC0415 (takes 40 ms and is rarely needed)

@@ -46,8 +46,8 @@ it, with the line and the key.
 - A duration is a string with a number and a unit (`ms`, `s`, `min` or `h`), such as `"30s"`.
 - A name has at most 63 characters: letters, digits, `-`, `_` and `.`.
 - Paths must be absolute.
-- Some keys have two spellings with the same meaning. A table may contain only one of them. Earlier releases
-  read only the one after "Also spelled", so the other is rejected until every node has been upgraded.
+- Some keys have two spellings with the same meaning. A table may contain only one of them. Releases before
+  0.3.0 read only the one after "Also spelled", so the other is rejected until every node has been upgraded.
 - A cluster has at most {MAX_VOTING_NODES} voting nodes, {MAX_HIERARCHIES} hierarchies and \
 {MAX_RESOURCES:,} resources.
 """

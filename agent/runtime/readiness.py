@@ -428,7 +428,7 @@ def _describe_doubt(about: str, finding: Finding) -> str:
 
 
 def _describe_earlier_release(node: NodeId) -> str:
-    return f"{node} runs an earlier release, which cannot verify databases and container images; upgrade it"
+    return f"{node} runs a release before 0.3.0, which cannot verify databases and images; upgrade it"
 
 
 def _mismatch(fact: _Fingerprint, local_value: str, owner: NodeId) -> Finding:

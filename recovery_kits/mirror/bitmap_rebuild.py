@@ -31,8 +31,8 @@ def replacement_blocker(tag: str, source: Source) -> str:
     for node, controller in source.controllers.items():
         if not controller.link.has_current_server:
             return (
-                f"the connection to {node} was made with an earlier release, which cannot take over if the "
-                f"source fails while the bitmap is replaced; upgrade {node}, run kage mirror pause {tag} "
+                f"the connection to {node} was made with a release before 0.3.0, which cannot take over if "
+                f"the source fails while the bitmap is replaced; upgrade {node}, run kage mirror pause {tag} "
                 f"{node}, wait ten seconds, run kage mirror resume {tag} {node}, and repeat the command"
             )
     return ""

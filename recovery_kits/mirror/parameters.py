@@ -92,7 +92,7 @@ class MirrorParameters:
             description="Whether replication uses TLS. true: replication is encrypted with TLS 1.3, and both "
             "ends authenticate with the cluster key, so no certificates are needed. false: replication is "
             "unencrypted, and any user of a node can read and change the other nodes' replicas. Defaults to "
-            "true, except that a mirror created by the first release stays unencrypted until you run "
+            "true, except that a mirror created by release 0.1.0 stays unencrypted until you run "
             "`kage mirror encrypt`."
         ),
     ] = None

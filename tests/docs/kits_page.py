@@ -27,8 +27,7 @@ This page is generated from the code by `make reference`. A test checks that it 
 Set a kit's parameters in the table of the resource, together with
 [the keys that are common to all resources](toml.md#hierarchynameresourcetag). To set a different value on one
 node, prefix the key with the node: `node.db-02.device = "ens6"`. Each kit's own page describes what its
-actions do and when its checks fail. [Upgrade a cluster](../how-to/upgrade.md) identifies the earlier releases
-that some descriptions mention.
+actions do and when its checks fail.
 
 The IAM permissions listed below are those that the kit's `example.toml` needs. Run `kage iam-policy` to print
 the exact permissions for your own configuration.

@@ -7,14 +7,14 @@ from pathlib import Path
 from types import MappingProxyType
 
 from agent.config.reference import reference
-from tests.docs import cli_page, events_page, kits_page, replicas_page
+from tests.docs import cli_page, events_page, kits_page, replicas_page, settings_by_release
 
 FOLDER = Path(__file__).parents[2] / "docs" / "reference"
 
 PAGES: Mapping[str, Callable[[], str]] = MappingProxyType(
     {
         "copies.md": replicas_page.page,
-        "toml.md": reference,
+        "toml.md": lambda: reference() + settings_by_release.section(),
         "kits.md": kits_page.page,
         "cli.md": cli_page.page,
         "events.md": events_page.page,

@@ -107,6 +107,7 @@ def test_application_keeps_running_through_failed_and_repeated_upgrades(
     node: Node, built: BuildArtifacts
 ) -> None:
     config = CONFIG.replace('quorum = "none"', 'quorum = "none"\nstartup_grace = "1s"') + SHOP
+    node.sh("cd /opt; dpkg --compare-versions $(dpkg -f released.deb Version) lt $(dpkg -f new.deb Version)")
     node.sh("dpkg --install /opt/released.deb && kage keygen")
     node.sh(f"cat >/etc/kagemusha/cluster.toml <<'END'\n{config}\nEND\nkage check")
     node.box.run(*PROGRAM, "/etc/kagemusha/cluster.toml")

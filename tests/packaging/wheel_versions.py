@@ -1,12 +1,15 @@
-"""Helpers that run git and read the version of a wheel."""
+"""Helpers that run git, read the version of a source tree and compare versions."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 
-from packages.target import ROOT
+from packaging.version import Version
+
+from packages.target import ROOT, native_version
 
 TIMEOUT_S = 240
 
@@ -30,3 +33,25 @@ def version_in(tree: Path) -> str:
     return subprocess.run(
         argv, cwd=tree, check=True, capture_output=True, text=True, timeout=TIMEOUT_S
     ).stdout.strip()
+
+
+def unpacked(archive: Path, to: Path) -> Path:
+    """Extract `archive` with tar, because the extraction filters of `tarfile` differ between Python
+    versions.
+    """
+    to.mkdir()
+    subprocess.run(["tar", "--extract", "--file", archive, "--directory", to], check=True, timeout=TIMEOUT_S)
+    return to
+
+
+def assert_rising(versions: list[str]) -> None:
+    """Assert that pip, dpkg and rpm each regard every version as an upgrade of the one before it."""
+    assert all(older < newer for older, newer in pairwise(map(Version, versions))), versions
+    for older, newer in pairwise(map(native_version, versions)):
+        subprocess.run(["dpkg", "--compare-versions", older, "lt", newer], check=True, timeout=TIMEOUT_S)
+        # Use rpm's own comparison through its Lua interpreter, in which -1 means older.
+        asked = f'%{{lua:print(rpm.vercmp("{older}", "{newer}"))}}'
+        done = subprocess.run(
+            ["rpm", "--eval", asked], check=True, capture_output=True, text=True, timeout=TIMEOUT_S
+        )
+        assert done.stdout.strip() == "-1", (older, newer)

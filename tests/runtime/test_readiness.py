@@ -289,7 +289,7 @@ async def test_peer_of_earlier_release_is_compared_but_cannot_verify_a_takeover(
         with_old_owner = await check_now(standby)
     for found, old in ((of_old_standby, PEER), (with_old_owner, ME)):
         assert found.compared_with == ("" if verifies else ME)
-        assert found.why_not.startswith(f"{old} runs an earlier release") is verifies
+        assert found.why_not.startswith(f"{old} runs a release before 0.3.0") is verifies
 
 
 def certificate(path: Path, days: int) -> None:

@@ -55,7 +55,7 @@ def _connection_warnings(mirror: MirrorReport) -> Iterator[str]:
             reconnect = (
                 f"kage mirror pause {arguments}, wait ten seconds, then kage mirror resume {arguments}"
             )
-            yield f"{node} runs the slower disk server of an earlier release. To replace it: {reconnect}"
+            yield f"{node} runs the slower disk server of a release before 0.3.0. To replace it: {reconnect}"
 
 
 def _bitmap_warnings(tag: str, source: MirrorOnNode) -> Iterator[str]:

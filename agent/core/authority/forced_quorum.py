@@ -156,7 +156,7 @@ def _survivor_rejection(shared: ElectionContext, elections: Collection[Election]
     """Return a rejection if a survivor is too old, cannot write its state or still relies on a lease."""
     for name in shared.live_peers():
         if shared.peers[name].vocabulary < FORCED_QUORUM_VERSION:
-            return f"{name} runs an older version that cannot force quorum. Upgrade it first"
+            return f"{name} runs a release before 0.3.0, which cannot force quorum. Upgrade it first"
     if shared.store.error:
         return f"{shared.me} cannot write its state to disk: {shared.store.error}"
     for election in elections:

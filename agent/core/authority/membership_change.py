@@ -141,7 +141,7 @@ def _remaining_peer_rejection(shared: ElectionContext, name: NodeId, after: Clus
     if peer.standing is not PeerStanding.ALIVE:
         return f"{name} is unreachable, and every node that stays in the cluster must be reachable"
     if peer.vocabulary < VOTER_LIST_VERSION:
-        return f"{name} runs an older version that cannot change voters while services run. Upgrade it first"
+        return f"{name} runs release 0.1.0, which cannot change voters while services run. Upgrade it first"
     return (
         ""
         if _uses_current_or_new_list(shared, name, after)

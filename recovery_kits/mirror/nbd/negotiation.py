@@ -151,8 +151,7 @@ async def request_tls(wire: Wire) -> None:
     kind, _ = await _read_option_reply(wire, protocol.OPTION_START_TLS)
     if kind != protocol.ACK:
         remedy = (
-            "Run `kage mirror encrypt`, or set `tls = true` if the disk server's "
-            "node runs the first release of Kagemusha"
+            "Run `kage mirror encrypt`, or set `tls = true` if the disk server's node runs Kagemusha 0.1.0"
         )
         raise wire.error(f"the disk server does not offer TLS. {remedy}")
 

@@ -246,7 +246,7 @@ variable "kms_key_id" {
 }
 
 variable "preset" {
-  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and one that an earlier version of the module created keeps balanced."
+  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and one that a release before 0.3.0 created keeps balanced."
   type        = string
   default     = null
 
@@ -298,7 +298,7 @@ variable "announcements" {
 }
 
 variable "address_waits_for_route" {
-  description = "Whether a node adds the virtual IP only after EC2 has confirmed the routes, which lengthens a takeover while the API is slow. If null, a new cluster does not wait, and one that an earlier version of the module created keeps waiting."
+  description = "Whether a node adds the virtual IP only after EC2 has confirmed the routes, which lengthens a takeover while the API is slow. If null, a new cluster does not wait, and one that a release before 0.3.0 created keeps waiting."
   type        = bool
   default     = null
 }

@@ -379,7 +379,7 @@ def test_leg_on_another_comm_path_gets_a_remark(agent: FakeAgent, client: AgentC
 def test_server_of_an_earlier_release_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:
     outdated = kit_details(role="target", outdated_server=True)
     assert fetch_remarks(agent, client, BOTH, db_01=source_details(**IN_SYNC), db_02=outdated) == [
-        f"db-02 runs the slower disk server of an earlier release. To replace it: {RECONNECT}"
+        f"db-02 runs the slower disk server of a release before 0.3.0. To replace it: {RECONNECT}"
     ]
 
 

@@ -60,7 +60,7 @@ def test_rebuild_keeps_bitmap_that_has_preferred_chunk_size() -> None:
     ("mirror", "reason"),
     [
         (FakeMirror(in_sync=False), "the replica on db-02 is not in sync"),
-        (FakeMirror(current=False), "earlier release.*upgrade db-02, run kage mirror pause m db-02"),
+        (FakeMirror(current=False), "release before 0.3.0.*upgrade db-02, run kage mirror pause m db-02"),
         (FakeMirror(action="check"), r"md is busy \(check\)"),
         (FakeMirror(wanted_bytes=16 * KIB), "set bitmap_chunk_kib to at least 32"),
     ],

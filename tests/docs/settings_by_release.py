@@ -1,0 +1,66 @@
+"""Generator of the last section of docs/reference/toml.md, which lists the settings of each release."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+from agent.config.additions import NEW_KEYS, NEW_KITS, NEW_NOTICE_KINDS, NEW_VALUES
+from agent.core.protocol_version import KEY_ALIASES
+from packages.version import VERSION
+from tests.released.checkout import VERSIONS, recorded
+
+_INTRODUCTION = """
+## Settings by release
+
+An agent cannot read the settings of a later release. `kage config apply` rejects a change that introduces one
+until every node, including each worker, is known to run that release. Remove them before a
+[downgrade](../how-to/upgrade.md#downgrade-the-nodes). The table lists the additions since 0.2.0.
+
+| Release | Place | Settings |
+|---|---|---|
+"""
+
+
+def section() -> str:
+    """Return the section as Markdown, with the newest release first."""
+    rows = defaultdict[tuple[int, str], list[str]](list)
+    for since, place, setting in _settings():
+        rows[since, place].append(setting)
+    return _INTRODUCTION + "".join(
+        f"| {_release(since)} | {place} | {', '.join(sorted(rows[since, place]))} |\n"
+        for since, place in sorted(rows, key=lambda row: (-row[0], row[1]))
+    )
+
+
+def _settings() -> Iterator[tuple[int, str, str]]:
+    """Yield the protocol version, the place and the description of each addition."""
+    for table, keys in NEW_KEYS.items():
+        yield from ((since, _place(table), f"`{key}`") for key, since in keys.items())
+    for table, values in NEW_VALUES.items():
+        yield from ((since, _place(table), f'`{key} = "{value}"`') for (key, value), since in values.items())
+    yield from ((since, _place("resource"), f'`kit = "{kit}"`') for kit, since in NEW_KITS.items())
+    yield from ((since, "A destination's `notices`", f"`{kind}`") for kind, since in NEW_NOTICE_KINDS.items())
+    yield KEY_ALIASES, "Any table", 'The preferred spelling of each key that is "also spelled" in another way'
+    yield 3, _place("pool.*"), "names of hosts in `members`"
+    yield 3, _place("rule.*"), "wildcards in `hosts`"
+
+
+def _place(table: str) -> str:
+    match table.split():
+        case ["kit", kit]:
+            return f"A resource of the `{kit}` kit"
+        case ["resource"]:
+            return "Any resource"
+        case ["resource", inner]:
+            return f"A resource's `{inner}`"
+        case _:
+            return f"`[{table.replace('*', 'NAME')}]`"
+
+
+def _release(protocol_version: int) -> str:
+    """Return the first release that has `protocol_version`."""
+    for commit, version in VERSIONS.items():
+        if recorded(commit, "vocabulary.json")["vocabulary"] >= protocol_version:
+            return version
+    return VERSION.removesuffix(".dev")
