@@ -285,8 +285,6 @@ class Setback:
 
     count: int
     until: Instant  # the end of the backoff
-    fault: Tag | None = None  # the resource that failed on the target during a fault that still lasts
-    is_shared: bool = False  # whether that resource responded with errors on the target
 
 
 @dataclass
@@ -296,7 +294,6 @@ class MoveHistory:
     setbacks: dict[NodeId, Setback] = field(default_factory=dict)
     on_trial: tuple[NodeId, ...] = ()
     trial_until: Instant = NEVER
-    trial_fault: Tag | None = None  # the resource whose failure caused the move, while that fault lasts
     aborted: Setback | None = None  # for moves in which this node could not stop the hierarchy
     aborted_maintenance: int = 0  # the number of this node's maintenance record at the latest abort
 
@@ -307,7 +304,10 @@ class SharedFaultState:
 
     degraded_on: NodeId | None = None  # the node on which the hierarchy became degraded, while it is
     began_here: bool = False  # whether that is this node
-    owner_failed_too: bool = False  # whether another owner has had the failure that this node recorded
+    # The other nodes on which the hierarchy has failed since it was last healthy, with the failed resources.
+    failed_on: dict[NodeId, list[Tag]] = field(default_factory=dict)
+    responded_on: list[NodeId] = field(default_factory=list)  # those on which it still responded
+    since: Instant = NEVER  # when the first of these failures was seen
     healthy_since: Instant | None = None
 
 

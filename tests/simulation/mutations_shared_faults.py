@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.policy import move_backoff, reconcile, shared_faults
+from agent.core.policy import reconcile, shared_faults
 from agent.core.resources.machine import HierarchyMachine
 from tests.simulation.mutations import Patch, mutant
 
@@ -28,7 +28,7 @@ def failure_outlasts_shared_fault() -> list[Patch]:
 @mutant
 def futile_failover_is_repeated() -> list[Patch]:
     """Fail over whenever another node's failure record expires."""
-    return [(move_backoff, "futile_targets", lambda context, machine, tag, at: [])]
+    return [(shared_faults, "futile_targets", lambda context, machine, tag, at: [])]
 
 
 @mutant

@@ -37,6 +37,7 @@ from agent.core.policy import (
     ordering,
     preconditions,
     reachability,
+    shared_faults,
     stop_failure,
 )
 from agent.core.policy.eligibility import ineligibility_reason, placement_candidates, replica_trust
@@ -309,6 +310,7 @@ def _recover(context: NodeContext, command: Recover, at: Instant) -> Decision | 
         return _reject(f"{name} has no resource named {tag}")
     effects = clear_failures(context, name, at, message("operator-cleared"))
     machine.state.moves = MoveHistory()
+    shared_faults.forget_failures(machine)
     for _, record in machine.resources():
         record.recoveries.clear()
     others = (

@@ -4,10 +4,8 @@ A node that moves a hierarchy by its own decision puts the receiving nodes *on t
 lost or hands the hierarchy on during the trial gets a *setback*, which delays the next move to it. The first
 setback lasts for `failure_timeout`, and each further one for twice as long as the one before.
 
-Invariants:
-- A setback never delays an operator's command, a host shutdown or the takeover from a lost owner.
-- A setback delays the failover of a resource that is down only while the same fault lasts.
-- An application that responds does not move to a node where it responded with errors during the same fault.
+Invariant: a setback delays only optional moves. It never delays an operator's command, a host shutdown, the
+takeover from a lost owner, or the failover of a resource that is down.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from collections.abc import Collection
 
 from agent.core.context import NodeContext
 from agent.core.enums import PeerStanding
-from agent.core.ids import Instant, NodeId, Tag, later
+from agent.core.ids import Instant, NodeId, later
 from agent.core.policy import maintenance
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Setback
@@ -25,14 +23,12 @@ TRIAL_TIMEOUTS = 6  # A trial lasts for this many backoff periods, which is one 
 MAX_DOUBLINGS = 7
 
 
-def begin_trial(
-    machine: HierarchyMachine, nodes: Collection[NodeId], at: Instant, *, fault: Tag | None = None
-) -> None:
-    """Put `nodes` on trial. `fault` is the failed resource if the move is a failover."""
+def begin_trial(machine: HierarchyMachine, nodes: Collection[NodeId], at: Instant) -> None:
+    """Put the nodes that may receive the hierarchy on trial."""
     moves = machine.state.moves
     moves.setbacks = {node: old for node, old in moves.setbacks.items() if _is_recent(machine, old, at)}
     count = max([setback.count for setback in moves.setbacks.values()], default=0)
-    moves.on_trial, moves.trial_fault = tuple(nodes), fault
+    moves.on_trial = tuple(nodes)
     moves.trial_until = later(at, TRIAL_TIMEOUTS * _backoff_ms(machine, count))
 
 
@@ -47,9 +43,7 @@ def review_trial(context: NodeContext, machine: HierarchyMachine, at: Instant) -
         register = context.authority.register(name)
         is_lost = register.owner == node and context.peer_status(node) is PeerStanding.LOST
         if is_lost or report.failed is not None or (report.yielded and register.previous == node):
-            setback = moves.setbacks[node] = _next_setback(machine, moves.setbacks.get(node), at)
-            if moves.trial_fault is not None:
-                setback.fault, setback.is_shared = report.failed, report.responded
+            moves.setbacks[node] = _next_setback(machine, moves.setbacks.get(node), at)
             moves.on_trial = tuple([other for other in moves.on_trial if other != node])
 
 
@@ -59,13 +53,6 @@ def record_abort(context: NodeContext, machine: HierarchyMachine, at: Instant) -
     is_repeated = moves.aborted is not None and _is_recent(machine, moves.aborted, at)
     moves.aborted = _next_setback(machine, moves.aborted if is_repeated else None, at)
     moves.on_trial, moves.aborted_maintenance = (), record.number if record is not None else 0
-
-
-def end_fault(machine: HierarchyMachine) -> None:
-    """Record that the hierarchy is healthy again, so that the next failure counts as a new fault."""
-    machine.state.moves.trial_fault = None
-    for setback in machine.state.moves.setbacks.values():
-        setback.fault, setback.is_shared = None, False
 
 
 def delays_optional_move(context: NodeContext, machine: HierarchyMachine, node: NodeId, at: Instant) -> bool:
@@ -81,15 +68,15 @@ def delays_maintenance_move(context: NodeContext, machine: HierarchyMachine, at:
     return is_same_request and _is_active(context, moves.aborted, at)
 
 
-def futile_targets(context: NodeContext, machine: HierarchyMachine, tag: Tag, at: Instant) -> list[NodeId]:
-    """Return the nodes to which the failure of resource `tag` must not move the hierarchy now."""
-    responds, futile = machine.state.resources[tag].responds, list[NodeId]()
-    for node, setback in machine.state.moves.setbacks.items():
-        # One setback from an earlier fault is forgiven, but a fault that keeps returning is not.
-        applies = (setback.fault is not None or setback.count > 1) if responds else setback.fault == tag
-        if (responds and setback.is_shared) or (applies and _is_active(context, setback, at)):
-            futile.append(node)
-    return futile
+def delays_optional_failover(
+    context: NodeContext, machine: HierarchyMachine, node: NodeId, at: Instant
+) -> bool:
+    """Return whether an application that still responds must not fail over to `node` yet.
+
+    One setback is forgiven, because the new fault may have another cause.
+    """
+    setback = machine.state.moves.setbacks.get(node)
+    return setback is not None and setback.count > 1 and _is_active(context, setback, at)
 
 
 def describe(machine: HierarchyMachine, at: Instant) -> str:
@@ -120,4 +107,4 @@ def _is_active(context: NodeContext, setback: Setback | None, at: Instant) -> bo
 
 def _is_recent(machine: HierarchyMachine, setback: Setback, at: Instant) -> bool:
     """Return whether a setback still makes the next one longer."""
-    return setback.is_shared or at - setback.until < TRIAL_TIMEOUTS * machine.spec.failure_timeout_ms
+    return at - setback.until < TRIAL_TIMEOUTS * machine.spec.failure_timeout_ms

@@ -158,7 +158,7 @@ def fail_over(
         shared_faults.mark_degraded(context, machine)
     origin, futile = (
         rollback.target(context, machine, at),
-        move_backoff.futile_targets(context, machine, fault.tag, at),
+        shared_faults.futile_targets(context, machine, fault.tag, at),
     )
     successor = origin or best_successor(context, name, at, excluded=futile)
     # A move is rolled back even for a resource without `failover`, if that keeps other resources down.
@@ -166,8 +166,8 @@ def fail_over(
     obstacle = "" if blocks_move else no_failover_reason(machine, fault)
     if not obstacle and successor is None:
         obstacle = (
-            f"moving it to {', '.join(futile)} did not help (to try again, run: kage recover {fault.tag})"
-            if futile
+            f"it has also failed on {', '.join(futile)} (to try again, run: kage recover {fault.tag})"
+            if futile and (responds or eligible_peers(context, name, at))
             else describe_no_successor(candidates(context, name, at))
         )
     if obstacle:
@@ -192,9 +192,7 @@ def _hand_over(
     name = machine.spec.name
     record_failure(context, failure)
     machine.state.leaving = PendingRelease(successor=to, planned=failure.yielded)
-    move_backoff.begin_trial(
-        machine, eligible_peers(context, name, at), at, fault=None if failure.yielded else failure.tag
-    )
+    move_backoff.begin_trial(machine, eligible_peers(context, name, at), at)
     if is_fallback(context, name, to):
         text = message("failover-undone", to=str(to), why=reason)
     elif to is not None and to == rollback.target(context, machine, at):
@@ -692,7 +690,7 @@ def _start_backoff_period(machine: HierarchyMachine, at: Instant) -> None:
     if at - hierarchy.tried_at > BACKOFF_RESET_MS:
         hierarchy.tries = 0
     # A restart is unlikely to cure a fault that other nodes have too.
-    is_shared = any(setback.is_shared for setback in hierarchy.moves.setbacks.values())
+    is_shared = bool(hierarchy.shared_fault.responded_on)
     period_ms = MAX_RETRY_MS if is_shared else min(INITIAL_RETRY_MS << min(hierarchy.tries, 10), MAX_RETRY_MS)
     hierarchy.tries, hierarchy.tried_at, hierarchy.backoff_until = (
         hierarchy.tries + 1,

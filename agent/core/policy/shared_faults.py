@@ -7,6 +7,8 @@ hierarchy is *degraded* from then until it is healthy again, and every node lear
 Invariants:
 - While a hierarchy is degraded, a resource that responds does not keep the address out of service
   (`HierarchyMachine`). At any other time, a resource must pass its health check before its dependents start.
+- While a fault lasts, an application that responds does not fail over to a node where it responded with
+  errors too. Any other return to a node that has had the fault waits about twice as long as the last one.
 - A standby's failure record ends early only if the same resource also failed on the owner, and the owner has
   since been healthy for `STABLE_MS`.
 """
@@ -15,50 +17,102 @@ from __future__ import annotations
 
 from agent.core.context import NodeContext
 from agent.core.enums import PeerStanding, Phase, ResourceState
-from agent.core.ids import Instant, Tag, later
+from agent.core.ids import Instant, NodeId, Tag, later
 from agent.core.policy import move_backoff
 from agent.core.policy.eligibility import active_failure
 from agent.core.resources.machine import HierarchyMachine
+from agent.core.state import SharedFaultState
 
 # A start can succeed although the fault persists, so health counts only after a few checks.
 STABLE_MS = 35_000
+MAX_WAIT_TIMEOUTS = 12  # the longest wait before another node is tried again, in units of `failure_timeout`
 
 
 def observe(context: NodeContext, machine: HierarchyMachine, at: Instant) -> bool:
     """Follow the hierarchy's health on its owner. Return whether this node's failure record is obsolete."""
     state, name, me = machine.state.shared_fault, machine.spec.name, context.state.me
-    register, moves = context.authority.register(name), machine.state.moves
-    source = register.owner or register.previous
-    if source in context.state.peers and (report := context.peer_report(source, name)) is not None:
-        state.degraded_on = report.degraded_on
-    state.began_here = state.degraded_on == me
+    register = context.authority.register(name)
+    _follow_last_owner(context, machine, at)
     failure = active_failure(context, name, at)
-    if failure is None and state.degraded_on is None and moves.trial_fault is None and not moves.setbacks:
-        state.healthy_since, state.owner_failed_too = None, False
-        return False
-    is_healthy, failed = _owner_health(context, machine)
-    state.owner_failed_too = failure is not None and (
-        state.owner_failed_too or (register.owner != me and failure.tag in failed)
-    )
-    if failure is not None and failure.responded and state.degraded_on not in (None, me):
-        state.owner_failed_too = True  # The hierarchy came to this node with the same symptom.
-    if not is_healthy:
+    is_relevant = failure is not None or state.degraded_on is not None or bool(state.failed_on)
+    is_healthy, failed = _owner_health(context, machine) if is_relevant else (False, [])
+    if register.owner is None or not is_healthy:
+        if (
+            register.owner is not None
+            and register.owner != me
+            and failure is not None
+            and failure.tag in failed
+        ):
+            _record(state, register.owner, failure.tag, at)
         state.healthy_since = None
         return False
     if register.owner == me:
         state.degraded_on, state.began_here = None, False
+    if not state.failed_on:
+        return False
     if state.healthy_since is None:
         state.healthy_since = at
     if not context.deadlines.passed(later(state.healthy_since, STABLE_MS), at):
         return False
-    move_backoff.end_fault(machine)
-    return state.owner_failed_too
+    was_shared = failure is not None and failure.tag in state.failed_on.get(register.owner, [])
+    forget_failures(machine)
+    return was_shared
+
+
+def forget_failures(machine: HierarchyMachine) -> None:
+    """Let the next failure count as a new fault, for which every eligible node is tried."""
+    state = machine.state.shared_fault
+    state.failed_on, state.responded_on, state.healthy_since = {}, [], None
+
+
+def futile_targets(context: NodeContext, machine: HierarchyMachine, tag: Tag, at: Instant) -> list[NodeId]:
+    """Return the nodes to which the failure of resource `tag` must not move the hierarchy now."""
+    state, responds = machine.state.shared_fault, machine.state.resources[tag].responds
+    # The hierarchy stays on this node for as long as the fault had lasted before it came here.
+    stay_ms = min(machine.state.goal_since - state.since, MAX_WAIT_TIMEOUTS * machine.spec.failure_timeout_ms)
+
+    def is_futile(node: NodeId) -> bool:
+        if responds and (
+            node in state.responded_on or move_backoff.delays_optional_failover(context, machine, node, at)
+        ):
+            return True
+        has_same_fault = tag in state.failed_on.get(node, [])
+        return has_same_fault and not context.deadlines.passed(later(machine.state.goal_since, stay_ms), at)
+
+    return [node for node in machine.spec.nodes if is_futile(node)]
 
 
 def mark_degraded(context: NodeContext, machine: HierarchyMachine) -> None:
     """Record that a resource responds with errors, if its hierarchy has been in service on this node."""
     if machine.state.arrived:
         machine.state.shared_fault.degraded_on, machine.state.shared_fault.began_here = context.state.me, True
+
+
+def _follow_last_owner(context: NodeContext, machine: HierarchyMachine, at: Instant) -> None:
+    """Learn from the current or last owner whether the hierarchy is degraded or has failed there."""
+    state, register = machine.state.shared_fault, context.authority.register(machine.spec.name)
+    node = register.owner or register.previous
+    if node in context.state.peers and (report := context.peer_report(node, machine.spec.name)) is not None:
+        state.degraded_on = report.degraded_on
+        # An owner that runs the hierarchy may still have the record of an earlier failure.
+        if (
+            report.failed is not None
+            and report.phase in (Phase.STOPPING, Phase.STOPPED)
+            and not register.held
+        ):
+            _record(state, node, report.failed, at)
+            if report.responded and node not in state.responded_on:
+                state.responded_on.append(node)
+    state.began_here = state.degraded_on == context.state.me
+    if register.held:
+        forget_failures(machine)
+
+
+def _record(state: SharedFaultState, node: NodeId, tag: Tag, at: Instant) -> None:
+    if not state.failed_on:
+        state.since = at
+    if tag not in state.failed_on.setdefault(node, []):
+        state.failed_on[node].append(tag)
 
 
 def _owner_health(context: NodeContext, machine: HierarchyMachine) -> tuple[bool, list[Tag]]:

@@ -161,6 +161,13 @@ def test_failed_switchback_is_repeated_less_often():
     assert f"the last move to {A} did not last" in explain(context, GROUPWARE, at).text
 
 
+def test_application_that_starts_nowhere_moves_less_and_less_often():
+    world = start(service(failure_timeout_ms=MINUTE))
+    fail_on(world, A, B, responds=False)
+    world.run(10 * MINUTE)
+    assert [round((b - a) / MINUTE) for a, b in pairwise(times_of(world, "failing-over"))] == [1, 1, 2, 4]
+
+
 def test_host_that_crashes_after_switchback_does_not_get_hierarchy_back_at_once():
     world = start(service(switchback=Switchback.AUTOMATIC))
     for returns in (True, False):
