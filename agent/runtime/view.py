@@ -23,7 +23,7 @@ from agent.core.policy import maintenance, preconditions, vote_count
 from agent.core.policy.eligibility import best_successor, ineligibility_reason
 from agent.core.policy.explanation import NodeExplanation, explain
 from agent.core.policy.reconcile import restart_rejection
-from agent.core.state import Activity
+from agent.core.state import Activity, HierarchyState
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,7 +134,7 @@ class ClusterView:
                 all_active=machine.all_active,
                 has_stopped_resource=any(resource.stopped for resource in machine.state.resources.values()),
                 is_leaving=machine.state.leaving is not None,
-                failure="" if (failure := machine.state.trouble) is None else f"{failure.tag}: {failure.why}",
+                failure=_describe_failure(machine.state),
                 unrepaired=next(
                     (
                         f"{tag}: {resource.failed_why}"
@@ -199,3 +199,11 @@ class ClusterView:
     def encoded_state(self) -> msgspec.Raw:
         """Return the core's complete state as JSON."""
         return msgspec.Raw(msgspec.json.encode(self._node_context.state))
+
+
+def _describe_failure(hierarchy: HierarchyState) -> str:
+    """Describe a failure that local recovery has not repaired or may not repair, or return ""."""
+    if hierarchy.trouble is not None:
+        return f"{hierarchy.trouble.tag}: {hierarchy.trouble.why}"
+    resources = () if hierarchy.hands_off else hierarchy.resources.items()
+    return next((f"{tag}: {record.failed_why}" for tag, record in resources if record.left_failed), "")

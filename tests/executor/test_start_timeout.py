@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -145,3 +146,44 @@ async def test_cancellation_interrupts_diagnosis(monkeypatch: pytest.MonkeyPatch
         app.runner.cancel(ActionId(1))
         assert await check == (Outcome.FAILED, False)
         assert app.kit.cancelled == 1
+
+
+@on_loop
+async def test_start_reports_first_error_response_before_it_ends() -> None:
+    async with application() as app:
+        finished_at_report = []
+        app.monitor._on_responding = lambda: finished_at_report.append(len(app.results))
+        app.server.reply = response(503)
+        await app.run(Action.RESTORE, 500)
+        assert finished_at_report == [0]
+
+
+@pytest.mark.parametrize("pids", [(), (os.getpid(),)], ids=["none", "alive"])
+@on_loop
+async def test_failed_check_reports_whether_processes_remain(pids: tuple[int, ...]) -> None:
+    async with application(CRASHED) as app:
+        app.kit.processes = lambda: pids
+        await app.run(Action.CHECK)
+        assert app.results[-1].runs is bool(pids)
+
+
+@on_loop
+async def test_results_report_earlier_action_that_cannot_be_cancelled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(actions, "CANCEL_TIMEOUT_S", 0.01)
+    released = asyncio.Event()
+
+    async def hang(kit: FakeKit) -> Check:
+        while not released.is_set():
+            with suppress(asyncio.CancelledError):
+                await released.wait()
+        return Check.ok()
+
+    async with application(hang) as app:
+        await app.run(Action.REMOVE, 20)
+        app.kit.behave = RUNNING
+        await app.run(Action.FORCE_REMOVE)
+        released.set()
+        await app.run(Action.REMOVE)
+        assert [result.lingers for result in app.results] == [True, True, False]
