@@ -398,6 +398,8 @@ async def _needs_restart(kit: Kit[Any], monitor: HealthMonitor) -> bool:
     """Return whether only the health check fails, and the kit's `recover` would therefore repair nothing."""
     if kit.kind not in _STOP_FOR_RESTART or (await monitor.probe.run()).health is not Health.FAILED:
         return False
+    if kit.kind == "haproxy" and monitor.probe.symptom is Symptom.UNAVAILABLE:
+        return False  # A pool has no backend. A restart would only cut the connections of the other pools.
     try:
         async with asyncio.timeout(kit.tools.limits.check_ms / 1_000):
             return (await _call(kit, Action.CHECK)).health is Health.OK

@@ -4,7 +4,9 @@
 service, and `Kit.withdraw` after it has been removed from the configuration.
 
 Invariants:
-- A resource has at most one background task, and none while an action starts or stops the resource.
+- A resource has at most one background task, and none while its kit starts or stops the resource.
+- `Kit.attend` also runs while only the health check fails, because it may remove the cause. For example, it
+  discovers the backends of a load balancer.
 - A task that raises an exception is reported once and restarted with backoff. It never crashes the agent.
 - A resource is withdrawn only if it is known to be out of service on this node.
 """
@@ -16,12 +18,14 @@ import logging
 from collections.abc import Callable, Mapping
 from enum import Enum
 from typing import Any
+from weakref import WeakSet
 
 from agent.core.context import NodeContext
 from agent.core.enums import Action
 from agent.core.ids import Tag
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, ResourceRecord
+from agent.executor.health_checks import HealthMonitor
 from agent.executor.standby_records import StandbyRecords
 from recovery_kits.contract import Kit, KitError
 
@@ -52,13 +56,20 @@ class BackgroundTasks:
     """Runs one task for each resource whose kit implements `attend`, `stand_by` or `withdraw`."""
 
     def __init__(
-        self, group: asyncio.TaskGroup, on_failure: Callable[[Tag, str], None], records: StandbyRecords
+        self,
+        group: asyncio.TaskGroup,
+        on_failure: Callable[[Tag, str], None],
+        records: StandbyRecords,
+        *,
+        monitor_of: Callable[[Tag], HealthMonitor | None] = lambda _tag: None,
     ) -> None:
         self._group, self._on_failure, self._records = group, on_failure, records
         self._kits: dict[Tag, Kit[Any]] = {}
         self._current: dict[_Resource, tuple[TaskKind, Kit[Any]]] = {}
         self._tasks: dict[_Resource, asyncio.Task[None]] = {}
         self._cancelled: dict[Tag, set[asyncio.Task[None]]] = {}  # Cancelled tasks that have not exited yet.
+        self._hung = WeakSet[asyncio.Task[None]]()  # Those that an action has already waited for in vain.
+        self._monitor_of = monitor_of
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
         """Replace the set of kits. The next `after_step` call cancels the replaced kits' tasks."""
@@ -76,7 +87,7 @@ class BackgroundTasks:
         if not self._kits and not self._current:
             return
         wanted = {
-            (tag, kit.kind): (_desired_task(machine, record), kit)
+            (tag, kit.kind): (_desired_task(machine, record, self._monitor_of(tag)), kit)
             for machine in node_context.machines.values()
             for tag, record in machine.state.resources.items()
             if (kit := self._kits.get(tag)) is not None
@@ -87,8 +98,9 @@ class BackgroundTasks:
 
     async def wait_until_stopped(self, tag: Tag) -> None:
         """Wait until a resource's cancelled background tasks have exited, for at most `CANCEL_TIMEOUT_S`."""
-        if cancelled := self._cancelled.get(tag):
-            await asyncio.wait(set(cancelled), timeout=CANCEL_TIMEOUT_S)
+        if cancelled := self._cancelled.get(tag, set()).difference(self._hung):
+            _, pending = await asyncio.wait(cancelled, timeout=CANCEL_TIMEOUT_S)
+            self._hung.update(pending)
 
     def abandon(self) -> None:
         """Cancel all background tasks because the agent is exiting. Their processes keep running."""
@@ -134,7 +146,7 @@ class BackgroundTasks:
         for failures in range(1 << 62):
             try:
                 await method()
-            except Exception as error:  # noqa: BLE001 (a bug in a kit must not crash the agent)
+            except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
                 reason = error.reason if isinstance(error, KitError) else f"{type(error).__name__}: {error}"
                 _log.warning(
                     "%s: the background task %s failed and will be retried: %s", tag, task_kind.value, reason
@@ -153,11 +165,14 @@ def _has_background_tasks(kit: Kit[Any]) -> bool:
     return (kind.attend, kind.stand_by, kind.withdraw) != (Kit.attend, Kit.stand_by, Kit.withdraw)
 
 
-def _desired_task(machine: HierarchyMachine, record: ResourceRecord) -> TaskKind:
+def _desired_task(
+    machine: HierarchyMachine, record: ResourceRecord, monitor: HealthMonitor | None
+) -> TaskKind:
+    monitor = monitor if machine.state.goal is Goal.UP else None
     if record.running is not None and record.running.action not in _PASSIVE_ACTIONS:
-        return TaskKind.NONE
+        return TaskKind.ATTEND if monitor is not None and monitor.is_awaited else TaskKind.NONE
     if record.activity is Activity.ACTIVE:
         return TaskKind.ATTEND
     if record.activity is Activity.INACTIVE:
         return TaskKind.STAND_BY if machine.state.goal is Goal.DOWN else TaskKind.WAIT
-    return TaskKind.NONE
+    return TaskKind.ATTEND if monitor is not None and monitor.runs_unhealthy else TaskKind.NONE

@@ -74,7 +74,7 @@ class KitControls:
             self._respond(control, accepted=False, text=text)
         except KitError as error:
             self._respond(control, accepted=False, text=error.reason)
-        except Exception as error:  # noqa: BLE001 (report a bug in a kit without crashing the agent)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
             _log.error("%s: %s failed because of a bug in the kit", control.tag, control.verb, exc_info=error)
             self._respond(
                 control, accepted=False, text=f"the kit has a defect: {type(error).__name__}: {error}"

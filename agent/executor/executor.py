@@ -43,8 +43,10 @@ class KitExecutor:
     ) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
-        self.background_tasks = BackgroundTasks(group, on_task_failure, standbys)
         self._health_checks = HealthChecks(group, feed, redact)
+        self.background_tasks = BackgroundTasks(
+            group, on_task_failure, standbys, monitor_of=self._health_checks.monitor_of
+        )
         self.actions = ActionRunner(
             group,
             boottime_ms,

@@ -53,7 +53,7 @@ def processes_of(tag: Tag, kit: Kit[Any]) -> Collection[int]:
     """Return the PIDs of a resource's application according to its kit, or no PIDs if the kit raises."""
     try:
         return kit.processes()
-    except Exception as error:  # noqa: BLE001 (a third-party kit may raise any exception)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
         _log.warning("%s: the kit cannot list the resource's processes: %r", tag, error)
         return ()
 

@@ -76,6 +76,7 @@ class HealthMonitor:
         # Whether the last action found the application running, with only its health check failing.
         self.runs_unhealthy = False
         self.dependency_may_recover = False  # Whether a dependency may still be recovering from a crash.
+        self.is_awaited = False  # Whether the kit has started the resource, and the action awaits the check.
         self.task: asyncio.Task[None] | None = None
         self.verdict = self._new_verdict()
         # Resolved when the running monitor has its first result, or is stopped.
@@ -95,6 +96,7 @@ class HealthMonitor:
         `is_clean_start` means that the application has no crash to recover from. The caller limits the wait
         if no start timeout applies.
         """
+        self.is_awaited = True
         progress = f"waiting for the health check of {self.probe.settings.target}"
         report_progress(progress)
         clock, result, failing_s = asyncio.get_running_loop().time, _NO_RESULT, 0.0
@@ -117,6 +119,8 @@ class HealthMonitor:
         except asyncio.CancelledError as cancelled:
             cancelled.add_note(result.why)
             raise
+        finally:
+            self.is_awaited = False
         self.verdict = self._new_verdict(result)
         return result
 

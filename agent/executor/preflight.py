@@ -209,7 +209,7 @@ async def _managed_objects(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
             return await kit.touches_here()
     except (KitError, TimeoutError):
         return ()
-    except Exception as error:  # noqa: BLE001 (a third-party kit may raise any exception)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
         _log.warning(
             "Cannot check the resource %s for conflicts with other resources: %s: %s",
             tag,
@@ -232,7 +232,7 @@ async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None, aws: AwsSetup 
     except (KitError, TimeoutError) as error:
         reason = str(error) or "the check timed out"
         _log.info("Cannot validate the resource %s on this host: %s", tag, reason)
-    except Exception as error:  # noqa: BLE001 (a third-party kit may raise any exception)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
         reason = f"{type(error).__name__}: {error}"
         _log.warning("Cannot validate the resource %s on this host: %s", tag, reason)
     problem, calls_aws = f"cannot validate the resource: {reason}", bool(kit.aws_services)

@@ -90,7 +90,7 @@ class ReachabilityMonitor:
             reason = error.reason
         except TimeoutError:
             reason = f"the kit did not respond within {POLL_TIMEOUT_S:g} s"
-        except Exception as error:  # noqa: BLE001 (a bug in a kit must not crash the agent)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
             reason = f"{type(error).__name__}: {error}"
         else:
             self._errors.pop(tag, None)

@@ -65,7 +65,7 @@ async def uncertain_on_error(findings: list[Finding], subject: str) -> AsyncIter
         reason = error.reason
     except (CommandFailed, OSError) as error:
         reason = str(error) or f"there was no result within {KIT_TIMEOUT_S:g} s"
-    except Exception as error:  # noqa: BLE001 (a third-party kit can raise any exception)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
         reason = f"the kit has a defect: {type(error).__name__}: {error}"
     else:
         return

@@ -153,7 +153,12 @@ class ExternalRequests:
 
     async def _call_arbiters(self, arbiters: Sequence[Arbiter], request: AskArbiter) -> None:
         await self.warmed_up.wait()
-        outcome, record, version, reason = await _request_all(arbiters, request, self._me)
+        try:
+            outcome, record, version, reason = await _request_all(arbiters, request, self._me)
+        except Exception as error:  # noqa: BLE001 (the core needs a result before it can retry)
+            _log.exception("A request to the arbiter failed unexpectedly.")
+            outcome, record, version = ArbiterOutcome.UNANSWERED, None, None
+            reason = f"{type(error).__name__}: {error}"
         if outcome in {ArbiterOutcome.OK, ArbiterOutcome.CONFLICT}:
             holds = record is not None and record.long and record.candidate == self._me
             (self._extended_leases.add if holds else self._extended_leases.discard)(request.hierarchy)
@@ -172,6 +177,9 @@ class ExternalRequests:
             fenced, text = True, str(await self._levels.fence(node))
         except NotFencedError as error:
             fenced, text = False, str(error)
+        except Exception as error:  # noqa: BLE001 (the core needs a result before it can retry)
+            _log.exception("Fencing %s failed unexpectedly.", node)
+            fenced, text = False, f"could not fence {node}: {type(error).__name__}: {error}"
         self._feed(FencingEnded(self._clock_ms(), node, fenced, text))
 
 

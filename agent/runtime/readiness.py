@@ -45,6 +45,7 @@ from agent.executor.probe import Probe
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
 from agent.runtime.known_shortfalls import KnownShortfalls
+from agent.system.blocking import DiskRunner
 from agent.system.clock import boottime_ms
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Kit, Part, Run, Same, VerifiesTakeover
@@ -56,6 +57,7 @@ CERTIFICATE_WARNING_DAYS = 14  # A certificate that expires within this many day
 OWNER_TIMEOUT_S = 4.0  # the time for the owner to return the fingerprints of its kits' dependencies
 NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 2.0  # the time for the owner to return all that a standby needs
 PEER_CHECK_TIMEOUT_S = MAX_CHECK_S + 4.0  # the time for a peer to run its checks at an operator's request
+DISK_TIMEOUT_S = 3.0
 MIN_FREE_FRACTION = 0.05  # A disk is nearly full if less than this fraction and less than 1 GiB are free.
 SUFFICIENT_FREE_BYTES = 1 << 30
 COMPARE = "compare"  # the configuration key that lists additional files to compare
@@ -146,6 +148,7 @@ class Readiness:
         self._results, self._checked_at = dict[HierarchyId, StandbyCheck](), float("-inf")
         self._reported = dict[HierarchyId, frozenset[str]]()
         self._emit, self._unverified_paths, self._verifier = emit, unverified_paths, TakeoverVerifier(run)
+        self._disk = DiskRunner(DISK_TIMEOUT_S)
         self.known = KnownShortfalls(node, rpc)
         rpc.register(GET_NEEDS, self._handle_needs_request)
         rpc.register(GET_FINGERPRINTS, self._handle_fingerprints_request)
@@ -250,9 +253,12 @@ class Readiness:
             for about, finding in found
             if finding.certain or finding.access
         ]
-        shortfalls += await asyncio.to_thread(
-            lambda: [*_full_disks(Path("/var"), self._state_dir), *_expiring_certificates(files)]
-        )
+        try:
+            shortfalls += await self._disk.run(
+                lambda: [*_full_disks(Path("/var"), self._state_dir), *_expiring_certificates(files)]
+            )
+        except OSError as error:
+            found.append(("disk", _doubt(f"cannot check free space and certificates: {error.strerror}")))
         if spec.name in node.context.machines:  # The configuration may have changed during the check.
             shortfalls += _connectivity_shortfalls(node, spec.name, owner)
             shortfalls += map(_stray_shortfall, node.context.machines[spec.name].confirmed_strays)

@@ -13,7 +13,9 @@ import pytest
 
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.daemon import build_reloader
+from agent.executor.preflight import preflight_errors
 from recovery_kits.generic import GenericKit
+from tests.executor.test_controls import send_control
 from tests.reconfig.config_edits import WEB
 from tests.support.in_process_agent import (
     ME,
@@ -162,3 +164,48 @@ async def test_kit_without_background_methods_starts_no_task(tmp_path: Path) -> 
         await until(lambda: notices_of_kind(agent, "in-service"))
         names = [each.get_name() for each in asyncio.all_tasks()]
     assert not [name for name in names if name.startswith(("attend ", "stand-by "))]
+
+
+@on_loop
+async def test_hung_background_task_delays_only_one_action(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, released = asyncio.Event(), asyncio.Event()
+
+    async def hangs(_kit: GenericKit) -> None:
+        started.set()
+        try:
+            await released.wait()
+        finally:
+            await released.wait()
+
+    monkeypatch.setattr(GenericKit, "attend", hangs)
+    monkeypatch.setattr("agent.executor.background.CANCEL_TIMEOUT_S", 0.01)
+    agent = await make_agent(tmp_path)
+    async with running(agent):
+        try:
+            await until(lambda: started.is_set() and notices_of_kind(agent, "in-service"))
+            await agent.command(STOP)
+            await until(lambda: notices_of_kind(agent, "out-of-service"))
+            monkeypatch.setattr("agent.executor.background.CANCEL_TIMEOUT_S", 3_600)
+            assert (await agent.command(START)).accepted
+            await until(lambda: len(notices_of_kind(agent, "in-service")) == 2)
+        finally:
+            released.set()
+
+
+@on_loop
+async def test_kit_that_calls_exit_does_not_end_agent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def exits(*_arguments: object) -> None:
+        raise SystemExit(3)
+
+    for method in ("attend", "reach", "control", "validate", "touches_here"):
+        monkeypatch.setattr(GenericKit, method, exits)
+    monkeypatch.setattr("agent.executor.reachability.POLL_INTERVAL_S", 0.001)
+    agent = await make_agent(tmp_path)
+    async with running(agent):
+        await until(lambda: notices_of_kind(agent, "duty-broke"))
+        assert "SystemExit" in (await send_control(agent, "pause")).text
+        assert await preflight_errors(agent.config.cluster, agent.kits, agent.kits, ()) == []

@@ -23,6 +23,7 @@ from tests.support.waiting import on_loop
     ("kind", "status", "check", "expected"),
     [
         ("haproxy", 500, Check.ok(), ["quick_check", "force_remove", "restore"]),
+        ("haproxy", 503, Check.ok(), ["recover"]),
         ("nfs", 500, Check.ok(), ["quick_check", "remove", "restore"]),
         ("nfs", 500, Check.failed("rpc.mountd is not running"), ["quick_check", "recover"]),
         ("nfs", 500, None, ["quick_check", "recover"]),

@@ -245,3 +245,20 @@ async def test_only_clients_of_normal_lease_keep_idle_connection(tmp_path: Path)
     platform = Platform(open_arbiter=open_arbiter)
     await ExternalRequests(ME, config, boottime_ms, lambda _event: None, platform=platform).close()
     assert kept == [True, False]
+
+
+@on_loop
+async def test_unexpected_error_still_ends_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_arguments: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(ExternalHarness, "fence", fail)
+    monkeypatch.setattr(RecordingArbiter, "read", fail)
+    harness = ExternalHarness(tmp_path, monkeypatch)
+    await harness.external.warm_up()
+    harness.external.fence(OTHER)
+    ended = await harness.next_event()
+    assert isinstance(ended, FencingEnded)
+    assert not ended.fenced
+    assert (await harness.call_arbiter(None, None, 1)).outcome is ArbiterOutcome.UNANSWERED
+    await harness.external.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from agent.core.ids import Tag
 from agent.core.state import Activity
 from agent.executor import health_checks
 from agent.runtime.agent import Agent
+from recovery_kits.generic import GenericKit
 from tests.support.health_server import HealthServer, health_server, response
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
 from tests.support.in_process_pair import DEAD_AFTER, InProcessNode, running_node, running_pair
@@ -276,3 +278,31 @@ async def test_restart_outlasts_default_start_timeout(
             assert running is not None
             assert running.action.value == "recover"
             server.reply = response(200)
+
+
+@on_loop
+async def test_background_task_runs_while_only_health_check_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attended = set[str]()
+
+    async def attend(kit: GenericKit) -> None:
+        attended.add(kit.tools.tag)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            attended.discard(kit.tools.tag)
+
+    monkeypatch.setattr(GenericKit, "attend", attend)
+    async with health_server(503) as server:
+        text = web_config(
+            tmp_path, settings=f"{health_check(server)}local_recovery = false\nfailover = false\n"
+        )
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await until(lambda: WEB in attended)
+            server.reply = response(200)
+            await until(lambda: phase(a) is Phase.RUNNING)
+            server.reply = response(503)
+            await until(lambda: state(a, WEB) is ResourceState.OSF)
+            await more_checks(server)
+            assert WEB in attended

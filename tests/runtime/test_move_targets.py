@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from pathlib import Path
 from typing import Any, cast
 
@@ -276,3 +277,22 @@ async def test_standby_is_ready_if_slow_api_responds_to_repeated_check(
         web = ("web", b.agent._kits.kits[Tag("web")].validate)
         assert await host_checks._run_check(web, AwsSetup()) == []
         assert [budget_s > 2 for budget_s in budgets_s] == [True, True]
+
+
+@on_loop
+async def test_hung_disk_makes_readiness_inconclusive(
+    tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released = threading.Event()
+
+    def hang(*_paths: Path) -> list[readiness.Shortfall]:
+        released.wait(10)
+        return []
+
+    monkeypatch.setattr(readiness, "DISK_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(readiness, "_full_disks", hang)
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        (check,) = await b.agent.readiness.check()
+        released.set()
+        assert "the disk did not respond" in check.why_not
