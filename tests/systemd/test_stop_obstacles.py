@@ -27,6 +27,11 @@ holders_grace = "200ms"
 kit = "systemd"
 unit = "app.service"
 depends_on = ["fs"]
+[hierarchy.shop.resource.other]
+kit = "generic"
+id = "other"
+restore = "/bin/true"
+remove = "/bin/true"
 """
 SANDBOXED = "[Service]\nType=exec\nExecStart=sleep infinity\nPrivateTmp=yes\n"
 HOLDER = f"{SANDBOXED}BindPaths=/srv/data:/srv/volume\n"
@@ -91,3 +96,29 @@ def test_planned_work_names_foreign_holder_and_stops_nothing(cluster: Cluster) -
     )
     assert "may be unable to stop" in kage(cluster, "ready")[1]
     assert kage(cluster, "switchover shop")[0] == 0
+
+
+def test_failed_stop_is_aborted_and_reported_with_its_cause(cluster: Cluster) -> None:
+    owner = cluster.boxes["db-01"]
+    # A stop command might release the holder, so the search prevents nothing.
+    owner.run("sh", "-c", f"echo ExecStop=true >>{UNITS}/app.service; systemctl daemon-reload")
+    backup = owner.unit_property("backup", "MainPID")
+    for node, command in (
+        ("db-01", "switchover shop --force"),
+        ("db-02", "switchover shop --node db-02"),
+        ("db-02", "drill switchover shop --yes"),
+        ("db-02", "restart shop"),
+        ("db-02", "restart fs"),
+        ("db-02", "maintenance on db-01 --move"),
+    ):
+        app = owner.unit_property("app", "MainPID")
+        code, text = kage(cluster, command, node)
+        assert code == 1, (command, text)
+        assert f"pid {backup} (sleep)" in text.partition("was aborted")[2], (command, text)
+        assert cluster.wait_agreed() == "db-01"
+        assert owner.unit_property("app", "MainPID") not in {app, "0"}
+    assert "fencing-myself" not in kage(cluster, "events --json")[1]
+    owner.run("systemctl", "stop", "backup")
+    code, text = kage(cluster, "maintenance on db-01 --move")
+    assert code == 0, text
+    cluster.wait_runs_on("db-02", "db-02")
