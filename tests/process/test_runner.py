@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.process.runner import MAX_CONCURRENT_COMMANDS, Runner
+from agent.process.runner import ABANDONED, MAX_CONCURRENT_COMMANDS, Runner
 from recovery_kits.contract import CommandFailed
 from tests.support.commands import is_process_running, pids_in, script
 from tests.support.waiting import until
@@ -134,6 +134,7 @@ def test_unkillable_command_is_abandoned_and_not_started_again(
         return None
 
     async def body() -> None:
+        ABANDONED.set(abandoned := [])
         with monkeypatch.context() as patch:
             patch.setattr("agent.process.runner._signal", deaf)
             task = asyncio.create_task(run("sleep", "600"))
@@ -145,6 +146,7 @@ def test_unkillable_command_is_abandoned_and_not_started_again(
         assert f"sleep: cannot kill process {stuck.pid}; abandoning it" in caplog.text
         with pytest.raises(CommandFailed, match=rf"an earlier run .*\(pid {stuck.pid}\) is still hung"):
             await run("sleep", "600")
+        assert [is_alive() for is_alive in abandoned] == [True]
         stuck.send_signal(signal.SIGKILL)
         await until(lambda: not stuck.is_running())  # The process must also be reaped.
         await cancel_after(run, lambda: True, "sleep", "600")
