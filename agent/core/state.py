@@ -134,6 +134,9 @@ class ResourceRecord:
     # Whether its first conclusive probe beside a healthy owner failed, which shows that the check tests only
     # the local instance. None until there has been such a probe.
     check_is_local: bool | None = None
+    is_corroborated: bool = (
+        False  # whether other resources indicate that it runs; see `policy.initial_probes`
+    )
     probe_at: Instant | None = None  # when the next probe on a standby is due; None if none is scheduled
 
     @property

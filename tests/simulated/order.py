@@ -4,8 +4,8 @@ Invariants:
 - (a) The effects of a step are in this order: persist, send, fence, cancel actions, start actions, answer
   commands, emit notices.
 - (b) A resource is restored after its dependencies and removed before them. Each resource runs at most one
-  action at a time. A dependency that responds with errors counts only after a check has found such errors
-  in the running hierarchy.
+  action at a time. A dependency that responds with errors counts only after an action of its hierarchy has
+  failed with such errors.
 - (c) No node runs in a busy loop: the number of steps per `dead_after` is bounded.
 """
 
@@ -85,8 +85,7 @@ class OrderChecker(Checker):
             )
             if event.responds:
                 self._inferred_states[agent.incarnation, start.tag] = InferredState.RESPONDING
-                if start.action is not Action.RESTORE:
-                    self._degraded.add(start.hierarchy)
+                self._degraded.add(start.hierarchy)
         elif isinstance(event, Responding):
             self._inferred_states[agent.incarnation, event.tag] = InferredState.RESPONDING
         if len(effects) > 1:

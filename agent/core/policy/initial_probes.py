@@ -7,6 +7,8 @@ fails, because both actions affect only the local host.
 Invariants:
 - Nothing here applies to a resource that an agent may have started on this host. A node without authority
   always stops that.
+- Nor does it apply if trusted checks corroborate a local instance: the resource's own filesystem is mounted,
+  or a node that has lost its state has the hierarchy's address.
 - Unless the resource has periodic probes, the check is skipped while a live peer owns the hierarchy or runs
   the resource. Nodes that start together therefore check in priority order.
 - The result causes no remove, unless the check passes and every node agrees that the hierarchy is out of
@@ -21,9 +23,9 @@ from agent.core.enums import RUNS, Action
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import HierarchyReport
 from agent.core.model import Resource
-from agent.core.policy.strays import live_report
+from agent.core.policy.strays import MOUNT_KITS, live_report
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import Activity, ProbeFinding, ResourceRecord
+from agent.core.state import Activity, Goal, ProbeFinding, ResourceRecord
 
 
 def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
@@ -38,13 +40,16 @@ def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> lis
         if resource.state in RUNS
     }
     effects = list[Effect]()
+    _corroborate(machine)
+    awaits_evidence = any(not (spec.untrusted_check or record.probed) for spec, record in machine.resources())
     for spec, record in machine.resources():
         if record.probed or record.running is not None:
             continue
         is_optional = spec.is_detectable and not spec.probe_interval_ms and owner != context.state.me
         if is_optional and _is_foreign(machine, spec, record):
             if is_standby or spec.tag in elsewhere:
-                _assume_stopped(spec, record, at)
+                if not awaits_evidence:
+                    _assume_stopped(spec, record, at)
                 continue
             if _awaits_peer(context, machine, reports, at):
                 continue
@@ -54,6 +59,8 @@ def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> lis
 
 def spare_foreign_resources(context: NodeContext, machine: HierarchyMachine, at: Instant) -> None:
     """Exempt the resources that may be the owner's from the stop of a hierarchy without authority."""
+    if machine.state.goal is Goal.PROBE:
+        _corroborate(machine)
     for spec, record in machine.resources():
         if record.activity is Activity.INACTIVE or record.is_busy or not _is_foreign(machine, spec, record):
             continue
@@ -61,9 +68,26 @@ def spare_foreign_resources(context: NodeContext, machine: HierarchyMachine, at:
             _assume_stopped(spec, record, at)
 
 
+def _corroborate(machine: HierarchyMachine) -> None:
+    """Mark the resources for which the trusted checks have found evidence of a local instance."""
+    active = [
+        spec
+        for spec, record in machine.resources()
+        if record.activity is Activity.ACTIVE and spec.is_probed and not spec.untrusted_check
+    ]
+    ran_here = machine.state.past.unknown and any(spec.is_address for spec in active)
+    mounts = {spec.tag for spec in active if spec.kit in MOUNT_KITS}
+    for spec, record in machine.resources():
+        record.is_corroborated = ran_here or (spec.is_probed and not mounts.isdisjoint(spec.depends_on))
+
+
 def _is_foreign(machine: HierarchyMachine, spec: Resource, record: ResourceRecord) -> bool:
     """Return whether only an untrusted check could suggest that the resource runs on this host."""
-    return spec.untrusted_check and (record.started is False or not machine.state.past.was_up)
+    return (
+        spec.untrusted_check
+        and not record.is_corroborated
+        and (record.started is False or not machine.state.past.was_up)
+    )
 
 
 def _assume_stopped(spec: Resource, record: ResourceRecord, at: Instant) -> None:

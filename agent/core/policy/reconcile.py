@@ -83,8 +83,8 @@ def reconcile(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effe
         return _stop_or_self_fence(context, machine, at)
     if machine.state.stuck:
         effects = departure.maintain_pin(context, name, at)
-        is_move = machine.state.leaving is not None and machine.state.leaving.successor is not None
-        if is_move and stop_failure.may_abort(context, machine, at):
+        stays_down = stop_failure.is_meant_to_stay_down(context, machine)
+        if not stays_down and stop_failure.may_abort(context, machine, at):
             return effects + _abort_move(context, machine, at)
         return effects + stop_failure.handle_stop_failure(context, machine, at)
     if probing:
@@ -113,7 +113,7 @@ def _abort_move(context: NodeContext, machine: HierarchyMachine, at: Instant) ->
     move_backoff.record_abort(context, machine, at)
     text = message("move-aborted", tag=unremoved.tag, node=context.state.me, why=unremoved.why)
     notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=unremoved.tag)
-    # A resource that stayed has had its alarm, and an operator has since requested the start.
+    # A resource that stayed has already had its alarm.
     return [*([] if unremoved.stays else [notice]), *_bring_in_service(context, machine, at)]
 
 
@@ -154,13 +154,13 @@ def fail_over(
 ) -> list[Effect]:
     """Fail over after a failure that local recovery could not fix, or retry locally if that is impossible."""
     name, responds = machine.spec.name, machine.state.resources[fault.tag].responds
-    if responds and machine.spec_of(fault.tag).failover:
-        shared_faults.mark_degraded(context, machine)
-    origin, futile = (
-        rollback.target(context, machine, at),
-        shared_faults.futile_targets(context, machine, fault.tag, at),
-    )
+    origin = rollback.target(context, machine, at)
+    futile = shared_faults.futile_targets(context, machine, fault.tag, at)
     successor = origin or best_successor(context, name, at, excluded=futile)
+    if successor is None and not responds:  # An application that responds with errors is better than none.
+        successor = next((node for node in machine.spec.nodes if is_fallback(context, name, node)), None)
+    if responds and machine.spec_of(fault.tag).failover:
+        shared_faults.mark_degraded(context, machine, fault.tag, stays=successor is None)
     # A move is rolled back even for a resource without `failover`, if that keeps other resources down.
     blocks_move = origin is not None and fault.fault is not Fault.EVERYWHERE and machine.dependents(fault.tag)
     obstacle = "" if blocks_move else no_failover_reason(machine, fault)
@@ -220,7 +220,8 @@ def start_move(
     machine = context.machines[name]
     # A stop that began as a failover remains one, whichever command redirects it.
     previous = machine.state.leaving
-    is_planned = previous.planned if previous is not None else machine.state.goal is Goal.UP
+    is_requested = to is not None or held or maintenance.keeps_stopped(context.state, name)
+    is_planned = is_requested and (previous is None or previous.planned)
     machine.state.leaving = leaving = PendingRelease(successor=to, held=held, planned=is_planned)
     is_stopped = held or (to is None and (machine.state.hands_off or _waits_for_reboot(context, machine)))
     text = (

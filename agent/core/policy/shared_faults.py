@@ -7,10 +7,10 @@ hierarchy is *degraded* from then until it is healthy again, and every node lear
 Invariants:
 - While a hierarchy is degraded, a resource that responds does not keep the address out of service
   (`HierarchyMachine`). At any other time, a resource must pass its health check before its dependents start.
-- While a fault lasts, an application that responds does not fail over to a node where it responded with
-  errors too. Any other return to a node that has had the fault waits about twice as long as the last one.
+- While a fault lasts, each return to a node that has had it waits about twice as long as the last one. If the
+  application responds on both nodes, the longest wait applies at once.
 - A standby's failure record ends early only if the same resource also failed on the owner, and the owner has
-  since been healthy for `STABLE_MS`.
+  since been healthy for at least `STABLE_MS`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from agent.core.ids import Instant, NodeId, Tag, later
 from agent.core.policy import move_backoff
 from agent.core.policy.eligibility import active_failure
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import SharedFaultState
+from agent.core.state import Activity, SharedFaultState
 
 # A start can succeed although the fault persists, so health counts only after a few checks.
 STABLE_MS = 35_000
@@ -52,7 +52,7 @@ def observe(context: NodeContext, machine: HierarchyMachine, at: Instant) -> boo
         return False
     if state.healthy_since is None:
         state.healthy_since = at
-    if not context.deadlines.passed(later(state.healthy_since, STABLE_MS), at):
+    if not context.deadlines.passed(later(state.healthy_since, _stable_ms(machine)), at):
         return False
     was_shared = failure is not None and failure.tag in state.failed_on.get(register.owner, [])
     forget_failures(machine)
@@ -68,24 +68,44 @@ def forget_failures(machine: HierarchyMachine) -> None:
 def futile_targets(context: NodeContext, machine: HierarchyMachine, tag: Tag, at: Instant) -> list[NodeId]:
     """Return the nodes to which the failure of resource `tag` must not move the hierarchy now."""
     state, responds = machine.state.shared_fault, machine.state.resources[tag].responds
-    # The hierarchy stays on this node for as long as the fault had lasted before it came here.
-    stay_ms = min(machine.state.goal_since - state.since, MAX_WAIT_TIMEOUTS * machine.spec.failure_timeout_ms)
+    max_ms = MAX_WAIT_TIMEOUTS * machine.spec.failure_timeout_ms
 
     def is_futile(node: NodeId) -> bool:
-        if responds and (
-            node in state.responded_on or move_backoff.delays_optional_failover(context, machine, node, at)
-        ):
+        if responds and move_backoff.delays_optional_failover(context, machine, node, at):
             return True
-        has_same_fault = tag in state.failed_on.get(node, [])
-        return has_same_fault and not context.deadlines.passed(later(machine.state.goal_since, stay_ms), at)
+        if node in state.responded_on:
+            stay_ms = max_ms if responds else 0
+        elif tag in state.failed_on.get(node, []):
+            # The hierarchy stays on this node for as long as the fault had lasted before it came here.
+            stay_ms = min(machine.state.goal_since - state.since, max_ms)
+        else:
+            return False
+        return not context.deadlines.passed(later(machine.state.goal_since, stay_ms), at)
 
     return [node for node in machine.spec.nodes if is_futile(node)]
 
 
-def mark_degraded(context: NodeContext, machine: HierarchyMachine) -> None:
-    """Record that a resource responds with errors, if its hierarchy has been in service on this node."""
-    if machine.state.arrived:
-        machine.state.shared_fault.degraded_on, machine.state.shared_fault.began_here = context.state.me, True
+def mark_degraded(context: NodeContext, machine: HierarchyMachine, tag: Tag, *, stays: bool) -> None:
+    """Record that resource `tag` responds with errors, if clients reach it or no other node is left to try.
+
+    A resource that has never worked does not count, and neither does an instance of a pool, whose clients
+    have other instances.
+    """
+    hierarchy, state = machine.state, machine.state.shared_fault
+    if machine.spec.on_demand or hierarchy.past.untried or hierarchy.resources[tag].added:
+        return
+    is_reached = any(
+        spec.is_address and record.activity is Activity.ACTIVE for spec, record in machine.resources()
+    )
+    if hierarchy.arrived or stays or (is_reached and state.degraded_on is None):
+        state.degraded_on, state.began_here = context.state.me, True
+
+
+def _stable_ms(machine: HierarchyMachine) -> int:
+    """Return how long the owner must be healthy, so that it has checked each resource that had failed."""
+    failed = {tag for tags in machine.state.shared_fault.failed_on.values() for tag in tags}
+    specs = [spec for spec in machine.spec.resources if spec.tag in failed]
+    return max([STABLE_MS, *[spec.check_interval_ms + spec.limits.check_ms for spec in specs]])
 
 
 def _follow_last_owner(context: NodeContext, machine: HierarchyMachine, at: Instant) -> None:
@@ -101,8 +121,12 @@ def _follow_last_owner(context: NodeContext, machine: HierarchyMachine, at: Inst
             and not register.held
         ):
             _record(state, node, report.failed, at)
-            if report.responded and node not in state.responded_on:
-                state.responded_on.append(node)
+            others = [other for other in state.responded_on if other != node]
+            state.responded_on = [*others, node] if report.responded else others
+    if state.responded_on:  # A node that returns from a reboot may have been repaired.
+        state.responded_on = [
+            other for other in state.responded_on if context.peer_status(other) is PeerStanding.ALIVE
+        ]
     state.began_here = state.degraded_on == context.state.me
     if register.held:
         forget_failures(machine)

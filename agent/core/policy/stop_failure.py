@@ -4,7 +4,7 @@ Invariants:
 - A failover or a host shutdown never stalls halfway. Self-fencing stops the resource, so that other nodes may
   start it.
 - A planned move is aborted instead (`may_abort`), and a planned stop leaves the resource as it is.
-- The owner keeps trying to remove a resource that is left as it is.
+- Outside maintenance, the node keeps trying to remove a resource that is left as it is.
 - The same resource causes at most one self-fence within twice `failure_timeout`, and the node remembers this
   across reboots and agent restarts. A service that fails on every node and has a broken stop script therefore
   cannot reset the hosts in an endless loop. The second time, the resource is left as it is and an alarm is
@@ -22,10 +22,10 @@ from __future__ import annotations
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, FenceMyself, Kind, SelfFenceRecord, Severity, notify
-from agent.core.enums import Action
+from agent.core.enums import Action, PeerStanding
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.phrases import Phrase, message
-from agent.core.policy import definitions, preconditions, tracking
+from agent.core.policy import definitions, maintenance, preconditions, tracking
 from agent.core.policy.eligibility import active_failure, out_of_sync_reason
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import RecentSelfFence, RemoveFailure
@@ -58,7 +58,12 @@ def handle_stop_failure(context: NodeContext, machine: HierarchyMachine, at: Ins
             return _leave_to_operator(machine, unremoved, at, message("no-reset-never-worked"))
         if not must_fence and _recently_self_fenced(context, name, unremoved.tag, at):
             return _leave_to_operator(machine, unremoved, at, message("no-reset-again"))
-        if not must_fence and leaving is not None and leaving.planned and leaving.successor is None:
+        if (
+            not must_fence
+            and leaving is not None
+            and leaving.planned
+            and is_meant_to_stay_down(context, machine)
+        ):
             return _leave_to_operator(machine, unremoved, at, message("no-reset-planned", hierarchy=name))
         return _record_self_fence(context, machine, unremoved, at)
     if context.state.ownership.durable_serial < unremoved.serial and not context.deadlines.passed(
@@ -67,6 +72,14 @@ def handle_stop_failure(context: NodeContext, machine: HierarchyMachine, at: Ins
         return []
     machine.state.ending = True
     return [FenceMyself(f"{unremoved.tag} cannot be removed: {unremoved.why}")]
+
+
+def is_meant_to_stay_down(context: NodeContext, machine: HierarchyMachine) -> bool:
+    """Return whether the stop in progress is for an operator's hold or for maintenance, instead of a move."""
+    leaving = machine.state.leaving
+    return (leaving is not None and leaving.held) or maintenance.keeps_stopped(
+        context.state, machine.spec.name
+    )
 
 
 def may_abort(context: NodeContext, machine: HierarchyMachine, at: Instant) -> bool:
@@ -129,8 +142,16 @@ def _retry_when_due(
 ) -> list[Effect]:
     """Repeat the removal of a resource that stays, unless that could affect the service on another node."""
     record = machine.state.resources.get(unremoved.tag)
-    is_owner = context.authority.register(machine.spec.name).owner == context.state.me
-    if record is None or record.running is not None or not is_owner:
+    name, owner = machine.spec.name, context.authority.register(machine.spec.name).owner
+    if record is None or record.running is not None:
+        return []
+    if machine.state.hands_off and not maintenance.keeps_stopped(context.state, name):
+        return []
+    may_run_elsewhere = owner is not None and context.peer_status(owner) in (
+        PeerStanding.ALIVE,
+        PeerStanding.LEFT,
+    )
+    if may_run_elsewhere and machine.spec_of(unremoved.tag).untrusted_check:
         return []
     if not context.deadlines.passed(unremoved.retry_at, at):
         return []

@@ -252,7 +252,7 @@ def _mark_failed(machine: HierarchyMachine, spec: Resource, reason: str, at: Ins
     effects: list[Effect] = [machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, reason, tag=spec.tag)]
     window_start = at - spec.recovery_window_ms
     record.recoveries = [recovered_at for recovered_at in record.recoveries if recovered_at > window_start]
-    if spec.notify_only and machine.state.arrived:
+    if spec.notify_only:
         record.left_failed = True
     elif not spec.local_recovery:
         _escalate(machine, spec, reason)

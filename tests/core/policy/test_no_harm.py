@@ -323,3 +323,107 @@ def test_notify_only_resource_is_healthy_after_operator_starts_it(command):
         world.command(B, command)
     world.run(11_000)
     assert resource_state(world, A, CYDE) is ResourceState.ISP
+
+
+def restart_agent(world):
+    world.stop(A)
+    world.run(3_000)
+    world.start(A)
+
+
+def maintain(world, ms, **subject):
+    world.command(A, Maintain(word=Maintenance(since_ms=world.now, until_ms=world.now + ms, **subject)))
+
+
+def degraded(**settings):
+    world = start(service(**settings))
+    fail_on(world, A, B, responds=True)
+    world.run(3 * MINUTE)
+    return world
+
+
+def test_degraded_hierarchy_keeps_address_after_agent_restart():
+    world = degraded(failure_timeout_ms=MINUTE)
+    restart_agent(world)
+    world.run(3 * MINUTE)
+    assert world.in_service(GROUPWARE) == [A]
+
+
+def test_last_node_starts_address_above_errors():
+    world = start(service())
+    world.power_off(A)
+    fail_on(world, B, responds=True)
+    assert serves(world, B, 2 * MINUTE)
+
+
+@pytest.mark.parametrize("change", ["time", "reboot", "crash"])
+def test_degraded_hierarchy_tries_repaired_standby(change):
+    world = degraded(failure_timeout_ms=MINUTE // 2 if change == "time" else 10 * MINUTE)
+    world.kits.applications.heal()
+    fail_on(world, A, responds=change != "crash")
+    if change == "reboot":
+        world.power_off(B)
+        world.run(MINUTE)
+        world.boot(B)
+    assert serves(world, B, 6 * MINUTE if change == "time" else MINUTE)
+
+
+def test_owner_is_not_taken_for_healthy_before_its_first_check():
+    world = start(with_resource(service(), CYDE, check_interval_ms=2 * MINUTE, local_recovery=False))
+    for node in (A, B):
+        world.script.always(node, CYDE, Action.CHECK, FAILS)
+    world.run(9 * MINUTE)
+    assert owners(world) == [A, B]
+
+
+def test_failed_stop_for_maintenance_is_undone_when_maintenance_ends():
+    world = start(service())
+    block_removal(world)
+    maintain(world, MINUTE, hierarchy=GROUPWARE, stops=True)
+    world.run(MINUTE - 1_000)
+    assert not world.in_service(GROUPWARE)
+    assert serves(world, A)
+
+
+def test_failed_stop_is_not_repeated_in_maintenance():
+    world = failed_stop()
+    maintain(world, 10 * MINUTE, hierarchy=GROUPWARE)
+    seen = len(world.actions)
+    world.run(MINUTE)
+    assert not world.actions[seen:]
+
+
+def test_maintenance_move_is_aborted_after_agent_restart_too():
+    world = start(service())
+    world.script.always(A, CYDE, Action.CHECK, ScriptedResult(takes_ms=7_000))
+    block_removal(world)
+    maintain(world, 60 * MINUTE, node=A, moves=True)
+    world.run(MINUTE)
+    restart_agent(world)
+    world.run(MINUTE)
+    assert (world.in_service(GROUPWARE), world.fenced) == ([A], [])
+
+
+def boot_standby_with(world, *tags):
+    world.power_off(B)
+    world.run(MINUTE)
+    world.boot(B)
+    world.start_by_hand(B, *tags)
+    world.run(MINUTE)
+
+
+def test_standby_that_could_not_stop_resource_becomes_eligible_again():
+    world = start(service())
+    block_removal(world, B)
+    boot_standby_with(world, FS)
+    assert ineligibility(world, B)
+    world.script.clear()
+    world.run(MINUTE)
+    assert not ineligibility(world, B)
+
+
+def test_booting_standby_stops_script_before_its_mounted_filesystem():
+    spec = with_resource(service(), FS, kit="filesystem", probe_interval_ms=30_000)
+    world = start(with_resource(spec, CYDE, untrusted_check=True, probed_on_demand=True))
+    boot_standby_with(world, FS, CYDE)
+    assert [action.tag for _, _, action in world.actions if action.action is Action.REMOVE] == [CYDE, FS]
