@@ -21,7 +21,7 @@ from agent.pools.reports import Order, PoolShown
 from agent.reconfig import apply, forced_quorum
 from agent.reconfig.active import SavedConfig
 from agent.reconfig.history import PendingVersion, Version
-from agent.runtime import known_shortfalls, notice_replication, readiness, result
+from agent.runtime import known_shortfalls, notice_replication, readiness, result, stop_obstacles
 from agent.services import (
     approvals,
     drill_cleanup,
@@ -110,6 +110,8 @@ FORMATS: dict[str, Any] = {
     "shortfalls request": known_shortfalls._Announcement,
     "sign-outs request": sign_outs._Entries,
     "sign-outs response": sign_outs._Entries,
+    "stop-obstacles request": list[str],
+    "stop-obstacles response": list[stop_obstacles.Obstacle],
     "takeover-needs request": str,
     "takeover-needs response": readiness._OwnerNeeds,
     "topology response": topology.NodeFacts,
