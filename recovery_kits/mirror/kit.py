@@ -57,7 +57,8 @@ from recovery_kits.mirror.target import CannotServeError, Target
 
 _MODULES = (("md-mod",), ("raid1",), ("nbd", "nbds_max=0"))  # NBD devices are created on demand.
 _IO_TIMEOUT_S = 5.0  # for disk reads and sysfs writes
-_STOP_TIMEOUT_S = 3.0  # the time for targets to complete md's final writes when the array stops
+_STOP_TIMEOUT_S = 2.0  # the time for targets to complete md's final writes when the array stops
+_PROBE_TIMEOUT_S = 1.0  # the further time for a target to show that it is not what delays the stop
 
 
 class MirrorKit(Kit[MirrorParameters]):
@@ -181,7 +182,7 @@ class MirrorKit(Kit[MirrorParameters]):
             await self._drain()
 
     async def force_remove(self) -> None:
-        """Stop the array and disconnect the targets immediately, without waiting for their disks."""
+        """Stop the array with a shorter wait for the targets, and without waiting for queued writes."""
         with self._as_kit_error("force-remove"):
             await self._stop(0)
 
@@ -364,7 +365,9 @@ class MirrorKit(Kit[MirrorParameters]):
     async def _stop(self, timeout_s: float) -> None:
         """Stop the array and disconnect all targets. Raise KitError if the device is in use.
 
-        If the array has not stopped after `timeout_s`, the targets are disconnected first to unblock it.
+        If the array has not stopped after `timeout_s`, unresponsive targets are disconnected to unblock it.
+        The others stay connected, because the cause may be a user of the device that `users` cannot see, and
+        the in-sync replicas must still receive its writes.
         """
         state, self._in_use_error = await self._array.state(), ""
         if state is not None:
@@ -373,10 +376,10 @@ class MirrorKit(Kit[MirrorParameters]):
                 raise self.error("remove", self._in_use_error)
             stopping = asyncio.ensure_future(self._array.stop())
             try:
-                if timeout_s:
-                    await asyncio.wait({stopping}, timeout=timeout_s)
-                if not stopping.done():
-                    await self._disconnect()
+                await asyncio.wait({stopping}, timeout=timeout_s)
+                while not stopping.done():
+                    await asyncio.gather(*map(self._disconnect_if_unresponsive, self._links()))
+                    await asyncio.wait({stopping}, timeout=_PROBE_TIMEOUT_S)
                 await stopping
             finally:
                 stopping.cancel()
@@ -390,7 +393,11 @@ class MirrorKit(Kit[MirrorParameters]):
         resync.
         """
         await self._unsent.load()
-        undrained = {node for node in self._spec.peers if not await self._unsent.wait_until_drained(node)}
+        undrained = {
+            node
+            for node in self._spec.peers
+            if not await self._unsent.wait_until_drained(node, in_sync=node in self.tools.replicas.in_sync())
+        }
         in_sync = set(self.tools.replicas.in_sync())
         if stale := sorted(undrained & in_sync):
             self.tools.log(f"the replica on {', '.join(stale)} missed the last writes and is not in sync")
@@ -399,11 +406,19 @@ class MirrorKit(Kit[MirrorParameters]):
             await self._unsent.require_full_resync(*undrained)
 
     async def _disconnect(self) -> None:
-        """Disconnect the NBD devices of all targets, including nodes that have left the hierarchy."""
+        await asyncio.gather(*map(self._disconnect_link, self._links()))
+
+    async def _disconnect_if_unresponsive(self, link: Link) -> None:
+        if not await link.responds(timeout_s=_PROBE_TIMEOUT_S):
+            await self._disconnect_link(link)
+
+    async def _disconnect_link(self, link: Link) -> None:
+        await link.disconnect(in_sync=link.node in self.tools.replicas.in_sync())
+
+    def _links(self) -> list[Link]:
+        """Return the links to all targets, including nodes that have left the hierarchy."""
         nodes = (*self._spec.peers, *former_peers(self._spec))
-        await asyncio.gather(
-            *(Link(self._spec, node, self._relays, self._unsent).disconnect() for node in nodes)
-        )
+        return [Link(self._spec, node, self._relays, self._unsent) for node in nodes]
 
     def _local_disk_failure(self, state: ArrayState) -> str:
         """Return a message if the local disk has failed, has bad blocks or hangs, and otherwise ""."""

@@ -102,7 +102,7 @@ class MirrorParameters:
             description="The response to a target whose latency reaches `slow_after` and is at least twice "
             "that of the source's disk. tell: raise an alarm; writes still wait for the target. drop: detach "
             "the target so that writes continue without it. Its replica is then out of sync until a resync, "
-            "which starts five minutes later."
+            "which starts when a test write is fast again, and at the latest five minutes later."
         ),
     ] = "tell"
     slow_after_ms: Annotated[

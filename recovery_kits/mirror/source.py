@@ -110,18 +110,13 @@ class Source:
 
         Cancellation leaves the array and its connections running, so replication survives an agent restart.
         """
-        # The previous agent may have exited while the array was frozen to add a leg.
-        await self._array.thaw()
-        await self._array.refuse_discards()  # An older agent may have left discards enabled.
-        if not self._former_controllers:
-            await self._set_raid_disks()
-        await self.apply_resync_limit()
         self.apply_pause_settings()
         with await DeadLinkListener.listen() as dead_links:
             for controller in (*self.controllers.values(), *self._former_controllers):
                 controller.adopt_device()
             await self._refresh_state()
             async with asyncio.TaskGroup() as group:
+                group.create_task(self._configure_array())
                 group.create_task(self._in_sync_set.run())
                 group.create_task(self._watch_dead_links(dead_links))
                 group.create_task(self._poll_state())
@@ -134,6 +129,29 @@ class Source:
                     group.create_task(controller.identify_running_resync())
                 for controller in self._former_controllers:
                     group.create_task(self._detach_former_peer(controller))
+
+    async def _configure_array(self) -> None:
+        """Apply the array's settings before the first leg is added, and retry after a failure.
+
+        This runs beside the leg controllers, because md can block a change until a hung leg is detached.
+        """
+        reported = ""
+        while True:
+            try:
+                async with self.bitmap_lock:
+                    await self.apply_resync_limit()
+                    # The previous agent may have exited while the array was frozen to add a leg.
+                    await self._array.thaw()
+                    await self._array.refuse_discards()  # An older agent may have left discards enabled.
+                    if not self._former_controllers:
+                        await self._set_raid_disks()
+            except OSError as error:
+                if str(error) != reported:
+                    self._tools.log(f"cannot configure the array, and will try again: {error}")
+                reported = str(error)
+                await asyncio.sleep(_CHECK_INTERVAL_S)
+            else:
+                return
 
     async def _set_raid_disks(self) -> None:
         """Set the array's number of slots to the number of nodes. A failure is only logged.

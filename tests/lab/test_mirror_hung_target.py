@@ -75,3 +75,30 @@ def test_large_write_completes_while_target_hangs_and_target_rejoins(mirror: Mir
     mirror.wait_requested_set(SOURCE, NODES)
     assert mirror.leg(SOURCE)["last_resync"]["kind"] == "union"
     assert count_differing_blocks(mirror.lab) == 0
+
+
+@pytest.mark.long
+def test_write_completes_although_the_relay_is_suspended(mirror: MirrorLab) -> None:
+    source = mirror.lab.guests[SOURCE]
+    relay = source.run("pgrep", "--oldest", "--full", "mirror/relay").strip()
+    source.run("kill", "-STOP", relay)
+    source.shell(f"sync {DEVICE}; dd if=/dev/urandom of={DEVICE} bs=1M count=2 conv=fsync", TIMEOUT_S)
+    source.run("kill", "-CONT", relay, check=False)
+    mirror.wait_requested_set(SOURCE, NODES)
+    poll_until(lambda: count_differing_blocks(mirror.lab) == 0, TIMEOUT_S, "the replicas are identical")
+
+
+@pytest.mark.long
+def test_stop_disconnects_a_target_only_if_it_hangs(mirror: MirrorLab) -> None:
+    """This test must run last, because it stops the mirror."""
+    source, target = (mirror.lab.guests[node] for node in NODES)
+    claim = f"import os, time; os.open('{DEVICE}', os.O_EXCL); print('open', flush=True); time.sleep(999)"
+    holder = source.spawn(sys.executable, "-I", "-S", "-c", claim, log="holder")
+    poll_until(lambda: holder.output, TIMEOUT_S, "the device is open")
+    assert "mdadm" in mirror.expect_error(SOURCE, "remove")
+    holder.stop()
+    source.shell(f"dd if=/dev/urandom of={DEVICE} bs=4k count=1 conv=fsync")
+    assert source.shell("cat /sys/block/md*/md/degraded") == "0\n"
+    target.data.set_fault(DiskFault.HANG)
+    mirror.call(SOURCE, "remove")
+    assert "is not running" in mirror.call(SOURCE, "quick_check")["why"]

@@ -74,7 +74,7 @@ class RelayLauncher:
                         self._spare = await self._start(export)
                         self._taken.clear()
                     await self._taken.wait()
-                except NbdError as error:
+                except (NbdError, OSError) as error:
                     log(f"cannot start a spare relay: {error}")
                 await asyncio.sleep(_SPARE_DELAY_S)
         finally:

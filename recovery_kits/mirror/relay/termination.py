@@ -27,7 +27,8 @@ def kill_relays(directory: Path) -> None:
     for record in directory.resolve().glob("*/record"):
         with suppress(FileNotFoundError):  # The directory of an obsolete relay has just been deleted.
             for pid in _find_lock_owners(record.stat().st_ino):
-                _kill_if_open(pid, record)
+                if pid != os.getpid():
+                    _kill_if_open(pid, record)
 
 
 def _find_lock_owners(inode: int) -> list[int]:

@@ -18,10 +18,14 @@ from agent.core.ids import Instant
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.md.rejoin import FullResync
+from recovery_kits.mirror.nbd.io_stats import IoCounters, StallTimer
 from recovery_kits.mirror.relay.backlog import LagReport
+from recovery_kits.mirror.replication.leg_health import MAX_POLL_GAP_MS
 from recovery_kits.mirror.replication.leg_policy import MemberStatus
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
+
+_MIN_SILENCE_MS = 5_000  # A relay reports four times per second, but a busy host can delay it.
 
 
 class LagTracker:
@@ -32,6 +36,13 @@ class LagTracker:
         self._relay_directory: Path | None = None  # The directory of the relay that is being connected.
         self._report: LagReport | None = None
         self._complete_at: Instant | None = None  # When md was first seen to report the leg as in sync.
+        self._silence = StallTimer(MAX_POLL_GAP_MS)
+        self._max_silence_ms = max(spec.dead_after_ms, _MIN_SILENCE_MS)
+
+    @property
+    def is_relay_hung(self) -> bool:
+        """Return whether the relay has stopped reporting. I/O counters miss a flush that waits for it."""
+        return self._silence.stalled_ms >= self._max_silence_ms
 
     @property
     def may_have_unsent(self) -> bool:
@@ -50,6 +61,8 @@ class LagTracker:
         resync's writes. `in_sync` says that the replica is already marked as in sync, which skips this check.
         """
         self._report = self._unsent.report(self._node)
+        reported_at = now if self._report is None else self._report.at_ms
+        self._silence.update(now, IoCounters(in_flight=int(reported_at < now), completed=reported_at))
         if member is not MemberStatus.IN_SYNC:
             self._complete_at = None
             return member

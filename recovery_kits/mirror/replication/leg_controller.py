@@ -40,6 +40,7 @@ from recovery_kits.mirror.replication.leg_policy import (
     LegFacts,
     LegStep,
     MemberStatus,
+    SlowQuarantine,
     decide,
     member_status,
     stall_timeout_ms,
@@ -52,9 +53,10 @@ from recovery_kits.mirror.spec import MirrorSpec
 
 _CONNECT_TIMEOUT_S = 5.0  # The timeout for each address of a target.
 _FAIL_WAIT_S = 0.05
-_SLOW_RETRY_DELAY_MS = 300_000  # The delay before a leg that was dropped as too slow is attached again.
 _STEP_BACKOFF_MS = (500, 1_000, 2_000, 5_000, 10_000)  # The backoff after a failed step.
-_RESYNC_BACKOFF_MS = (1_000, 10_000, 60_000, 300_000)  # The backoff after a target stalled during a resync.
+# The backoff after a target stalled during a resync. Each such attempt blocks writes, but the resync must
+# start within a minute of the repair.
+_RESYNC_BACKOFF_MS = (1_000, 10_000, 45_000)
 _PROBE_RANGE = (4_096, 4_096)  # The offset and length of the test write: the location of the md superblock.
 _ADD_TIMEOUT_S = 60.0  # The timeout for md to add a leg. It does not include the resync.
 _STEP_ERRORS = (NbdError, CommandFailed, LegRefusedError, ResyncQueuedError, OSError)
@@ -101,6 +103,7 @@ class LegController:
         self._probe_runner = BlockingRunner(f"the leg of {node}", timeout_s=_CONNECT_TIMEOUT_S, max_pending=2)
         self._step_backoff = Backoff(*_STEP_BACKOFF_MS)
         self._resync_backoff = Backoff(*_RESYNC_BACKOFF_MS)
+        self._quarantine = SlowQuarantine()
         self._slot: int | None = None
         self._resync_kind = UNION  # The kind of the last resync that was started and not completed.
 
@@ -120,8 +123,9 @@ class LegController:
         if self.in_sync is None:
             self.in_sync = status is MemberStatus.IN_SYNC and self._context.in_sync_set.is_listed(self.node)
         self.member = self._lag.update(status, now, in_sync=self.in_sync)
-        if self.link.dead and self.member is not MemberStatus.ABSENT and self._lag.may_have_unsent:
-            self.must_reattach = True  # The relay has exited, and its unsent writes are lost.
+        relay_failed = self.link.dead or self._lag.is_relay_hung
+        if relay_failed and self.member is not MemberStatus.ABSENT and self._lag.may_have_unsent:
+            self.must_reattach = True  # The relay's unsent writes are lost.
         excluded = self._context.in_sync_set.agreed_status(self.node) is AgreedStatus.NO
         self._health.update(now, self.link, in_sync=self.member is MemberStatus.IN_SYNC, excluded=excluded)
         self._track_resync(now, state)
@@ -156,10 +160,10 @@ class LegController:
 
     def _delay_slow_leg(self) -> None:
         """Delay the next attach of a leg that was dropped as too slow, and log the reason."""
-        self._step_backoff.defer(later(self._context.clock_ms(), _SLOW_RETRY_DELAY_MS))
-        retry = (
-            f"the source will try to attach the slow replica again after {_SLOW_RETRY_DELAY_MS // 60_000} min"
-        )
+        now = self._context.clock_ms()
+        delay_ms = self._quarantine.start(now)
+        self._step_backoff.defer(later(now, delay_ms))
+        retry = f"the source will try to attach the slow replica again after {delay_ms // 1_000} s"
         self.last_error = f"the target took {self._health.too_slow_ms} ms per request; {retry}"
         self._context.log(f"{self.node}: {self.last_error}")
 
@@ -173,6 +177,7 @@ class LegController:
 
     def retry_now(self) -> None:
         """Reset the backoff timers, so that the next attempt to connect or resync starts immediately."""
+        self._quarantine = SlowQuarantine()
         self._step_backoff.reset()
         self._resync_backoff.reset()
 
@@ -208,6 +213,7 @@ class LegController:
         elif self.member is MemberStatus.IN_SYNC and self.progress is not None:
             self.last_resync, self.progress = self.progress.summary(now), None
             self._resync_kind = UNION
+            self._quarantine.record_resync(now)
             self._resync_backoff.reset()
             self._context.log(
                 f"{self.node}: the resync is complete; {self.last_resync.bytes} bytes were copied"
@@ -343,18 +349,22 @@ class LegController:
             raise OSError(f"{self._context.spec.node}: {error}") from error
 
     async def _probe(self, session: Session) -> None:
-        """Test that the target's disk accepts writes.
+        """Test that the target's disk accepts writes, and that a target in quarantine is fast again.
 
         Once in the array, an unwritable disk would block all writes.
         """
-        if self._context.spec.mode == "async":  # The relay would acknowledge the write before the disk does.
-            return
+        spec, started_at = self._context.spec, self._context.clock_ms()
         try:
             await session.rewrite(*_PROBE_RANGE)
+            if spec.mode == "async":  # The relay acknowledges the write at once, but a read waits for it.
+                await session.read(*_PROBE_RANGE)
         except NbdError as error:
             raise NbdError(
                 error.subject, f"a test write to the target's disk failed: {error.reason}", error.errno
             ) from error
+        now = self._context.clock_ms()
+        if self._quarantine.is_active(now) and now - started_at >= spec.slow_after_ms:
+            raise NbdError(self.link.address, "the target is still slow: a test write exceeded `slow_after`")
 
     def _plan_progress(self, local: Leg, remote: Leg | NoLeg, to_copy: Chunks | FullResync) -> Progress:
         """Create the progress tracker for the resync that is about to start.
@@ -436,7 +446,7 @@ class LegController:
                 return "paused"
             if self.refused or self.queued:
                 return "refused" if self.refused else "queued"
-            if self._health.too_slow_ms:
+            if self._health.too_slow_ms or self._quarantine.is_active(self._context.clock_ms()):
                 return "slow"
             return "unreachable" if self.last_error else "dropped"
         if self._health.stalled_ms or self.member is MemberStatus.FAULTY:

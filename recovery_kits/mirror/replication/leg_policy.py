@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from agent.core.ids import Instant
+from agent.core.ids import Instant, later
 from recovery_kits.mirror.md.sysfs import MemberState
 
 
@@ -123,3 +123,31 @@ class Backoff:
     def reset(self) -> None:
         """Clear the failure count and allow an immediate attempt."""
         self._failures, self._retry_at = 0, Instant(0)
+
+
+class SlowQuarantine:
+    """Keeps a leg that was dropped as too slow out of the array, until a probe is fast or the time is up.
+
+    A target that is slow only under load passes the probe, and every attach then slows the application down
+    again. A leg that relapses soon after its return therefore stays out for the whole duration.
+    """
+
+    DURATION_MS, FIRST_PROBE_MS = 300_000, 30_000
+
+    def __init__(self) -> None:
+        self._ends_at: Instant | None = None  # None once the leg is in sync again.
+        self._relapse_until = Instant(0)
+
+    def start(self, now: Instant) -> int:
+        """Start the quarantine, and return the delay in milliseconds before the leg may be probed."""
+        self._ends_at = later(now, self.DURATION_MS)
+        return self.DURATION_MS if now < self._relapse_until else self.FIRST_PROBE_MS
+
+    def is_active(self, now: Instant) -> bool:
+        """Return whether the leg may be attached only after a fast probe."""
+        return self._ends_at is not None and now < self._ends_at
+
+    def record_resync(self, now: Instant) -> None:
+        """Record that the leg is in sync again, which ends any quarantine."""
+        if self._ends_at is not None:
+            self._ends_at, self._relapse_until = None, later(now, self.DURATION_MS)

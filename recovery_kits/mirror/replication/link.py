@@ -16,6 +16,7 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
+from agent.system.blocking import BlockingRunner
 from recovery_kits.linux import sockets
 from recovery_kits.mirror.md.leg import read_direct
 from recovery_kits.mirror.nbd import devices
@@ -33,6 +34,7 @@ _ASYNC_REQUEST_TIMEOUT_S = 3_600
 _PROBE_BYTES = 4_096
 # At a disconnect, an async relay has this long to answer the remaining requests before it is killed.
 _RELAY_GRACE_S, _RELAY_POLL_INTERVAL_S = 0.5, 0.05
+_IN_SYNC_RELAY_GRACE_S = 5.0
 
 
 def former_peers(spec: MirrorSpec) -> list[str]:
@@ -162,16 +164,20 @@ class Link:
         self.events_complete = True
         self._record_server(is_current=session.sector_bytes is not None)
 
-    async def disconnect(self) -> None:
-        """Disconnect the leg's NBD device, if there is one. Its waiting requests fail."""
+    async def disconnect(self, *, in_sync: bool = False) -> None:
+        """Disconnect the leg's NBD device, if there is one. Its waiting requests fail.
+
+        Set `in_sync` if the replica may take over next and needs its relay's backlog. That relay is killed
+        only after it has blocked the disconnect for several seconds.
+        """
         self.find_device()
         if self.index is not None:
-            index = self.index
-            # This comes first, because a blocked disconnect also blocks the host's other NBD commands.
-            await self._kill_blocking_relay()
+            index, grace_s = self.index, _IN_SYNC_RELAY_GRACE_S if in_sync else _RELAY_GRACE_S
+            if not in_sync:  # This comes first, because a blocked disconnect blocks all other NBD commands.
+                await self._kill_blocking_relay()
             disconnecting = asyncio.ensure_future(devices.disconnect(index))
             try:
-                while not (await asyncio.wait({disconnecting}, timeout=_RELAY_GRACE_S))[0]:
+                while not (await asyncio.wait({disconnecting}, timeout=grace_s))[0]:
                     await self._kill_blocking_relay()  # md may have sent another request meanwhile.
                 await disconnecting
             finally:
@@ -194,6 +200,20 @@ class Link:
         A flush would prove nothing, because the kernel sends none to a synchronous target.
         """
         read_direct(Path("/dev") / self.device, 0, _PROBE_BYTES)
+
+    async def responds(self, *, timeout_s: float) -> bool:
+        """Return whether the leg has a device through which the target answers a read in time.
+
+        After False, the caller must disconnect the device, which ends the read. Raises NbdError.
+        """
+        self.find_device()
+        if self.index is None:
+            return False
+        try:
+            await BlockingRunner(f"the leg of {self.node}", timeout_s=timeout_s).run(self.probe)
+        except OSError:
+            return False
+        return True
 
     def io_counters(self) -> IoCounters:
         """Return the current I/O counters of the leg's NBD device."""

@@ -33,6 +33,7 @@ from recovery_kits.mirror.relay.termination import kill_relays
 _NO_RECORD = ""  # Stored instead of a relay's directory name if the target needs a full resync.
 _POLL_INTERVAL_S = 0.1
 _DRAIN_STALL_TIMEOUT_S = 15.0  # A relay whose backlog has not changed for this long is considered stuck.
+_STALE_DRAIN_STALL_TIMEOUT_S = 1.0  # The same timeout for a replica that cannot take over anyway.
 _KILL_TIMEOUT_S = 5.0  # Finding a relay in /proc normally takes milliseconds.
 
 
@@ -123,22 +124,24 @@ class UnsentWrites:
             if last >= data_offset_bytes
         )
 
-    async def wait_until_drained(self, node: str) -> bool:
+    async def wait_until_drained(self, node: str, *, in_sync: bool = True) -> bool:
         """Wait for the relay to `node` to exit, and return whether it delivered every acknowledged write.
 
-        Also return False if the relay stops making progress. After False, the caller must first remove the
-        replica from the in-sync set, and then call `require_full_resync`.
+        Kill a relay that stops making progress, sooner if its replica is not `in_sync`. After False, the
+        caller must first remove the replica from the in-sync set, and then call `require_full_resync`.
         """
         if not (name := self._nodes.get(node)) or not (self._node_directory(node) / name).exists():
             return True  # There is no relay of the current boot to wait for.
         loop, report = asyncio.get_running_loop(), self.report(node)
-        deadline = loop.time() + _DRAIN_STALL_TIMEOUT_S
+        timeout_s = _DRAIN_STALL_TIMEOUT_S if in_sync else _STALE_DRAIN_STALL_TIMEOUT_S
+        deadline = loop.time() + timeout_s
         while self._is_relay_running(node):
             await asyncio.sleep(_POLL_INTERVAL_S)
             previous, report = report, self.report(node)
             if _lag_bytes(report) != _lag_bytes(previous):
-                deadline = loop.time() + _DRAIN_STALL_TIMEOUT_S
+                deadline = loop.time() + timeout_s
             elif loop.time() > deadline:
+                await self.abandon(node)
                 return False
         report = self.report(node)
         if report is None or not report.drained:

@@ -80,7 +80,7 @@ class World:
         monkeypatch.setattr(self.kit, "_classify_disk", self._classify_disk)
         monkeypatch.setattr(self.kit._target, "stop_server", self._step("server ended"))
         monkeypatch.setattr(kit, "users", lambda _name: self.users)
-        monkeypatch.setattr(Link, "disconnect", lambda _link: self._disconnect())
+        monkeypatch.setattr(Link, "disconnect", lambda _link, **_: self._disconnect())
 
     async def state(self) -> ArrayState | None:
         return self.running

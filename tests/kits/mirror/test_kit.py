@@ -102,10 +102,24 @@ async def test_remove_succeeds_without_reachable_peers(world: World) -> None:
 
 
 @on_loop
+async def test_stop_that_fails_slowly_leaves_responsive_target_connected(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.running, world.failures = RUNNING, {"stopped": CommandFailed(("mdadm",), 1, "Device busy")}
+    world.stop_unblocked.clear()
+    asyncio.get_running_loop().call_later(0.1, world.stop_unblocked.set)
+    monkeypatch.setattr("recovery_kits.mirror.nbd.devices.find", lambda _identifier: 0)
+    monkeypatch.setattr("recovery_kits.mirror.replication.link.Link.probe", lambda _link: None)
+    with pytest.raises(KitError, match="Device busy"):
+        await world.kit.force_remove()
+    assert world.actions == []
+
+
+@on_loop
 async def test_remove_drops_undrained_replica_from_in_sync_set(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def drained(_node: str) -> bool:
+    async def drained(_node: str, **_: bool) -> bool:
         return False
 
     unsent = world.kit._unsent

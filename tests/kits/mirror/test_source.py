@@ -118,12 +118,15 @@ class Kernel:
     thaw = refuse_discards = set_speed_limit = check_superblock = save_if_due = _nothing
 
 
+@pytest.mark.parametrize("blocks_settings", [False, True])
 @on_loop
 async def test_leg_of_removed_node_is_detached_after_voters_agree(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, *, blocks_settings: bool
 ) -> None:
     monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.001)
     kernel, voters = Kernel(monkeypatch, tmp_path), Voters()
+    if blocks_settings:  # md holds its lock while it waits for a hung leg.
+        monkeypatch.setattr(kernel, "thaw", asyncio.Event().wait)
     voters.agreed.append(frozenset({"db-01", "db-02"}))
     tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws(), replicas=voters)  # type: ignore[arg-type]
     alone = Source(

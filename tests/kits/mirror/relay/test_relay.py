@@ -207,6 +207,16 @@ async def test_open_raises_if_relay_cannot_start(place: NbdSandbox) -> None:
 
 
 @on_loop
+async def test_unusable_runtime_directory_does_not_end_the_task_of_the_spare_relay(place: NbdSandbox) -> None:
+    place.runtime.write_text("no directory")
+    log = list[str]()
+    keeping = asyncio.create_task(place.relays().keep_ready("dir1", log.append))
+    await until(lambda: bool(log) or keeping.done())
+    assert keeping.cancel()
+    assert "cannot start a spare relay" in log[0]
+
+
+@on_loop
 async def test_relay_is_daemonized_and_exits_when_socket_closes(place: NbdSandbox) -> None:
     leg = place.export(tls=True)
     await place.server(leg, NODE_CREDENTIALS).start()

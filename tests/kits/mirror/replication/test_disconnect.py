@@ -72,9 +72,10 @@ async def test_disconnect_kills_only_the_relay_that_blocks_it(
             assert unsent.unsent_chunks("db-02", 0, CHUNK) == Chunks(((2, 2),))
 
 
+@pytest.mark.parametrize(("in_flight", "in_sync"), [(0, False), (1, True)])
 @on_loop
-async def test_slow_disconnect_lets_a_relay_without_open_requests_deliver_its_backlog(
-    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch
+async def test_slow_disconnect_lets_an_idle_or_in_sync_relay_deliver_its_backlog(
+    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch, in_flight: int, *, in_sync: bool
 ) -> None:
     async def disconnect(_index: int) -> None:
         await asyncio.sleep(0.3)  # The disconnect of another device holds the kernel's lock.
@@ -85,9 +86,9 @@ async def test_slow_disconnect_lets_a_relay_without_open_requests_deliver_its_ba
     monkeypatch.setattr("recovery_kits.mirror.replication.link._RELAY_GRACE_S", 0.05)
     monkeypatch.setattr(devices, "find", lambda _identifier: 0)
     monkeypatch.setattr(devices, "disconnect", disconnect)
-    monkeypatch.setattr(link, "io_counters", IoCounters)
+    monkeypatch.setattr(link, "io_counters", lambda: IoCounters(in_flight))
     with target() as slow, await fill_backlog(place, unsent, "db-02", slow) as kernel:
-        await link.disconnect()
+        await link.disconnect(in_sync=in_sync)
         slow.open.set()
         assert await unsent.wait_until_drained("db-02")
 
@@ -104,3 +105,15 @@ async def test_disconnect_does_not_wait_for_the_shared_thread_pool(monkeypatch: 
         released.set()
         await hung_call
     assert commands == [devices._DISCONNECT]
+
+
+@on_loop
+async def test_stop_does_not_wait_for_the_relay_of_a_hung_stale_replica(
+    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recovery_kits.mirror.replication.unsent._DRAIN_STALL_TIMEOUT_S", 3_600)
+    unsent = await load_unsent(place)
+    with target() as hung, await fill_backlog(place, unsent, "db-02", hung) as kernel:
+        kernel.disconnect()
+        assert not await asyncio.wait_for(unsent.wait_until_drained("db-02", in_sync=False), TIMEOUT_S)
+        await until(lambda: not relay_pids(place))

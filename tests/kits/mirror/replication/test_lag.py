@@ -96,3 +96,22 @@ async def test_async_relay_is_replaced_after_mode_changes_to_sync(
         assert world.chunks is not None
         assert UNSENT_CHUNKS - world.chunks == Chunks()
         assert world.unsent.updates == ["settled"]
+
+
+@on_loop
+async def test_relay_that_stops_reporting_is_replaced_without_visible_requests(world: World) -> None:
+    async with healthy(world):
+        for _ in range(50):
+            world.unsent.lag_report = LagReport(at_ms=world.now, lag_bytes=0, lag_ms=0)
+            await world.run_steps(2)
+        assert world.actions == []
+        await world.run_steps(30)
+        assert world.actions == ["fail nbd0", "disconnect", "remove nbd0"]
+
+
+@on_loop
+async def test_unwritable_async_target_is_not_attached_and_needs_no_full_resync(world: World) -> None:
+    world.leg, world.index, world.image, world.disk_full = None, None, DiskLeg().image(), True
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(100)
+    assert (world.actions, world.unsent.updates) == ([], [])

@@ -236,7 +236,7 @@ async def test_leg_that_stalls_during_resync_is_retried_with_backoff(
     pauses = [after - first for first, after in pairwise(begun)]
     assert len(pauses) >= 3
     assert pauses == sorted(pauses)
-    assert pauses[2] >= 60_000
+    assert 45_000 <= pauses[2] <= pauses[-1] < 60_000
 
 
 @on_loop
@@ -346,11 +346,11 @@ async def test_slow_leg_is_dropped_if_configured_and_retried_later(strict: World
         await strict.run_steps(20)
         assert strict.controller.details()["state"] == "slow"
         assert (
-            "ms per request; the source will try to attach the slow replica again after 5 min"
+            "ms per request; the source will try to attach the slow replica again after 30 s"
             in strict.controller.details()["why"]
         )
         assert len(strict.actions) == 3
-        await strict.run_steps(300_000 // STEP_MS)
+        await strict.run_steps(30_000 // STEP_MS)
         assert strict.actions[3:] == ["connect", "re-add nbd0"]
         strict.leg = {"slot": 1}
         strict.busy_ms += 1 << 20  # The resync kept the device busy.
