@@ -77,15 +77,15 @@ class AttachedKit(Kit[P], Generic[P, Device]):
     async def quick_check(self) -> Check:
         """Check the attachment with one EC2 Describe call, and check the local device.
 
-        If EC2 is unavailable, the result is FAILED if the device has a problem, and UNKNOWN otherwise.
+        If the call fails, the result is FAILED if the device has a problem, and UNKNOWN otherwise.
         """
         try:
             own_instance = (await self.tools.aws.identity()).instance_id
             attachment = (await self._attachable.describe()).attachment
         except AwsError as error:
-            if error.kind is AwsFault.NOT_FOUND:
-                return Check.failed(str(error))
-            return Check.failed(problem) if (problem := self._device_problem()) else Check.unknown(str(error))
+            if not (problem := self._device_problem()):
+                return Check.unknown(str(error))
+            return Check.failed(str(error) if error.kind is AwsFault.NOT_FOUND else problem)
         problem = self._device_problem()
         if attachment is None or attachment.instance != own_instance:
             reason = (

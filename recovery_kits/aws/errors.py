@@ -10,6 +10,11 @@ from agent.aws.errors import NETWORK_HINT
 from agent.core.enums import Health
 from recovery_kits.contract import Check, Finding, Kit, KitError
 
+# The error codes for a missing object that all nodes use, unlike a node's own ENI.
+_SHARED_OBJECT_MISSING = frozenset(
+    {"InvalidRouteTableID.NotFound", "NoSuchAddress", "NoSuchHostedZone", "TargetGroupNotFound"}
+)
+
 
 def to_kit_error(kit: Kit[Any], action: str, error: AwsError) -> KitError:
     """Return the error for an action to raise: Unanswered if the AWS error is inconclusive, and otherwise
@@ -18,13 +23,17 @@ def to_kit_error(kit: Kit[Any], action: str, error: AwsError) -> KitError:
     return (kit.unanswered if error.unanswered else kit.error)(action, str(error))
 
 
-def to_check(error: AwsError) -> Check:
+def to_check(error: AwsError, subject: str = "") -> Check:
     """Return the `quick_check` result for an AWS error: FAILED if the object does not exist, and otherwise
     UNKNOWN.
 
-    Other errors, such as a denied Describe call, say nothing about the resource's health.
+    Other errors, such as a denied Describe call, say nothing about the resource's health. `subject` is a
+    prefix for the reason.
     """
-    return (Check.failed if error.kind is AwsFault.NOT_FOUND else Check.unknown)(str(error))
+    reason = f"{subject}: {error}" if subject else str(error)
+    if error.kind is not AwsFault.NOT_FOUND:
+        return Check.unknown(reason)
+    return Check.failed(reason, everywhere=error.code in _SHARED_OBJECT_MISSING)
 
 
 def combine_checks(checks: Iterable[Check]) -> Check:
@@ -36,7 +45,8 @@ def combine_checks(checks: Iterable[Check]) -> Check:
     if not decisive:
         return Check.ok()
     reassert = any(result.say_again for result in decisive)
-    return Check(decisive[0].health, "; ".join(result.why for result in decisive), say_again=reassert)
+    reasons, everywhere = (result.why for result in decisive), all(result.everywhere for result in decisive)
+    return Check(decisive[0].health, "; ".join(reasons), everywhere=everywhere, say_again=reassert)
 
 
 def to_finding(error: AwsError, keys: str) -> Finding:

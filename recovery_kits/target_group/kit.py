@@ -22,7 +22,7 @@ from typing import Annotated, Any, ClassVar
 import psutil
 from msgspec import Meta
 
-from agent.aws import AwsError, AwsFault
+from agent.aws import AwsError
 from agent.config.errors import BadParameter
 from agent.core.enums import Health
 from agent.core.model import Thing
@@ -298,8 +298,7 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         try:
             targets = await self._describe(group)
         except AwsError as error:
-            health = Check.failed if error.kind is AwsFault.NOT_FOUND else Check.unknown
-            return health(f"{_name(group)}: {error}")
+            return errors.to_check(error, _name(group))
         if mismatch := describe_mismatch(targets, own, self._other_targets(own)):
             return self._settling[group].check(f"{_name(group)}: {mismatch}")
         warning = targets[own].health_warning

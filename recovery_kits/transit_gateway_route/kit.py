@@ -184,8 +184,7 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
         try:
             route = await self._fetch_route(table)
         except AwsError as error:
-            certain = error.kind is AwsFault.NOT_FOUND
-            return (Check.failed if certain else Check.unknown)(f"{table}: {error}")
+            return errors.to_check(error, table)
         mismatch = describe_mismatch(route, self.parameters.attachment_of[table])
         if mismatch is None:
             return Check.ok()

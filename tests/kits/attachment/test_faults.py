@@ -182,3 +182,10 @@ def test_next_restore_completes_cancelled_restore(thing: FakeAttachable, zone: Z
     zone.agent.run(cut_short())
     thing.restore("db-03")
     assert thing.attached_to() == "db-03"
+
+
+def test_check_is_unknown_if_ec2_does_not_find_object_whose_device_exists(thing: FakeAttachable) -> None:
+    thing.attach("db-01")
+    thing.serve("db-01")
+    inject_fault(thing, DESCRIBE, status=400, code="InvalidVolume.NotFound")
+    assert thing.health("db-01") is Health.UNKNOWN

@@ -95,6 +95,7 @@ def test_nonexistent_address_fails_restore_check_and_validate(
     check = run(kit.quick_check())
     assert check.health is Health.FAILED
     assert "is not an Elastic IP of this account in this region" in check.why
+    assert check.everywhere
     (finding,) = run(kit.validate())
     assert finding.remedy == "`aws ec2 describe-addresses` lists the existing addresses"
 

@@ -155,7 +155,8 @@ def test_unanswered_check_is_unknown_and_not_retried(
 
 
 def test_missing_hosted_zone_fails_check_and_restore(db_01: Node) -> None:
-    assert db_01.check(hosted_zone_id="Z0").health is Health.FAILED
+    check = db_01.check(hosted_zone_id="Z0")
+    assert (check.health, check.everywhere) == (Health.FAILED, True)
     with pytest.raises(KitError, match="NoSuchHostedZone") as caught:
         db_01.restore(hosted_zone_id="Z0")
     assert not isinstance(caught.value, Unanswered)

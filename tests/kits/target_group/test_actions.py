@@ -115,6 +115,7 @@ def test_restore_names_failing_group_and_updates_others(db_01: Node, aws_server:
     check = db_01.check(target_groups=groups)
     assert check.health is Health.FAILED
     assert check.why.startswith("none: DescribeTargetHealth: TargetGroupNotFound")
+    assert check.everywhere
 
 
 def test_restore_registers_ip_address_target(db_01: Node, aws_server: AwsServer) -> None:

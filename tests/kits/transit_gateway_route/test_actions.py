@@ -123,7 +123,8 @@ def test_restore_names_failing_table_and_updates_others(db_01: Node, gateway: Ga
     )
     assert all(table not in str(caught.value) for table in gateway.tables)
     assert gateway.route_targets() == [db_01.attachment] * 2
-    assert db_01.check(route_tables=(OTHER_TABLE, *gateway.tables)).health is Health.FAILED
+    check = db_01.check(route_tables=(OTHER_TABLE, *gateway.tables))
+    assert (check.health, check.everywhere) == (Health.FAILED, True)
 
 
 def test_nonexistent_attachment_fails_restore_without_changing_routes(db_01: Node, gateway: Gateway) -> None:
