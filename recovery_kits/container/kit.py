@@ -178,8 +178,14 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
         await self._remove("remove", graceful=True)
 
     async def force_remove(self) -> None:
-        """Kill the container, and delete it."""
-        await self._remove("force-remove", graceful=False)
+        """Kill the container, and delete it. If the engine hangs meanwhile, only kill the container."""
+        timeout_s = None if self._main_process() is None else self.tools.limits.remove_ms / 2_000
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._remove("force-remove", graceful=False)
+        except TimeoutError:
+            cause = self.error("force-remove", f"{self.parameters.engine} is not responding")
+            await self._remove_without_engine(cause, None)
 
     async def recover(self) -> None:
         """Replace the container. Fail without delay if the engine does not respond, so that it can move."""

@@ -4,12 +4,14 @@ Invariants:
 - Each action verifies its result against the kernel's device mapper, because LVM commands also exit with 0
   when they did nothing.
 - LVM's devices file is bypassed, so that LVM finds disks that this node has never seen.
-- If an LVM query fails, the quick check reports an unknown state instead of a failure.
+- If an LVM query fails or hangs, the quick check reports an unknown state instead of a failure.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
@@ -20,12 +22,15 @@ from agent.core.model import Thing
 from agent.decoding import decode_json
 from agent.system.programs import find_program
 from agent.system.text import shell_word
-from recovery_kits.contract import Check, CommandFailed, Finding, Kit
+from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion, list_matching
 
 BLOCK = Path("/sys/block")
 _NO_DEVICES_FILE = ("--devicesfile", "")
 _COLUMNS = "lv_name,lv_active,lv_skip_activation"
+# The share of `timeouts.quick_check` that a query may take. LVM waits for its locks and reads every disk of
+# the host, so a query can hang although this group works.
+_QUERY_TIMEOUT_SHARE = 0.75
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +55,7 @@ class LvmKit(Kit[LvmParameters]):
     summary = "an LVM volume group, which combines several disks"
     Parameters = LvmParameters
     is_application = False
+    by_limits = True
 
     @classmethod
     def touches(cls, parameters: LvmParameters) -> tuple[Thing, ...]:
@@ -63,8 +69,14 @@ class LvmKit(Kit[LvmParameters]):
         """Activate all logical volumes of the group. Succeeds if they are already active."""
         await self._set_activation("restore", "y")
         check = await self.quick_check()
-        if check.why:
+        if check.health is Health.FAILED:
             raise self.error("restore", check.why)
+        if check.health is Health.UNKNOWN:
+            raise WorksInPart(self.tools.tag, "restore", check.why)
+
+    async def recover(self) -> None:
+        """Activate the inactive volumes. The others may be in use, so they are not deactivated first."""
+        await self.restore()
 
     async def remove(self) -> None:
         """Deactivate all logical volumes of the group.
@@ -80,12 +92,32 @@ class LvmKit(Kit[LvmParameters]):
         if names:
             raise self.error("remove", f"logical volumes are still active after vgchange: {', '.join(names)}")
 
+    async def force_remove(self) -> None:
+        """Remove the volumes from the device mapper, which needs neither LVM's locks nor the group's disks.
+
+        The kernel refuses to remove a volume that is open. A volume can be stacked on another one, so the
+        passes are repeated while they remove any.
+        """
+        try:
+            while names := self._active_volumes():
+                for name in names:
+                    with suppress(CommandFailed):  # The output is logged, and the result is verified below.
+                        await self.tools.run("dmsetup", "remove", name, log=self.tools.log)
+                if len(self._active_volumes()) >= len(names):
+                    break
+        except OSError as error:
+            self.tools.log(f"cannot remove the device-mapper devices: {error}")
+        await self.remove()
+
     async def quick_check(self) -> Check:
         """Check that every logical volume of the group is active, except those marked to skip activation."""
         try:
             if not self._active_volumes():
                 return Check.failed(f"volume group {self.parameters.group} is not active")
-            volumes = await self._report("lvs", _COLUMNS)
+            async with asyncio.timeout(self.tools.limits.check_ms * _QUERY_TIMEOUT_SHARE / 1_000):
+                volumes = await self._report("lvs", _COLUMNS)
+        except TimeoutError:
+            return Check.unknown("cannot query the state of the logical volumes: lvs did not finish in time")
         except (CommandFailed, OSError, ValueError) as error:
             return Check.unknown(f"cannot query the state of the logical volumes: {error}")
         wanted = [volume for volume in volumes if not volume["lv_skip_activation"]]

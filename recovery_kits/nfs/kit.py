@@ -11,11 +11,13 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import Any, ClassVar
 
 from agent.core.model import Thing
-from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
+from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, Tools
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.nfs.call import PORT, null_call
 from recovery_kits.nfs.parameters import NfsParameters
@@ -33,6 +35,7 @@ class NfsKit(Kit[NfsParameters]):
 
     kind = "nfs"
     brings, looks_at = (), ()
+    by_limits = True
     summary = "NFS 4.1 and 4.2 exports of a protected filesystem, whose clients keep their files and locks"
     Parameters: ClassVar[type[Any]] = NfsParameters
 
@@ -108,12 +111,14 @@ class NfsKit(Kit[NfsParameters]):
     async def recover(self) -> None:
         """Start any missing NFS components without disrupting clients.
 
-        If that is not enough, restart the whole server.
+        If the check then fails or times out, restart the whole server.
         """
         if (await self._inspect("recover")).threads:
             await self.restore()
-            if await self.quick_check() == Check.ok():
-                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.tools.limits.check_ms / 1_000):
+                    if (await self.quick_check()).health is not Health.FAILED:
+                        return
         await super().recover()
 
     async def validate(self) -> list[Finding]:

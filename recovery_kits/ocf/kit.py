@@ -70,9 +70,17 @@ class OcfKit(Kit[OcfParameters], FindsObstacles):
         """Run `stop` again, kill any remaining processes, and confirm the stop with `monitor`.
 
         The exit code of `stop` is ignored, because the OCF agent may have checked before the service had
-        exited.
+        exited. A `stop` that waits for a hung service is cancelled, and repeated after the service is killed.
         """
-        await self._call_or_raise("force-remove", "stop", self.tools.limits.remove_ms)
+        group, timeout_ms = self.tools.group, self.tools.limits.remove_ms
+        can_kill = group is not None and not group.is_empty()
+        timeout_ms = timeout_ms // 2 if can_kill else timeout_ms
+        try:
+            async with asyncio.timeout(timeout_ms / 1_000 if can_kill else None):
+                await self._call_or_raise("force-remove", "stop", timeout_ms)
+        except TimeoutError:
+            await self._kill_leftovers("force-remove")
+            await self._call_or_raise("force-remove", "stop", timeout_ms // 2)
         await self._kill_leftovers("force-remove")
         await self._require_stopped("force-remove")
 

@@ -55,7 +55,7 @@ class RestartHistory:
 
 def check_state(unit: UnitStatus) -> Check:
     """Return the health that follows from the state that systemd reports for a unit."""
-    if unit.load == "not-found":
+    if unit.load == "not-found" and unit.sub != "running":  # A service outlives the deletion of its file.
         return Check.failed(f"the unit {unit.name} does not exist")
     if unit.active in {"active", "reloading", "refreshing"}:  # A unit keeps serving while it reloads.
         return Check.ok()

@@ -1,18 +1,21 @@
 """The `systemd` recovery kit: starts, stops and monitors one systemd unit through systemctl.
 
 Invariants:
-- If systemd cannot be queried, the check result is UNKNOWN and never FAILED.
+- If systemd cannot be queried, the check result is UNKNOWN. It is FAILED only if systemd hangs and the
+  application's processes have exited.
 - `remove` returns only when systemd reports that the unit is stopped, and so is every service that it wraps.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 import time
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated
 
+import psutil
 from msgspec import Meta
 
 from agent.core.model import Thing
@@ -44,6 +47,8 @@ from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output
 
 _ENABLED = frozenset({"enabled", "enabled-runtime"})
 _REQUIREMENT_PROPERTIES = "FragmentPath,DropInPaths,ExecStart,User,Group"
+# The share of `timeouts.quick_check` that the queries may take. A check that times out counts as a failure.
+_QUERY_TIMEOUT_SHARE = 0.75
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,7 +129,12 @@ class SystemdKit(Kit[SystemdParameters]):
     async def quick_check(self) -> Check:
         """Check the unit's state, processes and restarts. Raise `WorksInPart` if it may not be working."""
         try:
-            return await self._check("quick-check")
+            async with asyncio.timeout(self.tools.limits.check_ms * _QUERY_TIMEOUT_SHARE / 1_000):
+                return await self._check("quick-check")
+        except TimeoutError:
+            if self._pids and all(map(_has_exited, self._pids)):
+                return Check.failed(f"{self.parameters.unit} has exited, and systemd does not respond")
+            return Check.unknown("cannot query systemd: systemctl did not finish in time")
         except QUERY_ERRORS as error:
             return Check.unknown(f"cannot query systemd: {error}")
 
@@ -205,6 +215,8 @@ class SystemdKit(Kit[SystemdParameters]):
         restarts = self._restarts.setdefault(unit.name, RestartHistory()).observe(unit, time.monotonic())
         if (state := check_state(unit)).why:
             return state
+        if unit.load == "not-found" and not restarts.why:
+            return Degraded(f"{unit.name} is running, but cannot be restarted: its unit file is missing")
         if restarts.why or not unit.remains or unit.is_wrapper or unit.active != "active":
             return restarts
         is_own, pids = unit.name == self.parameters.unit, unit.pids()
@@ -273,6 +285,14 @@ class SystemdKit(Kit[SystemdParameters]):
             return await query_unit(self.tools.run, other or self.parameters.unit)
         except QUERY_ERRORS as error:
             raise self.error(action, f"cannot query systemd: {error}") from error
+
+
+def _has_exited(pid: int) -> bool:
+    """Return whether a process is gone or is a zombie, which a hung systemd does not reap."""
+    try:
+        return bool(psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
 
 
 def _monitoring_notes(unit: UnitStatus) -> list[Finding]:

@@ -5,7 +5,7 @@ first. The driver serves these requests (see `tests.lab.kit_rpc`):
 - {"do": "restore"} restores all resources bottom-up, and {"do": "remove"} removes them top-down.
 - {"do": "quick_check"} maps each tag to its failure, or to "" if the resource is healthy.
 - {"do": "validate"} maps each tag to its list of problems.
-- {"do": "recover", "tag": …} recovers one resource.
+- {"do": "recover", "tag": …} recovers one resource, and "force_remove" stops one by force.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class ChainDriver:
             case {"do": "remove"}:
                 for kit in reversed(self._kits.values()):
                     await kit.remove()
-            case {"do": "recover", "tag": tag}:
-                await self._kits[tag].recover()
+            case {"do": "recover" | "force_remove" as action, "tag": tag}:
+                await getattr(self._kits[tag], action)()
             case {"do": "quick_check"}:
                 return {tag: (await kit.quick_check()).why for tag, kit in self._kits.items()}
             case {"do": "validate"}:

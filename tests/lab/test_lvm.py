@@ -62,10 +62,14 @@ def test_volume_group_is_activated_by_restore_and_deactivated_by_remove(guest: G
         call_driver(guest, TIMEOUT_S, "restore")
         assert call_driver(guest, TIMEOUT_S, "quick_check") == {"lvm-data": "", "fs-data": ""}
     guest.write("/mnt/DIR1/file", "kept\n")
+    call_driver(guest, TIMEOUT_S, "recover", tag="lvm-data")
     with pytest.raises(AssertionError, match="a filesystem in use"):
-        call_driver(guest, TIMEOUT_S, "recover", tag="lvm-data")
+        call_driver(guest, TIMEOUT_S, "force_remove", tag="lvm-data")
     for _ in range(2):
         call_driver(guest, TIMEOUT_S, "remove")
         assert "my--data" not in guest.run("dmsetup", "ls")
     call_driver(guest, TIMEOUT_S, "restore")
     assert guest.read("/mnt/DIR1/file") == "kept\n"
+    guest.shell("umount /mnt/DIR1; wipefs --all --force $(cat /run/disks)")  # LVM no longer finds the group.
+    call_driver(guest, TIMEOUT_S, "force_remove", tag="lvm-data")
+    assert "my--data" not in guest.run("dmsetup", "ls")

@@ -373,3 +373,15 @@ def test_stop_waits_for_progress_and_warns_before_killing(
     assert engine.processes[0].poll() == (-9 if cause else 0)
     assert [cause in warning for warning in kit.forced] == ([True] if cause else [])
     assert engine.states == {}
+
+
+@pytest.mark.usefixtures("_own_pid_namespace")
+def test_force_remove_kills_container_if_engine_hangs_after_inspection(engine: FakeEngine, kit: Host) -> None:
+    async def run(*argv: str, **_: object) -> str:
+        engine.hangs = argv[1] != "container"
+        return await engine(*argv)
+
+    asyncio.run(kit(engine).restore())
+    kit.limits = Limits(remove_ms=200)
+    asyncio.run(asyncio.wait_for(kit(run).force_remove(), 10))
+    assert engine.processes[0].poll() == -9

@@ -10,12 +10,13 @@ import errno
 import json
 import os
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from agent.core.enums import Health
-from recovery_kits.contract import CommandFailed, KitError
+from recovery_kits.contract import CommandFailed, KitError, Limits, WorksInPart
 from recovery_kits.lvm import LvmKit
 from recovery_kits.lvm import kit as module
 from recovery_kits.lvm.kit import LvmParameters
@@ -30,7 +31,7 @@ class FakeLvm:
     """
 
     def __init__(self, block: Path) -> None:
-        self.block = block
+        self.block, self.hanging_program = block, ""
         self.found, self.busy, self.autoactivation = True, False, ""
         self.add_devices("other--my--data-db", "my-data--2-db", "my")  # Unrelated devices with similar names.
 
@@ -49,6 +50,13 @@ class FakeLvm:
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
         """Execute one of the LVM commands that the kit uses."""
+        if argv[:2] == ("dmsetup", "remove"):
+            if self.busy or (argv[2] == "my--data-db" and self.active("logs")):  # logs is stacked on db.
+                raise CommandFailed(argv, 1, "Device or resource busy")
+            (self.block / f"dm-{argv[2]}/dm/name").unlink()
+            return ""
+        if argv[0] == self.hanging_program:
+            await asyncio.Event().wait()
         assert argv[1:3] == ("--devicesfile", "")
         assert argv[-1] == "my-data"
         if not self.found:
@@ -144,3 +152,30 @@ def test_validate_reports_autoactivation_and_missing_group(
     lvm.found = False
     (finding,) = asyncio.run(kit.validate())
     assert "not found" in finding.problem
+
+
+def test_recover_activates_missing_volume_while_another_is_in_use(lvm: FakeLvm) -> None:
+    lvm.add_devices("my--data-db")
+    lvm.busy = True
+    asyncio.run(LvmKit(GROUP, tools(lvm)).recover())
+    assert lvm.active("logs")
+
+
+def test_hung_query_fails_neither_restore_nor_check(lvm: FakeLvm) -> None:
+    kit = LvmKit(GROUP, replace(tools(lvm), limits=Limits(check_ms=20)))
+    lvm.hanging_program = "lvs"
+    with pytest.raises(WorksInPart, match="lvs did not finish"):
+        asyncio.run(asyncio.wait_for(kit.restore(), 10))
+    assert asyncio.run(kit.quick_check()).health is Health.UNKNOWN
+
+
+def test_force_remove_needs_no_disks_but_fails_for_open_volume(lvm: FakeLvm) -> None:
+    kit = LvmKit(GROUP, tools(lvm))
+    asyncio.run(kit.restore())
+    lvm.found, lvm.busy = False, True
+    with pytest.raises(KitError):
+        asyncio.run(kit.force_remove())
+    lvm.busy = False
+    asyncio.run(kit.force_remove())
+    assert (lvm.active("db"), lvm.active("logs")) == (False, False)
+    assert len(list(lvm.block.glob("*/dm/name"))) == 3  # The unrelated devices remain.

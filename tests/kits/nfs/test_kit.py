@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from agent.core.enums import Health
-from recovery_kits.contract import KitError, Run, Site
+from recovery_kits.contract import KitError, Limits, Run, Site
 from recovery_kits.linux.processes import Process
 from recovery_kits.nfs import NfsKit, NfsParameters
 from recovery_kits.testing import KitContract, tools
@@ -102,6 +103,22 @@ def test_recover_restarts_unresponsive_server(machine: FakeNfsHost, monkeypatch:
     assert check(machine) == "the NFS server does not respond on port 2049: nobody listens"
     asyncio.run(kit(machine).recover())
     assert check(machine) == ""
+
+
+@pytest.mark.parametrize("hangs", [True, False])
+def test_recover_restarts_hung_server_but_not_after_inconclusive_check(
+    machine: FakeNfsHost, monkeypatch: pytest.MonkeyPatch, *, hangs: bool
+) -> None:
+    async def null_call(_host: str) -> None:
+        if hangs:
+            await asyncio.Event().wait()
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    nfs = NfsKit(PARAMETERS, replace(tools(machine), limits=Limits(check_ms=50 if hangs else 20_000)))
+    asyncio.run(nfs.restore())
+    monkeypatch.setattr("recovery_kits.nfs.kit.null_call", null_call)
+    asyncio.run(asyncio.wait_for(nfs.recover(), 10))
+    assert (("rpc.nfsd", "0") in machine.commands) is hangs
 
 
 def test_foreign_nfs_server_is_neither_used_nor_stopped(machine: FakeNfsHost) -> None:

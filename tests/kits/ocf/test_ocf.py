@@ -224,6 +224,19 @@ def test_force_remove_trusts_probe_over_failed_stop(agent: ScriptedAgent) -> Non
     asyncio.run(agent.kit().force_remove())
 
 
+def test_force_remove_kills_the_service_for_which_stop_waits(
+    agent: ScriptedAgent, apps: Path, real_run: Runner
+) -> None:
+    group = UnprivilegedGroup(ResourceGroup(apps, "res", real_run))
+    actions = 'case $1 in start) exec 9<"$0"; flock 9; sleep 600 & ;; stop) flock "$0" true ;; esac'
+    agent.program.write_text(AGENT.replace("answers=", f"{actions}\nanswers="))
+    kit = agent.kit(group=group, limits=Limits(remove_ms=400))
+    asyncio.run(kit.restore())
+    agent.respond("monitor", "7")
+    asyncio.run(asyncio.wait_for(kit.force_remove(), 20))
+    assert group.is_empty()
+
+
 def test_remove_kills_and_logs_leftover_processes(agent: ScriptedAgent, apps: Path, real_run: Runner) -> None:
     group = UnprivilegedGroup(ResourceGroup(apps, "res", real_run))
     agent.program.write_text(AGENT.replace("answers=", '[ "$1" = start ] && sleep 600 &\nanswers='))

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from agent.core.enums import Health
-from recovery_kits.contract import CommandFailed, KitError
+from recovery_kits.contract import CommandFailed, KitError, Limits, WorksInPart
 from recovery_kits.systemd import SystemdKit
 from recovery_kits.systemd.kit import SystemdParameters
 from recovery_kits.testing import KitContract, tools
@@ -218,3 +221,26 @@ def test_relies_on_lists_unit_files_program_and_user() -> None:
         ("program", "/usr/sbin/nginx"),
         ("user", "www-data"),
     ]
+
+
+def test_running_service_without_unit_file_is_degraded() -> None:
+    with pytest.raises(WorksInPart, match="its unit file is missing"):
+        asyncio.run(kit(FakeSystemctl("active", sub="running", load="not-found")).quick_check())
+
+
+def test_hung_systemd_fails_the_check_only_after_the_application_has_exited() -> None:
+    async def systemctl(*_: str, **__: object) -> str:
+        if not responses:
+            await asyncio.Event().wait()
+        return responses.pop()
+
+    def check() -> Health:
+        return asyncio.run(asyncio.wait_for(web.quick_check(), 10)).health
+
+    web = SystemdKit(SystemdParameters(unit=UNIT), replace(tools(systemctl), limits=Limits(check_ms=20)))
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as application:
+        responses = [f"LoadState=loaded\nActiveState=active\nMainPID={application.pid}\n"]
+        assert (check(), check()) == (Health.OK, Health.UNKNOWN)
+        application.kill()
+        os.waitid(os.P_PID, application.pid, os.WEXITED | os.WNOWAIT)
+        assert check() is Health.FAILED
