@@ -32,6 +32,7 @@ from recovery_kits.contract import (
     device_on_node,
 )
 from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unstable_name_warning
+from recovery_kits.linux.obstacles import FindsObstacles, StopScope
 from recovery_kits.mirror import disk, validation
 from recovery_kits.mirror.control import Controls
 from recovery_kits.mirror.convert.mapping import LegMapping
@@ -61,7 +62,7 @@ _STOP_TIMEOUT_S = 2.0  # the time for targets to complete md's final writes when
 _PROBE_TIMEOUT_S = 1.0  # the further time for a target to show that it is not what delays the stop
 
 
-class MirrorKit(Kit[MirrorParameters]):
+class MirrorKit(Kit[MirrorParameters], FindsObstacles):
     """The recovery kit that provides a replicated block device, such as /dev/md/dir1, on the active node."""
 
     kind = "mirror"
@@ -185,6 +186,15 @@ class MirrorKit(Kit[MirrorParameters]):
         """Stop the array with a shorter wait for the targets, and without waiting for queued writes."""
         with self._as_kit_error("force-remove"):
             await self._stop(0)
+
+    async def stop_obstacles(self, scope: StopScope) -> list[Finding]:
+        """Report the users of the device, unless another resource stops first and may release them."""
+        if scope.dependents or (state := await self._array.state()) is None:
+            return []
+        return [
+            Finding(f"{self._spec.device} is in use: {use}", "release the device")
+            for use in users(state.name)
+        ]
 
     async def quick_check(self) -> Check:
         """Check that the array runs read-write and that the local disk is a working, responsive member.

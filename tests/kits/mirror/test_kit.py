@@ -15,6 +15,7 @@ import pytest
 from agent.core.enums import Health
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, KitError, NotAgreed
+from recovery_kits.linux.obstacles import StopScope
 from recovery_kits.mirror import MirrorKit
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.md.array import Array
@@ -89,6 +90,14 @@ async def test_remove_rejects_mirror_in_use(world: World) -> None:
         with pytest.raises(KitError, match="mounted on /mnt/DIR1"):
             await action()
     assert world.actions == []
+
+
+@on_loop
+async def test_user_of_the_device_is_an_obstacle_unless_a_dependent_may_release_it(world: World) -> None:
+    world.running, world.users = RUNNING, ["mounted on /run/by-hand"]
+    (finding,) = await world.kit.stop_obstacles(StopScope())
+    assert (finding.problem, finding.certain) == ("/dev/md/m is in use: mounted on /run/by-hand", True)
+    assert await world.kit.stop_obstacles(StopScope(dependents=[world.kit])) == []
 
 
 @on_loop
