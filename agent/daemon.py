@@ -65,7 +65,7 @@ CLEANUP_TIMEOUT_S = (
     1.5  # the time for cleanup after the agent has stopped, before the process is forced to exit
 )
 IMPORT_TIMEOUT_S = 6.0  # the time that a stopping agent waits for an import in progress
-SAVE_RETRY_S = 60.0  # the interval between attempts to save the active configuration after a failure
+SAVE_RETRY_S = 10.0  # the interval between attempts to save or reload the configuration after a disk error
 READY_TIMEOUT_S = 20.0  # After this time, systemd is sent READY even if the arbiter is not available yet.
 
 _log = logging.getLogger(__name__)
@@ -216,6 +216,7 @@ def _build_pools(agent: Agent, reloader: Reloader) -> Coordinator | PoolWorker:
     return PoolWorker(
         agent.context,
         activate=reloader.apply_and_wait,
+        backoff_factor=reloader.backoff_factor,
         run_program=agent.run_program,
         usage_meter=agent.consumption,
         cpu_sampler=CpuSampler(),
@@ -428,7 +429,7 @@ async def _notify_systemd(agent: Agent) -> None:
 async def _reload_on_change(agent: Agent, reloader: Reloader, changes: asyncio.Queue[bool]) -> None:
     """Reload the configuration and keys when their files change or SIGHUP arrives, until cancelled.
 
-    Also retry saving the active configuration while that fails.
+    Also retry a save or a reload that failed because of the disk.
     """
     await agent.running.wait()
     file_watcher = await _import_in_thread("agent.reconfig.file_watcher")
@@ -438,10 +439,10 @@ async def _reload_on_change(agent: Agent, reloader: Reloader, changes: asyncio.Q
         await reloader.start()  # The files may have changed since they were read at startup.
         while True:
             try:
-                async with asyncio.timeout(SAVE_RETRY_S if reloader.save_error else None):
+                async with asyncio.timeout(SAVE_RETRY_S):
                     explicit = await changes.get()
             except TimeoutError:
-                await reloader.save_active()
+                await reloader.retry_after_disk_error()
             else:
                 await (reloader.reload() if explicit else reloader.handle_file_change())
 

@@ -68,7 +68,7 @@ QUERY_ALL_INTERVAL_S = 30.0
 # Replacing a version younger than this is reported, as the operator may not know of it.
 RECENT_VERSION_AGE_S = 600.0
 # A rejected catch-up is retried, because a missing script may have been installed since.
-CATCH_UP_RETRY_S = 60.0
+CATCH_UP_RETRY_S = 30.0
 # In bytes of JSON, as the text is sent. The rest of the 1 MiB of an RPC message is left for the other fields.
 MAX_TEXT_LENGTH = 1_000_000
 
@@ -554,7 +554,8 @@ class ConfigCoordinator:
         result = await self._participant.catch_up(request, local)
         if result is None or result.accepted:
             return
-        previous, retry_at = self._rejected_catch_up, self._context.clock.monotonic() + CATCH_UP_RETRY_S
+        delay_s = CATCH_UP_RETRY_S * self._reloader.backoff_factor(response.digest)
+        previous, retry_at = self._rejected_catch_up, self._context.clock.monotonic() + delay_s
         self._rejected_catch_up = _RejectedCatchUp(response.digest, result.text, retry_at)
         if previous[:2] != self._rejected_catch_up[:2]:
             warning = message("config-not-taken", number=response.number, peer=peer, why=result.message)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 
 from agent.arbiters.factory import open_arbiter
 from agent.config.edit import with_former_arbiter, without_former_arbiter
@@ -31,6 +31,7 @@ WARN_AFTER_S = 60.0  # A warning is emitted if removing the former arbiter keeps
 VALIDATE_TIMEOUT_S = (
     7.0  # the timeout for validating a new arbiter; shorter than the RPC timeout of that phase
 )
+VALIDATE_ATTEMPTS, VALIDATE_RETRY_S = 3, 1.0  # All attempts together also fit into that RPC timeout.
 
 
 class ArbiterMigration:
@@ -113,11 +114,16 @@ async def _check_arbiter(arbiter: ArbiterParameters, config: Config) -> Rejectio
         dead_after_ms=config.cluster.heartbeat.dead_after_ms,
     )
     with closing(client):
-        try:
-            async with asyncio.timeout(VALIDATE_TIMEOUT_S):
-                findings = await client.validate()
-        except TimeoutError:
-            return Rejection(message("new-arbiter-timed-out", seconds=f"{VALIDATE_TIMEOUT_S:g}"))
+        findings = None
+        for attempt in range(VALIDATE_ATTEMPTS):
+            await asyncio.sleep(VALIDATE_RETRY_S if attempt else 0)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(VALIDATE_TIMEOUT_S):
+                    findings = await client.validate()
+                if all(finding.certain for finding in findings):
+                    break
+    if findings is None:
+        return Rejection(message("new-arbiter-timed-out", seconds=f"{VALIDATE_TIMEOUT_S:g}"))
     return rejection_of(
         *(
             message("new-arbiter-unusable", problem=finding.problem, remedy=finding.remedy)

@@ -128,8 +128,10 @@ class HierarchyConflicts:
         source, grandfathered = self._context.config.source, self._context.config.borne
         try:
             peer_config = await self._disk.run(lambda: parse(text, source, kits(), grandfathered))
-        except (ConfigError, OSError):
+        except ConfigError:
             peer_config = None
+        except OSError:  # A timeout says nothing about the text, which the next comparison fetches again.
+            return
         self._peer_configs[peer] = digest, peer_config
 
     def discard_config(self, peer: NodeId) -> None:

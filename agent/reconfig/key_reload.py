@@ -25,6 +25,7 @@ class KeyFile:
     def __init__(self, context: ServiceContext, comm: Comm, disk: DiskRunner) -> None:
         self._context, self._comm, self._disk = context, comm, disk
         self.rejection: FileRejection | None = None  # set while the current key file is rejected
+        self.needs_retry = False  # whether the latest reload failed because of the disk
 
     @property
     def active(self) -> Keyring:
@@ -40,12 +41,13 @@ class KeyFile:
         try:
             keyring = await self._activate()
         except ConfigRejectedError as error:
+            self.needs_retry = error.is_transient
             consequence, reason = message("keys-stay"), error.message
             self.rejection = report_rejection(
                 self._context.emit, consequence, reason, self.rejection, repeat=explicit
             )
             return Result.rejected(reason)
-        self.rejection = None
+        self.rejection, self.needs_retry = None, False
         if keyring is None:
             return None
         self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, message("keys-in-force", keys=str(keyring)))

@@ -104,7 +104,9 @@ class Participant:
         """Execute a request, and add this node's version and the state of the change to the response."""
         result = await self._execute(request)
         state = await self._state_of(request) if request.change else State.IDLE
-        if request.change and self._part.change == request.change:
+        # A commit that failed because of the disk may have been completed since.
+        was_resumed = self._part.state is State.REJECTED and state not in {State.REJECTED, State.UNKNOWN}
+        if request.change and self._part.change == request.change and not was_resumed:
             result = self._commit_result
         config, versions = self._context.config, self._history.versions
         newest = versions.newest
@@ -226,7 +228,8 @@ class Participant:
         is_this_attempt = bool(request.attempt) and part.attempt == request.attempt
         if not self._history.versions.loaded:
             return State.UNKNOWN
-        if (is_this_attempt and state is not State.IDLE) or (is_this_change and state is State.COMMITTING):
+        is_busy = state in {State.PREPARED, State.COMMITTING}
+        if (is_this_attempt and is_busy) or (is_this_change and state is State.COMMITTING):
             return state
         if self._history.is_cancelled(request.change, self._reloader.latest_config):
             return State.CANCELLED

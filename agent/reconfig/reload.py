@@ -8,6 +8,7 @@ Invariants:
 - Every check that can reject a change in advance runs before any resource is touched.
 - Only an operator's command takes a resource out of service. Saving the file never does.
 - A configuration is saved on this node's disk before it is activated.
+- A disk error or timeout is no verdict on a file. The file is examined again until there is one.
 - An unexpected failure between stopping resources for a change and activating it terminates the agent.
 """
 
@@ -56,7 +57,9 @@ from agent.system.blocking import DiskRunner
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Kit
 
-READ_TIMEOUT_S = 5.0
+READ_TIMEOUT_S = 30.0  # for one disk operation or one parse, which a busy host can delay for seconds
+STOPPED_SAVE_TIMEOUT_S = 5.0  # the time for which resources that a change has stopped wait for the disk
+MAX_BACKOFF_FACTOR = 128
 RESPONSE_TIMEOUT_S = (
     8.0  # After this time, the operator gets the response that the reload is still in progress.
 )
@@ -122,6 +125,8 @@ class Reloader:
         self.save_error = ""  # the reason why the active configuration could not be saved, or ""
         if startup is not None and startup.rejection_reason:
             self.rejection = FileRejection(startup.rejection_reason, time.time(), startup.rejected_digest)
+        self._backoff = dict[str, int]()  # the factor of the latest change that stopped resources, by digest
+        self._needs_retry = False  # whether the disk kept the file from being activated or restored
         self._started = self._secrets_checked = False
         self._lock = asyncio.Lock()
         self._tasks = set[asyncio.Task[Result]]()
@@ -177,6 +182,13 @@ class Reloader:
         elif previous_error and not self.save_error:
             self._context.emit(Kind.STORE_MENDED, Severity.INFO, message("config-saved"))
 
+    async def retry_after_disk_error(self) -> None:
+        """Repeat the save or the reload that a disk error or timeout has interrupted, if there is one."""
+        if self.save_error:
+            await self.save_active()
+        if self._needs_retry or self.key_file.needs_retry:
+            await self.handle_file_change()
+
     async def reload(self) -> Result:
         """Reload the configuration file and the key file at an operator's request.
 
@@ -196,6 +208,13 @@ class Reloader:
     def latest_config(self) -> Config:
         """Return the configuration that awaits a rolling restart, or otherwise the active one."""
         return self.rolling_restart.pending_config or self._context.config
+
+    def backoff_factor(self, digest: str) -> int:
+        """Return the factor for the delay before a rejected configuration is retried automatically.
+
+        The factor doubles with each attempt that stops resources and is then rolled back.
+        """
+        return self._backoff.get(digest, 1)
 
     def reload_result(self) -> Result | None:
         """Return the current result of the latest `reload`, or None if this agent has not run one."""
@@ -263,12 +282,19 @@ class Reloader:
         No operator requested this reload, so a change that would stop or move a resource is rejected.
         """
         async with self._lock:
+            self._needs_retry = False
             try:
                 text, interrupted = await self._disk.run(self._read_file_and_pending_version)
-            except (ConfigError, OSError):
+            except ConfigError:
                 text, interrupted = "", None  # The reload below reports the error.
+            except OSError as error:  # A reload could mistake an interrupted commit for an edit of the file.
+                self._needs_retry = True
+                reason = message("about", what=str(self._source), why=str(error.strerror))
+                self._report_rejection(reason, "", repeat=False)
+                return
             awaiting_restart = self.rolling_restart.pending_config
             if awaiting_restart is not None and text == awaiting_restart.text:
+                self.rejection = None
                 return
             if text == self._context.config.text:
                 self.rejection = None
@@ -294,16 +320,24 @@ class Reloader:
         return text, read_pending_restart(self._context.state_dir, text)
 
     async def _resume_commit(self, pending: PendingVersion) -> None:
-        """Complete a commit that the previous run left unfinished, or undo it if it would stop a resource.
+        """Complete a commit that a crash or the disk interrupted, or undo it if it would stop a resource.
 
         After an undo, this node catches up if another node has activated the version.
         """
-        self.history.pending, active_text = pending, self._context.config.text
+        superseded, previous_text = self.history.pending, self.latest_config.text
+        self.history.pending = pending
         if (await self._reload(explicit=False, may_restart=lambda _: True)).accepted:
             return
-        self.history.pending = None
-        with suppress(OSError):  # If this fails, the file is reported as rejected until it changes.
-            await self._disk.run(lambda: replace_config_file(self._source, active_text, pending.version.text))
+        self.history.pending = superseded
+        await self._undo_write(lambda: replace_config_file(self._source, previous_text, pending.version.text))
+
+    async def _undo_write(self, restore_file: Callable[[], object]) -> None:
+        """Restore the file after a failed commit. If that fails too, the commit counts as interrupted."""
+        try:
+            await self._disk.run(restore_file)
+        except OSError:
+            self._needs_retry = True
+        else:
             self.rejection = None
             await self.history.sync()
 
@@ -353,6 +387,7 @@ class Reloader:
                 restore_file, backup = await self._disk.run(write)
             except OSError as error:
                 self.history.pending = superseded
+                self._needs_retry = True  # A write that has timed out may still complete.
                 path = str(error.filename or self._source)
                 return Result.rejected(message("config-unwritable", source=path, why=str(error.strerror)))
             # The first phase of the apply checked the other conditions for a restart. If one of them has
@@ -365,9 +400,7 @@ class Reloader:
             )
             if not result.accepted:
                 self.history.pending = superseded
-                with suppress(OSError):  # If this fails, the file is reported as rejected until it changes.
-                    await self._disk.run(restore_file)
-                    await self.history.sync()
+                await self._undo_write(restore_file)
             elif backup is not None:
                 backup_note = message("config-edits-saved", source=str(self._source), copy=str(backup))
                 return replace(result, message=join_lines(result.message, backup_note))
@@ -403,6 +436,7 @@ class Reloader:
                 self.rolling_restart.schedule(config)
                 status, summary = Status.PENDING, message("restart-for-config")
         except ConfigRejectedError as error:
+            self._needs_retry |= error.is_transient
             self._report_rejection(error.message, digest, repeat=explicit)
             return Result.rejected(error.message)
         self.rejection = None
@@ -492,12 +526,14 @@ class Reloader:
         If a step fails, roll back and raise ConfigRejectedError.
         """
         target, before = self._target, self._context.config
+        if interrupts := any(map(target.node.context.resource_is_active, plan.retiring)):
+            self._backoff = {config.digest: min(2 * self.backoff_factor(config.digest), MAX_BACKOFF_FACTOR)}
         await self._stop_resources(target.node, plan.retiring)
         try:
             if await_owners:  # Two owners that waited before they stop their own resources would deadlock.
                 timeout_s = stop_timeout_s(before.cluster, plan.retiring)
                 await self.validator.wait_for_peers(config, plan.retiring, timeout_s)
-            await self._save(config)
+            await self._save(config, STOPPED_SAVE_TIMEOUT_S if interrupts else None)
         except ConfigRejectedError:
             target.feed(Retiring(boottime_ms(), ()))
             raise
@@ -520,8 +556,9 @@ class Reloader:
             tag for tag in altered_resources(before, config) if me in before.resources[tag].parameters
         )
         target.activate_config(config, kits, changed=plan.replaced, grown=plan.grown, altered=altered)
+        self._backoff.clear()
 
-    async def _save(self, config: Config) -> None:
+    async def _save(self, config: Config, timeout_s: float | None = None) -> None:
         """Save `config` for the next start. Raise ConfigRejectedError if the write fails or times out."""
         directory, before, accepted_time = self._context.state_dir, self._context.config, time.time()
         abandoned = threading.Event()
@@ -532,11 +569,13 @@ class Reloader:
                 save_config(directory, before, self.loaded_time)
 
         try:
-            await self._disk.run(write)
+            async with asyncio.timeout(timeout_s):
+                await self._disk.run(write)
         except OSError as error:
             abandoned.set()
+            why = error.strerror or "the disk did not respond in time"
             raise ConfigRejectedError(
-                message("config-unsavable", directory=str(directory), why=str(error.strerror))
+                message("config-unsavable", directory=str(directory), why=why)
             ) from error
 
     async def _stop_resources(self, node: Node, tags: tuple[Tag, ...]) -> None:

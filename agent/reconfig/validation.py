@@ -59,6 +59,11 @@ class ConfigRejectedError(Exception):
         super().__init__(in_english(message))
         self.message = message
 
+    @property
+    def is_transient(self) -> bool:
+        """Return whether the disk failed or timed out, so that the same change may succeed later."""
+        return isinstance(self.__cause__, OSError)
+
 
 class RestartRequiredError(ConfigRejectedError):
     """The new configuration cannot be activated without restarting the agent."""

@@ -6,6 +6,7 @@ import threading
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from agent.config.model import Config
 from agent.reconfig import arbiter_migration
 from agent.reconfig.arbiter_migration import ArbiterMigration
 from agent.runtime.result import Result
+from recovery_kits.contract import Finding
 from tests.support.services import Unavailable, make_config, make_context
 from tests.support.waiting import on_loop
 
@@ -57,3 +59,22 @@ async def test_former_arbiter_is_removed_in_worker_thread_unless_configuration_c
     (thread,) = threads
     assert thread is not threading.current_thread()
     assert applied == ([] if changed_meanwhile else ["edited"])
+
+
+@pytest.mark.parametrize(
+    ("responses", "is_usable"),
+    [
+        ([TimeoutError(), [Finding("throttled", "wait", certain=False)], []], True),
+        ([TimeoutError()] * 3, False),
+        ([[Finding("access denied", "grant it")]], False),
+    ],
+)
+@on_loop
+async def test_new_arbiter_is_checked_again_only_after_inconclusive_result(
+    responses: list[object], is_usable: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = Mock(validate=AsyncMock(side_effect=responses))
+    monkeypatch.setattr(arbiter_migration, "open_arbiter", lambda *_, **__: client)
+    monkeypatch.setattr(arbiter_migration, "VALIDATE_RETRY_S", 0)
+    assert (await arbiter_migration._check_arbiter(Mock(), make_config()) is None) == is_usable
+    assert client.validate.await_count == len(responses)

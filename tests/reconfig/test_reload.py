@@ -156,7 +156,7 @@ async def test_reload_is_rolled_back_if_hierarchy_starts_during_save(
         await until(lambda: notices_of_kind(agent, "out-of-service"))
         keep = reloader._save
 
-        async def slowly(config: Config) -> None:
+        async def slowly(config: Config, _timeout_s: float | None = None) -> None:
             await keep(config)
             if config is not before:
                 await agent.command(BringInService(hierarchy=NAME, node=ME))
@@ -257,7 +257,7 @@ async def test_late_write_of_rejected_configuration_is_reverted(
     agent, back = await make_agent(tmp_path), threading.Event()
     reloader, before = build_reloader(agent), agent.config
 
-    async def impatiently(config: Config) -> None:
+    async def impatiently(config: Config, _timeout_s: float | None = None) -> None:
         # Shorten the timeout only while the disk hangs.
         with patch.object(reloader._disk._runner, "_timeout_s", 0.05):
             await Reloader._save(reloader, config)

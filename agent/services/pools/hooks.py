@@ -26,7 +26,7 @@ from agent.system.clock import boot_id
 from recovery_kits.contract import CommandFailed
 
 HOOK_TIMEOUT_S = 1_800.0
-DISK_TIMEOUT_S = 5.0
+DISK_TIMEOUT_S = 60.0  # This is generous, because a timeout halts the change with the instance stopped.
 MAX_ERROR_CHARS = 200  # The maximum length of an error message, in characters.
 
 

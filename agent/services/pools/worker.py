@@ -39,7 +39,7 @@ REPORTS_PER_DEAD_AFTER = 2  # The number of reports per `dead_after` period.
 MIB = 1 << 20
 RETRY_INTERVAL_S = 5.0  # The minimum interval between two attempts at the same operation.
 # For this long, the worker asks the planner not to resend a configuration that it rejected.
-CONFIG_RETRY_DELAY_S = 60.0
+CONFIG_RETRY_DELAY_S = 30.0
 PROBATION_S = (
     900.0  # An instance failure this soon after a configuration change is attributed to that change.
 )
@@ -72,16 +72,18 @@ class PoolWorker:
         usage_meter: UsageMeter,
         cpu_sampler: CpuSampler,
         zone: str = "",
+        backoff_factor: Callable[[str], int] = lambda _digest: 1,
     ) -> None:
         """Register the handler for the planner's polls.
 
-        `activate` makes a configuration text the active configuration of this node.
+        `activate` makes a configuration text the active configuration of this node. `backoff_factor` returns
+        the multiple of `CONFIG_RETRY_DELAY_S` after which a rejected digest is tried again.
         """
         self._context, self._activate, self._zone = context, activate, zone
         self._usage_meter, self._cpu_sampler = usage_meter, cpu_sampler
         self._planner: NodeId | None = None  # The last known planner.
         self._assignment_version = 0  # The version of the newest assignment that was applied.
-        self._rejected_digest = ""
+        self._rejected_digest, self._backoff_factor = "", backoff_factor
         self._hooks = HookRunner(context, run_program)
         self._states: dict[str, InstanceState] = {}  # The most recently reported state, by pool.
         self._starting = dict[str, float]()  # The time at which each starting instance was first seen.
@@ -359,7 +361,7 @@ class PoolWorker:
         result = await self._activate(text)
         self._rejected_digest, self._config_retry_at = (
             "" if result.accepted else digest,
-            self._context.clock.monotonic() + CONFIG_RETRY_DELAY_S,
+            self._context.clock.monotonic() + CONFIG_RETRY_DELAY_S * self._backoff_factor(digest),
         )
         if not result.accepted:
             self._config_activated_at = previous
