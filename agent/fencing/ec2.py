@@ -17,6 +17,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -32,6 +33,8 @@ from recovery_kits.contract import ALWAYS, Ec2, Finding, Permission
 
 POLL_S, POLL_MAX_S = 0.25, 2.0  # DescribeInstances shares a rate limit with the whole account.
 CALLS_PER_STOP = 2  # A stop is confirmed by a second call, so no call may use up the time limit.
+START_TIMEOUT_S = 10.0  # The takeover waits this long for the request that starts a fenced instance again.
+START_RETRY_S, START_RETRIES = 30.0, 120
 TRANSIENT_STATE_ERRORS = frozenset(
     {"IncorrectInstanceState", "IncorrectState"}
 )  # The instance is pending or shutting down.
@@ -45,6 +48,8 @@ NOT_FOUND_REMEDY = (
     "correct the instance ID or the region. If the instance was terminated long ago, confirm that the node "
     "is off with `kage start NAME --owner-is-off NODE`"
 )
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass
@@ -64,6 +69,7 @@ class Ec2Fence:
 
     def __init__(self, me: NodeId, targets: Mapping[NodeId, Ec2Target], ec2: Ec2) -> None:
         self._me, self._targets, self._ec2 = me, targets, ec2
+        self._start_retries = dict[str, asyncio.Task[None]]()  # By instance ID.
 
     @staticmethod
     def permissions(targets: Collection[Ec2Target]) -> tuple[Permission, ...]:
@@ -91,6 +97,8 @@ class Ec2Fence:
         For the `reboot` action, start the instance again afterwards.
         """
         target, progress = self._target(node), _Progress()
+        if (retries := self._start_retries.pop(target.instance, None)) is not None:
+            retries.cancel()
         try:
             async with asyncio.timeout(target.limit_ms / 1_000):
                 with time_budget(target.limit_ms / 1_000, CALLS_PER_STOP):
@@ -104,8 +112,7 @@ class Ec2Fence:
             raise FenceUnconfirmedError(text) from error
         evidence = f"{target.instance} is {state}"
         if target.action == "reboot" and state == "stopped":
-            with time_budget(target.limit_ms / 1_000, CALLS_PER_STOP):
-                evidence += await self._start(target.instance)
+            evidence += await self._start(target.instance)
         return evidence
 
     def _target(self, node: NodeId) -> Ec2Target:
@@ -159,7 +166,7 @@ class Ec2Fence:
             )
         except AwsError as error:
             progress.last_status = str(error)
-            if error.unanswered or error.code in TRANSIENT_STATE_ERRORS:
+            if _is_transient(error):
                 return None
             if error.kind is AwsFault.REFUSED and progress.skip_os_shutdown:
                 # SkipOsShutdown is not supported everywhere, so retry with Force alone.
@@ -200,13 +207,40 @@ class Ec2Fence:
     async def _start(self, instance: str) -> str:
         """Start a fenced instance again, and return the outcome as a suffix for the evidence text.
 
-        A failure is only reported, because the node has been fenced either way.
+        A failure is only reported, because the node has been fenced either way. After a transient failure,
+        the start is retried in the background, so that the cluster regains its standby.
         """
-        try:
-            await self._ec2("start_instances", authority=ALWAYS, InstanceIds=[instance])
-        except AwsError as error:
+        if (error := await self._request_start(instance, START_TIMEOUT_S)) is None:
+            return ", and is starting again"
+        if not _is_transient(error):
             return f"; restarting the instance failed: {error}"
-        return ", and is starting again"
+        self._start_retries[instance] = asyncio.create_task(
+            self._retry_start(instance), name="start instance"
+        )
+        return f"; restarting the instance failed: {error}; retrying every {START_RETRY_S:g} s"
+
+    async def _retry_start(self, instance: str) -> None:
+        error = None
+        for _ in range(START_RETRIES):
+            await asyncio.sleep(START_RETRY_S)
+            if (error := await self._request_start(instance, 2 * START_TIMEOUT_S)) is None:
+                _log.info("The fenced instance %s is starting again", instance)
+                return
+            if not _is_transient(error):
+                break
+        _log.warning("Cannot start the fenced instance %s, so start it manually: %s", instance, error)
+
+    async def _request_start(self, instance: str, timeout_s: float) -> AwsError | None:
+        """Call StartInstances once, and return the error if the call fails."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                with time_budget(timeout_s, 1):
+                    await self._ec2("start_instances", authority=ALWAYS, InstanceIds=[instance])
+        except AwsError as error:
+            return error
+        except TimeoutError:
+            return AwsError(AwsFault.NETWORK, "StartInstances", "Timeout", text="EC2 has not responded")
+        return None
 
     async def findings(self) -> list[Finding]:
         """Check that every other node's instance exists and can be stopped, and return any problems.
@@ -249,6 +283,10 @@ class Ec2Fence:
         except AwsError as error:
             if error.code != "DryRunOperation":
                 raise
+
+
+def _is_transient(error: AwsError) -> bool:
+    return error.unanswered or error.code in TRANSIENT_STATE_ERRORS
 
 
 def _finding(node: NodeId, failure: FenceFailedError, *, certain: bool = True) -> Finding:

@@ -3,7 +3,9 @@
 Invariants:
 - An unknown metric never violates a policy.
 - A service is not restarted more often than the policy allows.
-- Restarts stop if they repeatedly fail to help.
+- Restarts that do not help become rarer, and then stop.
+- A restart for slowness is not repeated unless the service has been fast since. Otherwise the cause lies
+  elsewhere, for example in a database that all nodes share.
 """
 
 from __future__ import annotations
@@ -68,6 +70,7 @@ class HealthRecord:
     last_unhealthy_ms: int = 0  # when memory use or response time was last too high or unknown
     restarted_ms: int = 0  # when the policy last restarted it; 0 if never
     consecutive_restarts: int = 0  # consecutive restarts that have not helped
+    stayed_slow: bool = False  # whether it was slow before the last restart and has never been fast since
 
 
 def record_metrics(policy: Policy, record: HealthRecord, metrics: HealthMetrics, at_ms: int) -> HealthRecord:
@@ -83,6 +86,7 @@ def record_metrics(policy: Policy, record: HealthRecord, metrics: HealthMetrics,
         record,
         high_memory_since_ms=(record.high_memory_since_ms or at_ms) if is_full else None,
         slow_since_ms=(record.slow_since_ms or at_ms) if is_slow else None,
+        stayed_slow=record.stayed_slow and not _is_within(metrics.response_ms, policy.slower_than_ms),
         last_unhealthy_ms=unhealthy_ms,
         consecutive_restarts=0 if helped else record.consecutive_restarts,
     )
@@ -112,13 +116,21 @@ def _is_within(value: float | None, threshold: float | None) -> bool:
 
 
 def may_restart(policy: Policy, record: HealthRecord, at_ms: int) -> bool:
-    """Return whether the policy's minimum interval since the last restart has passed."""
-    return not record.restarted_ms or at_ms - record.restarted_ms >= policy.restart_every_ms
+    """Return whether the interval since the last restart has passed.
+
+    The interval doubles with each further restart that has not helped. Once the limit is reached, the
+    minimum applies again, so that the alarm is not delayed.
+    """
+    doublings = 0 if is_restart_limit_reached(policy, record) else max(record.consecutive_restarts - 1, 0)
+    return not record.restarted_ms or at_ms - record.restarted_ms >= policy.restart_every_ms << doublings
 
 
 def is_restart_limit_reached(policy: Policy, record: HealthRecord) -> bool:
-    """Return whether the policy's maximum number of consecutive unsuccessful restarts has been reached."""
-    return record.consecutive_restarts >= policy.restarts_most
+    """Return whether restarts have failed to help too often, or the last one had no effect at all."""
+    had_no_effect = (
+        record.stayed_slow and record.slow_since_ms is not None and record.high_memory_since_ms is None
+    )
+    return had_no_effect or record.consecutive_restarts >= policy.restarts_most
 
 
 def record_restart(record: HealthRecord, at_ms: int) -> HealthRecord:
@@ -128,4 +140,8 @@ def record_restart(record: HealthRecord, at_ms: int) -> HealthRecord:
     request count does not.
     """
     was_unhealthy = record.high_memory_since_ms is not None or record.slow_since_ms is not None
-    return HealthRecord(restarted_ms=at_ms, consecutive_restarts=record.consecutive_restarts + was_unhealthy)
+    return HealthRecord(
+        restarted_ms=at_ms,
+        consecutive_restarts=record.consecutive_restarts + was_unhealthy,
+        stayed_slow=record.slow_since_ms is not None,
+    )

@@ -337,7 +337,8 @@ class _PoolPlanner:
                     not_again_until_ms=at_ms + self._spec.hierarchy.failure_timeout_ms if has_failed else 0,
                     because=reason,
                 )
-        for _ in range(self._spec.least - len(self._placed)):
+        # Failed instances that could not move stay assigned. Up to the maximum, others are tried beside them.
+        for _ in range(min(missing, self._spec.most - len(self._placed))):
             if places := free or recently_failed:
                 yield Change(self._spec.name, ChangeReason.MISSING, start=places.pop(0))
 
@@ -395,8 +396,9 @@ class _PoolPlanner:
             return False
         if node in self._placed or node in self._pool_state.not_on:
             return False
-        if self._pool_state.roll is not None and node == self._pool_state.roll.now:
-            return False
+        roll = self._pool_state.roll
+        if roll is not None and node == roll.now and (roll.program or not roll.halted):
+            return False  # After a halt, the program may have left the node half updated.
         if self._state_on(node) in (None, InstanceState.UNKNOWN, InstanceState.FAILED):
             return False
         free = worker.memory_free_mib

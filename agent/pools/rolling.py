@@ -91,7 +91,25 @@ def advance(spec: PoolSpec, pool_state: PoolState, observation: PoolObservation)
     is_overdue = health_time_left_ms(spec, roll, observation.at_ms) < 0
     if roll.step is Step.START and state is not InstanceState.UP and is_overdue:
         return Halt(pool_state, roll, _unhealthy(spec, roll.now))
-    return _next_step(pool_state, roll, state, observation.at_ms)
+    return _abort_drain(spec, pool_state, roll, observation) or _next_step(
+        pool_state, roll, state, observation.at_ms
+    )
+
+
+def _abort_drain(
+    spec: PoolSpec, pool_state: PoolState, roll: Roll, observation: PoolObservation
+) -> Halt | None:
+    """Keep the instance that is being stopped if the failure of another takes the pool below its minimum."""
+    if roll.step is not Step.STOP or roll.is_spare or roll.now is None:
+        return None
+    states = {
+        node: worker.instances.get(spec.name) for node, worker in observation.workers.items() if worker.heard
+    }
+    failed = [node for node in pool_state.runs if states.get(node) is InstanceState.FAILED]
+    if not failed or sum(states.get(node) is InstanceState.UP for node in pool_state.runs) >= spec.least:
+        return None
+    kept = replace(pool_state, runs=tuple(dict.fromkeys((*pool_state.runs, roll.now))))
+    return Halt(kept, replace(roll, now=None), message("halt-has-failed", node=failed[0]))
 
 
 def _unhealthy(spec: PoolSpec, node: NodeId) -> Phrase:

@@ -63,6 +63,14 @@ class _DrillRequest(msgspec.Struct, frozen=True):
         return message("drill", whence=self.origin)
 
 
+class _NoResponse(Rejection):
+    """The outcome of a drill request that a node did not answer."""
+
+
+class _UnconfirmedResult(Result):
+    """A rejection after which the fault may have been injected anyway, so the undo records must remain."""
+
+
 DRILL = Method("drill", json_of(_DrillRequest), REJECTION, RPC_TIMEOUT_S)
 
 
@@ -110,7 +118,7 @@ class DrillRunner:
             return await self._trigger(request, options)
         rejection = await self.cleanup.send(owner, records)
         result = Result.rejected(rejection) if rejection else await self._trigger(request, options)
-        if not result.accepted:
+        if not result.accepted and not isinstance(result, _UnconfirmedResult):
             await self.cleanup.send(owner, records, discard=True)
         return result
 
@@ -178,7 +186,9 @@ class DrillRunner:
             return Result.rejected(message("drill-no-owner", tag=request.name))
         outcomes = await asyncio.gather(*(self._start_on(node, request) for node in nodes))
         if reasons := [rejection.message for rejection in outcomes if rejection]:
-            return Result.rejected(message("clauses", clauses=reasons))
+            is_unconfirmed = any(isinstance(outcome, _NoResponse) for outcome in outcomes)
+            result_type = _UnconfirmedResult if is_unconfirmed else Result
+            return result_type(Status.REJECTED, message("clauses", clauses=reasons))
         return Result(Status.PENDING, message("drill-accepted", event=request.event, name=request.name))
 
     async def _start_on(self, node: NodeId, request: _DrillRequest) -> Rejection | None:
@@ -187,7 +197,7 @@ class DrillRunner:
         try:
             return await self._context.rpc.call(node, DRILL, request)
         except PeerUnavailableError as error:
-            return Rejection(message("drill-node-unavailable", node=node, why=str(error)))
+            return _NoResponse(message("drill-node-unavailable", node=node, why=str(error)))
 
     async def _inject_fault(self, request: _DrillRequest) -> Rejection | None:
         """Inject a drill's fault on this node. Return a rejection if that fails, and otherwise None."""

@@ -8,6 +8,7 @@ counts from zero.
 Invariants:
 - No restart is started or proposed during a policy's `not_between` hours, during maintenance, or in a manual
   pool. A violation that persists is handled afterwards.
+- No hierarchy is moved to a node that lacks access to its AWS resources.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from agent.runtime.result import Rejection, Result
 from agent.services.approvals import PendingTask, Task, task_number
 
 POLL_INTERVAL_S = 10.0
+TARGET_CHECK_INTERVAL_S = 30.0  # The interval between checks of the target while a move is due.
 
 
 class PolicySubject(NamedTuple):
@@ -58,8 +60,10 @@ class PolicySubject(NamedTuple):
 Restart = Callable[[Policy, PolicySubject], Awaitable[Rejection | None]]
 # Returns whether a subject is currently exempt from restarts.
 IsExempt = Callable[[Policy, PolicySubject], bool]
-# Returns the problem that an operator must resolve before a restart, if any.
+# Returns the problem that must be resolved before a restart, if any.
 FindBlocker = Callable[[PolicySubject], Rejection | None]
+# Returns the same after a slow check, which runs only while a restart is due.
+Preflight = Callable[[Policy, PolicySubject], Awaitable[Rejection | None]]
 
 
 class HealthMonitor:
@@ -72,7 +76,9 @@ class HealthMonitor:
         is_exempt: IsExempt,
         *,
         find_blocker: FindBlocker = lambda _subject: None,
+        preflight: Preflight | None = None,
     ) -> None:
+        self._preflight = preflight
         self._context, self._restart, self._is_exempt, self._find_blocker = (
             context,
             restart,
@@ -102,12 +108,14 @@ class HealthMonitor:
                     or ""
                 )
                 breached[setup.policy.name, subject] = bool(violation)
-                mode = setup.policy.mode if violation and self._may_restart(setup, subject) else None
+                blocker = await self._check_blockers(setup, subject) if violation else None
+                is_due = violation and not blocker and self._may_restart(setup, subject)
+                mode = setup.policy.mode if is_due else None
                 number = task_number("health", setup.policy.name, subject)
                 if mode is PolicyMode.SUPERVISED:
                     pending[number] = setup, subject, violation
                 self._report_violation(
-                    setup.policy, subject, violation, number if number in pending else None
+                    setup.policy, subject, violation, number if number in pending else None, blocker=blocker
                 )
                 if mode is PolicyMode.AUTOMATIC:
                     await self._restart_subject(setup, subject, violation)
@@ -116,6 +124,10 @@ class HealthMonitor:
     def reset(self) -> None:
         """Discard the pending restart approvals, because another node has taken over the monitoring."""
         self._pending.clear()
+
+    def unsuccessful_restarts(self, policy: Policy, subject: PolicySubject) -> int:
+        """Return the number of consecutive restarts by a policy that have not helped a subject."""
+        return self._records[policy.name, subject].consecutive_restarts
 
     def views(self) -> list[PolicyStatus]:
         """Return the status of every policy for each of its subjects, as of the latest evaluation."""
@@ -165,7 +177,13 @@ class HealthMonitor:
             self._records[policy.name, subject] = updated
 
     def _report_violation(
-        self, policy: Policy, subject: PolicySubject, violation: Text, number: int | None
+        self,
+        policy: Policy,
+        subject: PolicySubject,
+        violation: Text,
+        number: int | None,
+        *,
+        blocker: Rejection | None,
     ) -> None:
         """Emit a notice about a violation and the operator's options, unless it has already been reported.
 
@@ -178,9 +196,11 @@ class HealthMonitor:
             and is_restart_limit_reached(policy, record)
             and may_restart(policy, record, self._context.clock.time_ms())
         )
-        if gives_up:
+        if gives_up and record.consecutive_restarts < policy.restarts_most:
+            follow_up = message("unwell-still-slow")
+        elif gives_up:
             follow_up = message("unwell-hopeless", restarts=record.consecutive_restarts)
-        elif violation and policy.mode is not PolicyMode.MONITOR and (blocker := self._find_blocker(subject)):
+        elif blocker:
             follow_up = message("unwell-hindered", why=blocker.message)
         elif number is not None:
             follow_up = message("unwell-question", number=number)
@@ -197,16 +217,23 @@ class HealthMonitor:
             )
             self._context.emit(Kind.UNWELL, Severity.ALARM if gives_up else Severity.WARNING, text)
 
+    async def _check_blockers(self, setup: HealthSetup, subject: PolicySubject) -> Rejection | None:
+        """Return the problem that prevents the restart of a subject that violates a policy, if any."""
+        if setup.policy.mode is PolicyMode.MONITOR:
+            return None
+        blocker = self._find_blocker(subject)
+        if blocker or self._preflight is None or not self._may_restart(setup, subject):
+            return blocker
+        return await self._preflight(setup.policy, subject)
+
     def _may_restart(self, setup: HealthSetup, subject: PolicySubject) -> bool:
-        """Return whether exemptions, blockers and the policy's limits allow a subject to restart now."""
+        """Return whether exemptions and the policy's limits allow a subject to restart now."""
         policy, record = setup.policy, self._records[setup.policy.name, subject]
         now = datetime.fromtimestamp(self._context.clock.time(), UTC)
         if any(window.include(now) for window in setup.spared) or self._is_exempt(policy, subject):
             return False
-        return (
-            may_restart(policy, record, self._context.clock.time_ms())
-            and not is_restart_limit_reached(policy, record)
-            and not self._find_blocker(subject)
+        return may_restart(policy, record, self._context.clock.time_ms()) and not is_restart_limit_reached(
+            policy, record
         )
 
     async def _restart_subject(
@@ -253,8 +280,9 @@ class HierarchyHealth:
         self._usage_meter, self._restart = usage_meter, restart
         self._context, self._monitor = (
             context,
-            HealthMonitor(context, self._restart_hierarchy, self._is_exempt),
+            HealthMonitor(context, self._restart_hierarchy, self._is_exempt, preflight=self._check_target),
         )
+        self._target_checks = dict[HierarchyId, tuple[float, str]]()  # The expiry time and the problem.
         self.pending_tasks, self.views = self._monitor.pending_tasks, self._monitor.views
 
     async def run(self) -> None:
@@ -276,7 +304,8 @@ class HierarchyHealth:
 
         It is exempt during maintenance, while an operator has stopped one of its resources, and for
         `min_restart_interval` after it starts on this node. The last rule is needed because the same policy
-        may have just moved it to this node, and only the previous owner has a record of that.
+        may have just moved it to this node, and only the previous owner has a record of that. This time
+        doubles with each move away from this node that has not helped.
         """
         cluster = self._context.cluster
         hierarchy = cluster.local_hierarchies().get(subject.name)
@@ -286,8 +315,24 @@ class HierarchyHealth:
             or cluster.node_maintenance(self._context.me) is not None
         ):
             return True
-        is_new = self._context.clock.boottime_ms() - hierarchy.since < policy.restart_every_ms
+        is_move = policy.reaction is Reaction.SWITCH_OVER
+        doublings = self._monitor.unsuccessful_restarts(policy, subject) if is_move else 0
+        is_new = self._context.clock.boottime_ms() - hierarchy.since < policy.restart_every_ms << doublings
         return is_new or cluster.hierarchy_maintenance(subject.name) is not None
+
+    async def _check_target(self, policy: Policy, subject: PolicySubject) -> Rejection | None:
+        """Return a rejection if the policy would move a hierarchy to a node without access to AWS."""
+        if policy.reaction is not Reaction.SWITCH_OVER:
+            return None
+        context = self._context
+        if context.cluster.switchover_target(subject.name, context.clock.boottime_ms()) is None:
+            self._target_checks.pop(subject.name, None)  # A node that becomes eligible is checked at once.
+            return None
+        expires_s, problem = self._target_checks.get(subject.name, (0.0, ""))
+        if context.clock.monotonic() >= expires_s:
+            problem = await context.check_target(subject.name, None)
+            self._target_checks[subject.name] = context.clock.monotonic() + TARGET_CHECK_INTERVAL_S, problem
+        return Rejection(problem) if problem else None
 
     async def _restart_hierarchy(self, policy: Policy, subject: PolicySubject) -> Rejection | None:
         if policy.reaction is Reaction.SWITCH_OVER:

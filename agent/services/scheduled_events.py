@@ -34,6 +34,7 @@ from agent.system.blocking import BlockingRunner, DiskRunner
 POLL_INTERVAL_S = 30.0
 METADATA_TIMEOUT_S, DISK_TIMEOUT_S = 5.0, 5.0
 LEAD_TIME_S = 900.0  # Services move this long before the event starts.
+LAST_CHANCE_S = 150.0  # From this long before the event, services move even to a node that is not ready.
 # Maintenance lasts this long after the event ends, unless AWS reports its completion earlier.
 GRACE_PERIOD_S = 3_600.0
 MESSAGE_SUFFIXES = {  # Maps an AWS event code to the suffix of its message ID `aws-…` in agent/i18n.
@@ -69,6 +70,7 @@ class ScheduledEventMonitor:
         self._decisions: dict[str, bool | None] = {}
         # Events for which maintenance was started. It is not started again if an operator ends it.
         self._maintenance_started = set[str]()
+        self._is_postponed = False  # Whether a due move waits for its target.
         self._last_error = ""
 
     async def run(self) -> None:
@@ -96,12 +98,34 @@ class ScheduledEventMonitor:
             if not self._last_error:
                 _log.warning("Cannot read this instance's scheduled events from AWS: %s", error)
             self._last_error = str(error) or "no response"
-            return
-        self._last_error = ""
+            if not self._due_events(now):  # A move for a known event does not wait for the metadata service.
+                return
+        else:
+            self._last_error = ""
         for event in self._events:
             if event.id not in self._decisions:
                 await self._report(event)
-        await self._update_maintenance(now)
+        if not await self._postpone_move(now):
+            await self._update_maintenance(now)
+
+    def _due_events(self, now: float) -> list[Announcement]:
+        return [
+            event
+            for event in self._events
+            if self._decisions.get(event.id) and now >= event.begins - LEAD_TIME_S
+        ]
+
+    async def _postpone_move(self, now: float) -> bool:
+        """Return whether a due move should wait because its target lacks access to AWS, and warn once."""
+        starts = [
+            event.begins for event in self._due_events(now) if event.id not in self._maintenance_started
+        ]
+        has_time = now < min(starts, default=now) - LAST_CHANCE_S
+        problem = await self._context.check_successors(self._context.me) if has_time else ""
+        if problem and not self._is_postponed:
+            self._context.emit(Kind.ANNOUNCED, Severity.WARNING, message("announced-postponed", why=problem))
+        self._is_postponed = bool(problem)
+        return self._is_postponed
 
     def pending_tasks(self) -> Iterator[PendingTask]:
         """Yield an approval task for each scheduled event on which no operator has decided yet."""
@@ -158,11 +182,7 @@ class ScheduledEventMonitor:
     async def _update_maintenance(self, now: float) -> None:
         """Start node maintenance when an approved event is due, and end it once AWS drops the event."""
         me = self._context.me
-        due = [
-            event
-            for event in self._events
-            if self._decisions.get(event.id) and now >= event.begins - LEAD_TIME_S
-        ]
+        due = self._due_events(now)
         current = self._context.cluster.node_maintenance(me)
         now_ms = round(now * 1_000)
         if current is None and not self._maintenance_started.issuperset(event.id for event in due):

@@ -366,3 +366,28 @@ def test_stop_is_confirmed_although_ec2_responds_after_read_timeout(cluster: Clu
     with closing(AwsSession(REGION, read_timeout_ms=200, lease_ms=10_000)) as session:
         cluster.session = session
         assert cluster.fence(limit_ms=120_000) == f"{cluster.instance} is stopped"
+
+
+@pytest.mark.parametrize(("failures", "starts"), [(2, 3), (100, 4)])
+def test_start_after_fencing_is_retried_in_background_up_to_limit(
+    runner: asyncio.Runner, monkeypatch: pytest.MonkeyPatch, failures: int, starts: int
+) -> None:
+    calls = list[str]()
+
+    async def api(operation: str, **_: Any) -> dict[str, Any]:
+        calls.append(operation)
+        if operation == "start_instances" and calls.count(operation) <= failures:
+            raise THROTTLED_ERROR
+        return {"StoppingInstances": [{"InstanceId": INSTANCE, "PreviousState": {"Name": "stopped"}}]}
+
+    async def fence_twice() -> None:
+        method = Ec2Fence(ME, {OTHER: target(action="reboot")}, api)
+        for _ in range(2):  # The second fencing cancels the retries of the first.
+            calls.clear()
+            assert "restarting the instance failed" in await method.fence(OTHER)
+        await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()})
+
+    monkeypatch.setattr(ec2, "START_RETRY_S", 0.01)
+    monkeypatch.setattr(ec2, "START_RETRIES", 3)
+    runner.run(fence_twice())
+    assert calls.count("start_instances") == starts

@@ -19,7 +19,7 @@ from agent.pools.planner import (
     plan_changes,
     still_needed,
 )
-from agent.pools.state import PoolState
+from agent.pools.state import PoolState, Roll
 
 SHOP, MINUTE_MS = HierarchyId("shop"), 60_000
 ONE, TWO, THREE = (NodeId(f"app-0{i}") for i in (1, 2, 3))
@@ -234,3 +234,25 @@ def test_instance_on_vacating_worker_stops_without_replacement_only_above_minimu
     state = PoolState(runs=(ONE, TWO, THREE))
     assert plan_pool(state, inputs) == [Change(SHOP, ChangeReason.MAINTENANCE, stop=ONE)]
     assert plan_pool(state, inputs, replace(SPEC, least=3)) == []
+
+
+def test_pool_below_minimum_retries_previously_failed_node_beside_failed_instance() -> None:
+    spec, state = (
+        replace(SPEC, least=1, most=2),
+        PoolState(runs=(TWO,), failed_on=((ONE, 10**13), (THREE, 10**14))),
+    )
+    one, two = (Worker(node=node, instances={SHOP: InstanceState.FAILED}) for node in (ONE, TWO))
+    (change,) = plan_pool(state, planner_input(two=two), spec)
+    assert (change.start, change.stop) == (ONE, None)
+    after = apply_change(state, change, 0)
+    assert plan_pool(after, planner_input(one=one, two=two), spec) == [], "the pool is at its maximum"
+    assert plan_pool(after, planner_input(ONE, two=two), replace(spec, most=3)) == []
+
+
+@pytest.mark.parametrize(("program", "starts"), [("", [TWO]), ("/opt/update", [])])
+def test_node_of_halted_restart_is_used_again_unless_it_may_be_half_updated(
+    program: str, starts: list[NodeId]
+) -> None:
+    roll = Roll(number=1, left=(TWO,), now=TWO, program=program, halted="the node is lost")
+    changes = plan_pool(PoolState(runs=(ONE,), not_on=(THREE,), roll=roll), planner_input(ONE))
+    assert [change.start for change in changes] == starts

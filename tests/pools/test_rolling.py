@@ -281,3 +281,16 @@ def test_update_halts_when_instance_misses_health_timeout() -> None:
 def test_update_halts_when_extra_instance_never_serves_clients() -> None:
     waiting = PoolState(runs=NODES, roll=Roll(number=1, left=(ONE, TWO), extra=THREE))
     assert halted_after_ms(waiting, THREE, [InstanceState.STARTING]) == 22_000
+
+
+@pytest.mark.parametrize(("least", "runs"), [(2, (TWO, THREE, ONE)), (1, (TWO, THREE))])
+def test_draining_instance_is_kept_if_a_failure_takes_pool_below_minimum(
+    least: int, runs: tuple[NodeId, ...]
+) -> None:
+    states = {ONE: InstanceState.STARTING, TWO: InstanceState.FAILED, THREE: InstanceState.UP}
+    workers = {node: Worker(node=node, instances={SHOP: state}) for node, state in states.items()}
+    draining = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=NODES, now=ONE))
+    after = advance_update(
+        replace(SPEC, least=least), draining, PoolObservation(at_ms=1, workers=workers, free=())
+    )
+    assert (after.runs, after.is_rolling) == (runs, ONE not in runs)

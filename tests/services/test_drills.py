@@ -5,11 +5,15 @@ undone.
 from __future__ import annotations
 
 import asyncio
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from agent.api.reports import DrillWanted
 from agent.api.reports.plans import EventName
+from agent.comm.rpc import PeerUnavailableError
+from agent.services.drills import DRILL
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
 CONFIG = cluster_toml("abc", hierarchies={"app": "ab"}) + 'check_interval = "1s"\n'
@@ -113,5 +117,28 @@ def test_client_measures_and_undoes_its_own_drill() -> None:
         since_s = cluster.now_s
         await asyncio.sleep(12)
         assert not cluster.happened("stopped", since_s=since_s)
+
+    simulate(scenario)
+
+
+def test_drill_is_undone_although_the_response_to_its_request_was_lost() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await start_cluster(cluster)
+        host = cluster["c"]
+        call = host.agent.context.rpc.call
+
+        async def lose_response(peer: Any, method: Any, *arguments: Any, **options: Any) -> Any:
+            response = await call(peer, method, *arguments, **options)
+            if method is DRILL:
+                raise PeerUnavailableError("no response")
+            return response
+
+        request = DrillWanted(
+            event="resource-failed", name="app-db", back=True, timeout_ms=20_000, hold_ms=3_000
+        )
+        with patch.object(host.agent.context.rpc, "call", lose_response):
+            assert not (await host.call(host.services.drills.start(request, "root"))).accepted
+        await cluster.until(lambda: cluster.hosts_running("app-db") == ["b"])
+        await cluster.until(lambda: cluster.hosts_running("app-db") == ["a"], 30)
 
     simulate(scenario)

@@ -15,6 +15,7 @@ from agent.core.ids import NodeId
 from agent.core.messages import Command, Maintain, Maintenance
 from agent.core.model import Hierarchy
 from agent.core.policy.reconcile import restart_rejection
+from agent.i18n import in_english
 from agent.pools.health import Policy, PolicyMode, Reaction
 from agent.services.health_policies import HierarchyHealth
 from tests.core.reference import GROUPWARE, A, B, running
@@ -38,6 +39,7 @@ class LeakingCluster:
 
     def __init__(self, policy: Policy = LEAK) -> None:
         self.world, self.policy = running(), policy
+        self.target_problem, self.notices = "", list[str]()
         self.moves = list[int]()  # Simulated time of each move or restart.
         self.clock = FakeClock(lambda: self.world.machines[A].clock(self.world.now) / 1_000, epoch_s=10**9)
         self.watches = [self._watch(each) for each in (A, B)]
@@ -56,6 +58,12 @@ class LeakingCluster:
                 since = view.local_hierarchies()[spec.name].since
                 return 90.0 if clock.boottime_ms() - since > MINUTE_MS else 10.0
 
+            def check_ms(self, spec: Hierarchy) -> int:
+                return 900
+
+        async def check_target(*_: object) -> str:
+            return self.target_problem
+
         def feed(event: Event) -> None:
             machine = self.world.machines[me]
             assert machine.agent is not None
@@ -63,7 +71,15 @@ class LeakingCluster:
             self.world.step(machine, machine.agent, event)
 
         config = make_config(self.world.cluster, health=(HealthSetup(self.policy, ()),))
-        context = make_context(me, config, clock=clock, cluster=view, submit=command, emit=lambda *_: None)
+        context = make_context(
+            me,
+            config,
+            clock=clock,
+            cluster=view,
+            submit=command,
+            check_target=check_target,
+            emit=lambda _kind, _severity, text: self.notices.append(in_english(text)),
+        )
         return HierarchyHealth(context, Leak(), feed)
 
     def run(self, minutes: int) -> None:
@@ -74,12 +90,12 @@ class LeakingCluster:
                 asyncio.run(each.evaluate())
 
 
-def test_health_moves_respect_min_restart_interval() -> None:
-    leaking = LeakingCluster()
-    leaking.run(18)
-    assert len(leaking.moves) == 6, "three from each node: it doesn't help"
+def test_health_moves_that_do_not_help_become_rarer_and_end() -> None:
+    leaking = LeakingCluster(replace(LEAK, restarts_most=2))
+    leaking.run(23)
+    assert len(leaking.moves) == 4, "two from each node: it doesn't help"
     pauses = [after - before for before, after in zip(leaking.moves, leaking.moves[1:], strict=False)]
-    assert min(pauses) >= LEAK.restart_every_ms
+    assert [pause // LEAK.restart_every_ms for pause in pauses] == [1, 2, 2]
 
 
 def test_restart_reaction_restarts_in_place_up_to_max_restarts() -> None:
@@ -116,3 +132,25 @@ def test_policy_skips_hierarchy_with_operator_stopped_resource(
     leaking.run(4)
     assert leaking.moves == []
     assert "an operator stopped" in restart_rejection(node_context, GROUPWARE, leaking.clock.boottime_ms())
+
+
+@pytest.mark.parametrize(("reaction", "attempts"), [(Reaction.SWITCH_OVER, 2), (Reaction.RESTART, 1)])
+def test_slowness_that_no_start_relieves_ends_on_first_node(reaction: Reaction, attempts: int) -> None:
+    policy = replace(
+        LEAK, memory_above=None, slower_than_ms=500, restart_every_ms=MINUTE_MS, reaction=reaction
+    )
+    slow = LeakingCluster(policy)
+    slow.run(6)
+    assert (len(slow.moves), slow.world.in_service(GROUPWARE)) == (attempts, [A])
+    assert "will not be restarted again" in slow.notices[-1]
+
+
+def test_health_move_waits_until_target_has_access_to_aws() -> None:
+    leaking = LeakingCluster()
+    leaking.target_problem = "access denied"
+    leaking.run(4)
+    assert leaking.moves == []
+    assert sum("access denied" in text for text in leaking.notices) == 1
+    leaking.target_problem = ""
+    leaking.run(1)
+    assert leaking.world.in_service(GROUPWARE) == [B]

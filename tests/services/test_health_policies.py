@@ -80,12 +80,12 @@ def test_request_count_above_limit_violates_policy() -> None:
 def test_restarts_stop_at_max_restarts_until_subject_is_healthy() -> None:
     at_ms = AT_MS
     record = record_metrics(LEAK, HealthRecord(), HealthMetrics(memory=90.0), at_ms)
-    for _ in range(LEAK.restarts_most):
+    for hours in (1, 2, 1):  # The alarm after the last restart is not delayed.
         assert may_restart(LEAK, record, at_ms)
         assert not is_restart_limit_reached(LEAK, record)
         record = record_restart(record, at_ms)
-        assert not may_restart(LEAK, record, at_ms + HOUR_MS - 1)
-        at_ms += HOUR_MS
+        assert not may_restart(LEAK, record, at_ms + hours * HOUR_MS - 1)
+        at_ms += hours * HOUR_MS
         record = record_metrics(LEAK, record, HealthMetrics(memory=90.0), at_ms)
     # Unknown memory usage does not count as a recovery.
     for each in (HealthMetrics(memory=90.0), HealthMetrics(), HealthMetrics(memory=50.0)):
@@ -220,3 +220,11 @@ def test_one_alarm_is_raised_when_restarts_do_not_help() -> None:
     assert len(watched.restarts) == 3
     (alarm,) = watched.alarms
     assert shows(alarm, "unwell", policy="leak", then=english("unwell-hopeless", restarts=3))
+
+
+def test_restart_for_slowness_is_repeated_if_it_helped_for_a_while() -> None:
+    policy, slow = Policy(name="slow", of=(SHOP,), slower_than_ms=500), HealthMetrics(response_ms=900)
+    record = record_restart(record_metrics(policy, HealthRecord(), slow, AT_MS), AT_MS)
+    assert is_restart_limit_reached(policy, record_metrics(policy, record, slow, AT_MS + 1))
+    record = record_metrics(policy, record, HealthMetrics(response_ms=100), AT_MS + 1)
+    assert not is_restart_limit_reached(policy, record_metrics(policy, record, slow, AT_MS + 2))

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
 
 from agent.aws.scheduled_events import Announcement
 from agent.core.effects import Kind, Severity
@@ -95,3 +98,30 @@ def test_end_of_event_does_not_end_operator_maintenance(tmp_path: Path) -> None:
     left = maintenance.node_record(machine.world.node(A).state, A)
     assert left is not None
     assert left.why == word.why
+
+
+def test_known_event_moves_hierarchy_although_metadata_service_has_failed(tmp_path: Path) -> None:
+    machine = NodeHarness(tmp_path, wants="move")
+    machine.poll(AT - 86_400)
+    machine.watch._read = Mock(side_effect=TimeoutError)
+    machine.poll(AT - LEAD_TIME_S)
+    assert machine.world.in_service(GROUPWARE) == [B]
+    machine.start_service()
+    machine.watch._read = Mock(side_effect=TimeoutError)
+    machine.poll(AT)
+    assert maintenance.node_record(machine.world.node(A).state, A) is not None
+
+
+@pytest.mark.parametrize(("problem", "left_s"), [("", 600), ("no access", 120)])
+def test_move_waits_until_target_is_ready_or_event_is_imminent(
+    problem: str, left_s: int, tmp_path: Path
+) -> None:
+    machine = NodeHarness(tmp_path, wants="move")
+    machine.desk.target_problem = "no access"
+    machine.poll(AT - LEAD_TIME_S)
+    machine.poll(AT - LEAD_TIME_S + 30)
+    assert machine.world.in_service(GROUPWARE) == [A]
+    assert sum("no access" in text for _, _, text in machine.desk.notices) == 1
+    machine.desk.target_problem = problem
+    machine.poll(AT - left_s)
+    assert machine.world.in_service(GROUPWARE) == [B]

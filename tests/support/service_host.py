@@ -53,8 +53,13 @@ class ServiceHost:
             cluster=SimulatedView(world, me),
             emit=self._emit,
             submit=self._submit,
+            check_target=self._check_target,
         )
+        self.target_problem = ""  # The reason why no peer is ready to take over from this node.
         hosts[me] = self
+
+    async def _check_target(self, *_: object) -> str:
+        return self.target_problem
 
     async def _submit(self, command: Command) -> Answer:
         return self._world.answers[self._world.command(self._me, command)]

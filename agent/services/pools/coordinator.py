@@ -86,7 +86,11 @@ class Coordinator:
         self._losses = DebouncedAlarm(context, Kind.WORKER_LOST, Severity.WARNING, resolved=recovery_notice)
         self._config_delays = DebouncedAlarm(context, Kind.CONFIG_REFUSED, Severity.WARNING)
         self._health = HealthMonitor(
-            context, self._restart_instance, self._is_exempt, find_blocker=self._find_restart_blocker
+            context,
+            self._restart_instance,
+            self._is_exempt,
+            find_blocker=self._find_restart_blocker,
+            preflight=self._check_spare,
         )
         self._state_lock, self._balancers = asyncio.Lock(), Balancers(context)
         self._stop_all = StopAllTracker(context, self._replicator)
@@ -331,6 +335,20 @@ class Coordinator:
             if roll is not None and roll.halted
             else None
         )
+
+    async def _check_spare(self, _policy: Policy, subject: PolicySubject) -> Rejection | None:
+        """Return a rejection if a restart would halt for lack of a spare worker, and so need an operator."""
+        spec = next(pool for pool in self._context.config.pools if pool.name == subject.name)
+        pool_state = self._replicator.state.pools.get(spec.name, PoolState())
+        view = PlannerInput(at_ms=self._context.clock.time_ms(), workers=self._registry.workers())
+        if (
+            pool_state.is_rolling
+            or len(pool_state.runs) > spec.least
+            or free_nodes(spec, pool_state, view)
+            or self._balancers.unhealthy_nodes(spec.name, [subject.node])
+        ):
+            return None
+        return Rejection(message("restart-needs-spare", least=spec.least))
 
     async def _restart_instance(self, _policy: Policy, subject: PolicySubject) -> Rejection | None:
         """Restart one pool instance through a single-node rolling change, or return the rejection."""

@@ -271,3 +271,25 @@ def test_operator_can_replace_lost_instance_in_manual_mode(
         assert farm.healthy_count() == 1
 
     farm.run(story)
+
+
+def test_health_restart_waits_for_spare_worker_and_then_needs_no_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = PoolSimulation(
+        tmp_path, Mode.AUTOMATIC, 1, monkeypatch, health_policies=(HealthSetup(AGE_POLICY, ()),)
+    )
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        spares = [node for node in WORKERS if farm.instances[node].phase is not Phase.RUNNING]
+        for node in spares:
+            farm.kill(node)
+        await asyncio.sleep(120)
+        assert len(farm.actions) == 2
+        farm.start(spares[0])
+        await asyncio.sleep(60)
+        assert len(farm.actions) > 2
+        assert len(farm.notices_showing("restart-needs-spare")) == 2, "once for each instance"
+
+    farm.run(story)
