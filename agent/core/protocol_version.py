@@ -59,6 +59,7 @@ OVERRIDE_SYNC_VERSION = 3  # the first version with the RPC `balancer-overrides`
 POOL_MAINTENANCE_VERSION = 3  # the first version that stores the maintenance of a pool (`agent.pools.state`)
 OBSTACLES_VERSION = 4  # the first version with the RPC `stop-obstacles` (`agent.runtime.stop_obstacles`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
+START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.

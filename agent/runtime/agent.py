@@ -215,6 +215,7 @@ class Agent:
             feed=self.feed,
             emit=self.notices.add,
             find_obstacles=self._obstacles.find,
+            redact=self.redact,
         )
         self.context = self._make_context()
 

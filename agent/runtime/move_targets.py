@@ -1,7 +1,8 @@
 """Checks that the target of a planned move has access to AWS, before the owner stops anything.
 
 If the move then stalls, the same check on both nodes shows whether a rollback would help. An automatic
-switchback waits for this check, and for the owner's search for obstacles (`stop_obstacles`).
+switchback waits for this check, for the owner's search for obstacles (`stop_obstacles`), and until the
+target's kits find nothing that would make the start fail.
 
 Invariants:
 - The target calls AWS for every check; no earlier result is used. No response counts as no access.
@@ -28,13 +29,12 @@ from agent.core.node import Node
 from agent.core.phrases import message
 from agent.core.policy import switchback
 from agent.core.policy.eligibility import best_successor, placement_candidates
-from agent.core.protocol_version import TARGET_CHECK_VERSION
+from agent.core.protocol_version import START_CHECK_VERSION, TARGET_CHECK_VERSION
 from agent.core.state import Activity, PlannedArrival
-from agent.executor.preflight import MAX_CHECK_S, validation_findings
+from agent.executor.preflight import CHECK_TIMEOUT_S, MAX_CHECK_S, blocking_findings, validation_findings
 from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Kit
-from recovery_kits.linux.obstacles import FindsObstacles
 
 POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 20.0  # the time between two checks for a postponed switchback
@@ -42,6 +42,7 @@ ASSESS_INTERVAL_S = 10.0  # the time between two assessments of a stalled move's
 
 # The request is the name of a hierarchy, and the response lists the problems.
 CHECK_ACCESS = Method("check-access", json_of(str), json_of(list[str]), MAX_CHECK_S + 2.0)
+CHECK_START = Method("check-start", json_of(str), json_of(list[str]), CHECK_TIMEOUT_S + 2.0)
 
 
 class MoveTargets:
@@ -57,11 +58,13 @@ class MoveTargets:
         feed: Callable[[SwitchbackCleared | RollbackAssessed], None],
         emit: Callable[[Notice], None],
         find_obstacles: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]] = find_none,
+        redact: Callable[[str], str] = str,
     ) -> None:
         self._node, self._kits, self._rpc, self._feed, self._emit = node, kits, rpc, feed, emit
-        self._aws, self._find_obstacles = aws, find_obstacles
+        self._aws, self._find_obstacles, self._redact = aws, find_obstacles, redact
         self._retry_at = dict[HierarchyId, float]()  # for each postponed switchback
         rpc.register(CHECK_ACCESS, self._find_problems)
+        rpc.register(CHECK_START, self._find_start_problems)
 
     async def rejection(self, name: HierarchyId, target: NodeId | None) -> str:
         """Return the reason not to move a hierarchy to `target` (None: its successor), or "".
@@ -132,13 +135,10 @@ class MoveTargets:
 
     def _poll_switchback(self, name: HierarchyId) -> NodeId | None:
         """Withdraw an earlier clearance, and return the target if a switchback is due to be checked."""
-        context, at, kits = self._node.context, boottime_ms(), self._kits()
+        context, at = self._node.context, boottime_ms()
         machine = context.machines[name]
         spec, since = machine.spec, machine.state.better_since
-        needs_check = spec.switchback is Switchback.AUTOMATIC and (
-            bool(self._aws_tags(spec))
-            or any(isinstance(kits.get(resource.tag), FindsObstacles) for resource in spec.resources)
-        )
+        needs_check = spec.switchback is Switchback.AUTOMATIC
         if machine.state.switchback_cleared != (idle := () if needs_check else None):
             self._feed(SwitchbackCleared(at, name, idle))
         if not needs_check or since is None or machine.phase is not Phase.RUNNING or machine.state.hands_off:
@@ -150,6 +150,7 @@ class MoveTargets:
 
     async def _clear_switchback(self, name: HierarchyId, target: NodeId) -> None:
         obstacles = describe_certain(await self._find_obstacles([name]))
+        obstacles = obstacles or await self._start_obstacle(name, target)
         reason = obstacles or await self.rejection(name, target)
         if not reason:
             self._feed(SwitchbackCleared(boottime_ms(), name, (target,)))
@@ -163,6 +164,27 @@ class MoveTargets:
                 notify(boottime_ms(), Kind.STANDBY_NOT_READY, Severity.WARNING, text, hierarchy=name).notice
             )
         self._retry_at[name] = time.monotonic() + RETRY_INTERVAL_S
+
+    async def _start_obstacle(self, name: HierarchyId, target: NodeId) -> str:
+        """Return why the peer `target` would fail to start a hierarchy, or "" if it knows of no reason."""
+        if self._node.state.peers[target].vocabulary < START_CHECK_VERSION:
+            return ""
+        try:
+            problems = await self._rpc.call(target, CHECK_START, name)
+        except PeerUnavailableError as error:
+            problems = [str(error)]
+        return f"{target} is not ready to take over {name}: {'; '.join(problems)}" if problems else ""
+
+    async def _find_start_problems(self, name: str) -> list[str]:
+        """Return this host's definite problems with the resources of a hierarchy that do not call AWS."""
+        cluster, kits = self._node.state.cluster, self._kits()
+        tags = [
+            resource.tag for spec in cluster.hierarchies if spec.name == name for resource in spec.resources
+        ]
+        local = [tag for tag in tags if tag in kits and not kits[tag].aws_services]
+        active = {tag for tag in kits if self._node.context.resource_is_active(tag)}
+        found = await blocking_findings(cluster, kits, local, active)
+        return [self._redact(f"{tag}: {finding.problem}") for tag, finding in found]
 
     def _move_target(self, name: HierarchyId, wanted: NodeId | None) -> NodeId | None:
         """Return the eligible node to which a running hierarchy would move, or None if there is no move."""

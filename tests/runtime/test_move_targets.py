@@ -176,6 +176,25 @@ async def test_switchback_is_postponed_until_target_has_access(
 
 
 @on_loop
+async def test_switchback_is_postponed_while_target_could_not_start(
+    tmp_path: Path, text: str, findings: Findings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(GenericKit, "aws_services", ())
+    monkeypatch.setattr(GenericKit, "brings", ())
+    nodes = 'nodes = ["a", "b"]\n'
+    text = text.replace(nodes, f'{nodes}switchback = "automatic"\nswitchback_after = "100ms"\n')
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        await until(lambda: b.node_context.machines[NAME].state.switchback_cleared == ())
+        findings["a"] = [Finding("the program is missing", "install it")]
+        await move_to_b(a, b)
+        await until(lambda: notices_of_kind(b.agent, "standby-not-ready"))
+        assert "the program is missing" in notices_of_kind(b.agent, "standby-not-ready")[0].notice.text
+        findings.clear()
+        await until(lambda: runs(a))
+
+
+@on_loop
 async def test_unproved_access_is_named_and_blocks_nothing(
     tmp_path: Path, text: str, findings: Findings
 ) -> None:

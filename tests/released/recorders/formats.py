@@ -98,6 +98,8 @@ FORMATS: dict[str, Any] = {
     "balancer-overrides response": str,
     "check-access request": str,
     "check-access response": list[str],
+    "check-start request": str,
+    "check-start response": list[str],
     "connections response": bool,
     "drill-undo request": drill_cleanup._UndoRequest,
     "force-quorum request": forced_quorum._ForceRequest,
