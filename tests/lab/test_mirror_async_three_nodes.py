@@ -8,10 +8,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from recovery_kits.mirror.server.identity import CONNECTION_NAME
 from tests.lab.disk import DiskFault, nothing, some
 from tests.lab.guest import poll_until
 from tests.lab.lab import ADDRESSES, DEFAULT_GUEST, VmLab
-from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab, count_differing_blocks, shut_down
+from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab, count_differing_blocks, live_pids, shut_down
 from tests.lab.writes import MOUNT, TIMEOUT_S
 from tests.support.logs import LOGS, tails
 
@@ -70,6 +71,8 @@ def test_failed_target_resyncs_and_source_failure_loses_at_most_max_lag(
         )
         lag_bytes = mirror.leg(FIRST, THIRD)["lag_bytes"]
         mirror.power_cut(FIRST, nothing)
+    # The backlog fits in the target's socket buffer. A live server might write all of it, and lose nothing.
+    heir.run("kill", "-KILL", *live_pids(heir, CONNECTION_NAME))
     heir.data.set_fault(DiskFault.NONE)
     mirror.promote(THIRD, in_sync=NODES)
     heir.run("mount", "/dev/md/dir1", MOUNT)
