@@ -104,6 +104,7 @@ class ResourceRecord:
     probed: bool = False  # whether it has been checked at least once since the agent started
     failed_why: str = ""  # the reason for a failure that has not been repaired yet, or ""
     unknown_why: str = ""  # the reason why the last check was inconclusive, or ""
+    remove_error: str = ""  # why even a forced remove failed, until the resource is stopped or started
     needs_recovery: bool = False
     check_at: Instant = NEVER  # when the next check is due
     # When its state became doubtful, for example because a dependent resource failed or its configuration

@@ -500,7 +500,7 @@ def _bring_in_service(context: NodeContext, machine: HierarchyMachine, at: Insta
 def _prepare_resources(machine: HierarchyMachine, at: Instant) -> None:
     """Discard the resources' failures before a start, except those that a previous agent only reported."""
     for spec, resource in machine.resources():
-        resource.failed_why = ""
+        resource.failed_why = resource.remove_error = ""
         resource.check_at = later(at, spec.check_interval_ms)
         if adoption.is_assumed_running(machine, spec):
             resource.activity = Activity.ACTIVE

@@ -424,6 +424,7 @@ def _apply_while_stopping(
         return []
     if action is Action.REMOVE:
         return [machine.start_action(spec, Action.FORCE_REMOVE, result.at)]
+    record.remove_error = f"remove: {result.detail or result.outcome.value}"
     if not is_retry:
         machine.state.unremoved = RemoveFailure(
             spec.tag, result.detail or result.outcome.value, since=result.at
@@ -440,6 +441,6 @@ def _apply_remove(record: ResourceRecord, result: ActionFinished) -> None:
             "",
             False,
         )
-        record.finding, record.probe_at = ProbeFinding.UNTESTED, result.at
+        record.finding, record.probe_at, record.remove_error = ProbeFinding.UNTESTED, result.at, ""
     else:
         record.activity = Activity.UNKNOWN

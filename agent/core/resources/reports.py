@@ -33,7 +33,7 @@ class ResourceReports:
             (
                 goal,
                 record.activity,
-                record.failed_why,
+                record.remove_error or record.failed_why,
                 record.unknown_why,
                 record.stopped,
                 record.finding,
@@ -56,8 +56,8 @@ class ResourceReports:
 def _build_report(tag: Tag, record: ResourceRecord, goal: Goal) -> ResourceReport:
     if record.finding is ProbeFinding.STRAY:
         state, reason = ResourceState.ISU, STRAY
-    elif record.failed_why:
-        state, reason = ResourceState.OSF, record.failed_why
+    elif record.remove_error or record.failed_why:
+        state, reason = ResourceState.OSF, record.remove_error or record.failed_why
     elif record.activity is Activity.ACTIVE:
         is_monitored = goal is Goal.UP and not record.unknown_why
         state, reason = ResourceState.ISP if is_monitored else ResourceState.ISU, record.unknown_why

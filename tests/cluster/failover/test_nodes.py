@@ -144,7 +144,8 @@ def test_node_self_fences_after_failed_remove_and_peer_takes_over(cluster: Clust
     cluster.inject_fault("db-01", "cyde_5_0", "remove", "sleep 1000")
     cluster.inject_fault("db-01", "cyde_5_0", "force-remove", "sleep 1000")
     mark = now_ms()
-    cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02", "--no-wait")
+    cluster.inject_fault("db-01", "cyss_cbgrn", "recover", "exit 1")
+    cluster.kill_application("db-01", "cyss_cbgrn")
     cluster.wait_until(lambda: not cluster.machines["db-01"].on, TIMEOUT_S, "db-01 cuts its own power")
     cluster.wait_in_service("db-02")
 

@@ -264,6 +264,7 @@ def failed_stop():
     world.command(A, take_out_of_service())
     world.run(2 * MINUTE)
     assert (world.fenced, world.machines[A].occupied) == ([], {FS})
+    assert resource_state(world, A, FS) is ResourceState.OSF
     assert len(notices_of_kind(world, Kind.NOWHERE_TO_GO)) == 1
     return world
 
