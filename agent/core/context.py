@@ -237,6 +237,11 @@ class NodeContext:
                 for tag, record in hierarchy.resources.items()
                 if record.stopped
             ),
+            pending_holds=tuple(
+                (name, self.state.ownership.registers[name].term)
+                for name, hierarchy in active
+                if hierarchy.leaving is not None and hierarchy.leaving.held
+            ),
             left_failed=tuple(
                 tag
                 for _, hierarchy in active

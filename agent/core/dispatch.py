@@ -56,6 +56,7 @@ from agent.core.policy import (
     reachability,
     removal,
     rollback,
+    shared_faults,
     shutdown,
     tracking,
 )
@@ -197,6 +198,8 @@ def _handle_action_finished(context: NodeContext, event: ActionFinished) -> list
                 (record.added, record.stopped, record.left_failed, history.untried),
                 apply_result(machine, tag, event),
             )
+            if record.responds and machine.state.arrived:
+                shared_faults.mark_degraded(context, machine, tag, stays=False)
             history.untried = history.untried and not machine.all_active
             has_changed = flags_before != (record.added, record.stopped, record.left_failed, history.untried)
             return [*effects, context.authority.persist()] if has_changed else effects

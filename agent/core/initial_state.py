@@ -22,6 +22,7 @@ from agent.core.state import (
     NodeState,
     OwnershipState,
     PeerState,
+    PendingRelease,
     RecentSelfFence,
     RemovedHierarchy,
     ResourceRecord,
@@ -140,6 +141,8 @@ def _mark_possibly_running(
     for tag, record in hierarchy.resources.items():
         record.started, record.added, record.stopped = None, tag in durable.added, tag in durable.stopped
         record.left_failed = tag in durable.left_failed
+    if register.owner == me and (register.hierarchy, register.term) in durable.pending_holds:
+        hierarchy.leaving = PendingRelease(held=True, planned=True)
     hierarchy.past = RunHistory(
         untried=all(record.added for record in hierarchy.resources.values()),
         in_part=True,

@@ -17,18 +17,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-import psutil
-
 from agent.aws.timeouts import time_budget
 from agent.core.effects import StartAction
 from agent.core.enums import Action, Fault, Health, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, Instant, Tag
 from agent.executor.activity import ActivityLog
-from agent.executor.exit_monitor import processes_of
+from agent.executor.exit_monitor import has_processes
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.probe import Symptom
+from agent.executor.start_watch import StartWatch
 from agent.process.runner import ABANDONED
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
@@ -248,6 +247,7 @@ class ActionRunner:
         self._activity.add_result(request.tag, request.action, outcome, why=detail, took_ms=running.took_ms)
         if remnants := [is_alive for is_alive in self._remnants.pop(request.tag, ()) if is_alive()]:
             self._remnants[request.tag] = remnants
+        kit = self._kits.get(request.tag)
         is_failed_check = request.action is Action.CHECK and outcome is Outcome.FAILED
         self._on_finished(
             ActionFinished(
@@ -258,13 +258,10 @@ class ActionRunner:
                 fault,
                 more,
                 responds=running.responds,
-                runs=is_failed_check and self._has_processes(request.tag),
+                runs=is_failed_check and kit is not None and has_processes(request.tag, kit),
                 lingers=bool(remnants),
             )
         )
-
-    def _has_processes(self, tag: Tag) -> bool:
-        return tag in self._kits and any(map(psutil.pid_exists, processes_of(tag, self._kits[tag])))
 
 
 async def _wait_until_deadline(running: _RunningAction, *futures: asyncio.Future[Any]) -> None:
@@ -376,7 +373,10 @@ async def _start_and_wait(
     action = request.action
     is_restart = action is Action.RECOVER and monitor.runs_unhealthy and not monitor.dependency_may_recover
     wait = partial(
-        monitor.wait_until_passing, report_progress, is_clean_start=is_restart or request.after_optional_move
+        monitor.wait_until_passing,
+        report_progress,
+        is_clean_start=is_restart or request.after_optional_move,
+        watch=StartWatch(request.tag, kit),
     )
     try:
         if action is Action.RECOVER and await _needs_restart(kit, monitor):

@@ -58,6 +58,11 @@ def processes_of(tag: Tag, kit: Kit[Any]) -> Collection[int]:
         return ()
 
 
+def has_processes(tag: Tag, kit: Kit[Any]) -> bool:
+    """Return whether a process of a resource's application is known to exist."""
+    return any(Path(f"/proc/{pid}").exists() for pid in processes_of(tag, kit))
+
+
 class ExitMonitor:
     """Tracks the PIDs of each resource's application, and calls `on_killed` when one of them is killed."""
 

@@ -29,6 +29,7 @@ from agent.core.model import TrackResult
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal, ResourceRecord
 from agent.executor.probe import Probe, Symptom
+from agent.executor.start_watch import StartWatch
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Check
 
@@ -89,7 +90,11 @@ class HealthMonitor:
         return Check.unknown(check.why) if self.probe.tracked and check.health is Health.FAILED else check
 
     async def wait_until_passing(
-        self, report_progress: Callable[[str], None], *, is_clean_start: bool = False
+        self,
+        report_progress: Callable[[str], None],
+        *,
+        is_clean_start: bool = False,
+        watch: StartWatch | None = None,
     ) -> Check:
         """Repeat the check until it no longer fails or its start timeout expires, and return the last result.
 
@@ -115,6 +120,8 @@ class HealthMonitor:
                 if self.probe.settings.start_timeout_ms is not None:
                     report_progress(progress)  # The start timeout may be longer than that of the action.
                 previous_s = clock()
+                if watch is not None and (reason := await watch.exit_reason()):
+                    return Check.failed(reason)
                 await asyncio.sleep(min(self.probe.settings.interval_ms / 1_000, START_POLL_INTERVAL_S))
         except asyncio.CancelledError as cancelled:
             cancelled.add_note(result.why)

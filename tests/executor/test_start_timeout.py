@@ -16,7 +16,7 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId
-from agent.executor import actions, health_checks
+from agent.executor import actions, health_checks, start_watch
 from agent.executor.actions import ActionRunner
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.probe import Probe
@@ -187,3 +187,18 @@ async def test_results_report_earlier_action_that_cannot_be_cancelled(
         released.set()
         await app.run(Action.REMOVE)
         assert [result.lingers for result in app.results] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("has_run", "limit_ms", "outcome"), [(True, 20_000, Outcome.FAILED), (False, 500, Outcome.TIMED_OUT)]
+)
+@on_loop
+async def test_start_fails_early_only_if_application_ran_and_exited(has_run, limit_ms, outcome, monkeypatch):
+    monkeypatch.setattr(start_watch, "CHECK_INTERVAL_S", 0.01)
+
+    async def behave(kit: FakeKit) -> Check:
+        return Check.ok() if has_run and len(kit.called) <= 2 else Check.failed("not running")
+
+    async with application(behave) as app:
+        app.server.reply = CLOSED
+        assert await app.run(Action.RESTORE, limit_ms) == (outcome, False)

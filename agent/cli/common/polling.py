@@ -249,7 +249,11 @@ def _recovery(hierarchy: HierarchyView, node: str) -> str:
 
 def _stop_failure(hierarchy: HierarchyView) -> str:
     stuck = [name for name, state in hierarchy.nodes.items() if state.phase == "stuck"]
-    return f"a resource of the hierarchy failed to stop on {', '.join(stuck)}" if stuck else ""
+    text, cause = (
+        f"a resource of the hierarchy failed to stop on {', '.join(stuck)}",
+        describe_failure(hierarchy),
+    )
+    return (f"{text}: {cause}" if cause else text) if stuck else ""
 
 
 def _ineligibility(hierarchy: HierarchyView, node: str | None) -> str:

@@ -246,7 +246,7 @@ def _cancel_release(context: NodeContext, name: HierarchyId, at: Instant) -> Dec
     else:
         machine.state.leaving = None
     effects = clear_failures(context, name, at, message("reason-asked"))
-    return _accept(f"bringing {name} back into service on {me}", effects)
+    return _accept(f"bringing {name} back into service on {me}", [*effects, context.authority.persist()])
 
 
 def _move_to(context: NodeContext, name: HierarchyId, node: NodeId, at: Instant) -> Decision:

@@ -157,8 +157,9 @@ def fail_over(
     origin = rollback.target(context, machine, at)
     futile = shared_faults.futile_targets(context, machine, fault.tag, at)
     successor = origin or best_successor(context, name, at, excluded=futile)
-    if successor is None and not responds:  # An application that responds with errors is better than none.
-        successor = next((node for node in machine.spec.nodes if is_fallback(context, name, node)), None)
+    if successor is None:  # A node on which the application still responded is no worse than this one.
+        untried = [node for node in machine.spec.nodes if node not in futile]
+        successor = next((node for node in untried if is_fallback(context, name, node)), None)
     if responds and machine.spec_of(fault.tag).failover:
         shared_faults.mark_degraded(context, machine, fault.tag, stays=successor is None)
     # A move is rolled back even for a resource without `failover`, if that keeps other resources down.
@@ -193,7 +194,7 @@ def _hand_over(
     record_failure(context, failure)
     machine.state.leaving = PendingRelease(successor=to, planned=failure.yielded)
     move_backoff.begin_trial(machine, eligible_peers(context, name, at), at)
-    if is_fallback(context, name, to):
+    if is_fallback(context, name, to) and to == rollback.target(context, machine, at):
         text = message("failover-undone", to=str(to), why=reason)
     elif to is not None and to == rollback.target(context, machine, at):
         text = message("rolling-back", to=str(to), why=reason)
@@ -231,7 +232,9 @@ def start_move(
     )
     text = message("move-restart", why=reason) if to == context.state.me else text
     notice = notify(at, Kind.MOVE_BEGUN, Severity.INFO, text, hierarchy=name)
-    return [notice, *ordering.stop_in_order(context, machine, leaving, at)]
+    # An operator's stop is stored, so that a restarted agent finishes it.
+    stored = [context.authority.persist()] if held or (previous is not None and previous.held) else []
+    return [*stored, notice, *ordering.stop_in_order(context, machine, leaving, at)]
 
 
 def restart_rejection(context: NodeContext, name: HierarchyId, at: Instant) -> str:

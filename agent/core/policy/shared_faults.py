@@ -46,7 +46,7 @@ def observe(context: NodeContext, machine: HierarchyMachine, at: Instant) -> boo
             _record(state, register.owner, failure.tag, at)
         state.healthy_since = None
         return False
-    if register.owner == me:
+    if register.owner == me and not any(record.failed_why for _, record in machine.resources()):
         state.degraded_on, state.began_here = None, False
     if not state.failed_on:
         return False

@@ -428,3 +428,38 @@ def test_booting_standby_stops_script_before_its_mounted_filesystem():
     world = start(with_resource(spec, CYDE, untrusted_check=True, probed_on_demand=True))
     boot_standby_with(world, FS, CYDE)
     assert [action.tag for _, _, action in world.actions if action.action is Action.REMOVE] == [CYDE, FS]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_restarted_agent_finishes_stop_unless_it_was_cancelled(is_cancelled):
+    world = start(service())
+    world.script.always(A, CYDE, Action.REMOVE, ScriptedResult(takes_ms=8_000))
+    world.command(A, take_out_of_service())
+    if is_cancelled:
+        world.command(A, bring_in_service())
+    world.run(2_000)
+    world.crash(A)
+    world.start(A)
+    world.run(MINUTE)
+    assert (world.occupied(GROUPWARE), world.fenced) == ([A] if is_cancelled else [], [])
+
+
+def test_new_errors_on_owner_try_node_that_responded_earlier():
+    world = start(service())
+    fail_on(world, A, responds=True)
+    world.run(3 * MINUTE)
+    world.kits.applications.heal()
+    fail_on(world, B, responds=True)
+    world.run(2 * MINUTE)
+    assert owners(world) == [A, B, A]
+    assert resource_state(world, A, CYDE) is ResourceState.ISP
+
+
+def test_restart_of_notify_only_resource_with_errors_keeps_address():
+    world = start(with_resource(service(), CYDE, local_recovery=False, failover=False, notify_only=True))
+    fail_on(world, A, responds=True)
+    for command in (take_out_of_service(), bring_in_service(A)):
+        world.run(11_000)
+        world.command(A, command)
+    world.run(2_000)
+    assert IP in world.machines[A].working
