@@ -1,7 +1,7 @@
 # `make help` lists the targets. Each target first installs its own dependencies (requirements/needs.toml).
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-vpc demo-loopback demo-lab test test-slow test-lab test-mysql test-long test-fresh lab providers mysql terraform lint bench soak \
+.PHONY: help demo demo-vpc demo-loopback demo-lab test test-slow test-lab test-mysql test-long test-fresh lab lab-database providers mysql terraform lint bench soak \
 	ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
@@ -44,7 +44,7 @@ BESIDE := nice -n 15 $(PYTEST) --durations 10 --timeout 1800 --numprocesses $$(n
 GUESTS := tests/lab tests/terraform
 IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS))
 
-test: setup-lint+test$(if $(ONLY),+slow) $(if $(ONLY),lint,ruff) $(if $(findstring tests/lab,$(ONLY)),lab) ## Run lint, type checks and the quick tests (select with ONLY="tests/core -k lost")
+test: setup-lint+test$(if $(ONLY),+slow) $(if $(ONLY),lint,ruff) $(if $(findstring tests/lab,$(ONLY)),lab-database) ## Run lint, type checks and the quick tests (select with ONLY="tests/core -k lost")
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
@@ -67,7 +67,7 @@ define suite
 	exit $$status
 endef
 
-test-lab: lab setup-terraform ## Run the virtual machine and Terraform tests (as root)
+test-lab: lab lab-database setup-terraform ## Run the virtual machine and Terraform tests (as root)
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
@@ -77,8 +77,7 @@ endif
 test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.4
 	$(PYTEST) -m long $(or $(ONLY),tests/kits/databases)
 
-test-long: lab mysql setup-test+slow ## Run the long and exhaustive tests before a release (five hours)
-	$(PYTHON) -m tests.lab.debian database
+test-long: lab lab-database mysql setup-test+slow ## Run the long and exhaustive tests before a release (five hours)
 	$(PYTHON) -m tests.cluster.servers
 	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all KAGE_BALANCER=all KAGE_REQUESTS_S=150 KAGE_PAGES=all \
 		KAGE_GUESTS=emulated KAGE_KILLS=50 KAGE_TARGET_KILLS=20 $(PYTEST) -s -m "long or exhaustive"
@@ -89,6 +88,9 @@ test-fresh: setup-fresh ## Run the README's commands on a bare Debian (as root)
 lab: setup-lab ## Build the images of the virtual machines (as root)
 	$(PYTHON) -m tests.lab.image
 	$(PYTHON) -m tests.lab.debian
+
+lab-database: lab # Build the image of the guests that have PostgreSQL installed.
+	$(PYTHON) -m tests.lab.debian database
 
 providers: ## Fetch both major versions of Terraform's AWS provider (2 GB)
 	for major in 5 6; do \

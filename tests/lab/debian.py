@@ -3,7 +3,7 @@
 `python -m tests.lab.debian [NAME]` builds an image with mmdebstrap, unless it is up to date with this file
 and `inside.py`. BARE (`make lab`) is a fresh system with ssh, sudo and Python, plus the lab's control
 server as a systemd unit. A guest receives its hostname and network settings at each boot, as in a cloud.
-DATABASE (`make test-long`) has additional packages preinstalled, because guests cannot reach a Debian mirror.
+DATABASE (`make test-lab`) has additional packages preinstalled, because guests cannot reach a Debian mirror.
 """
 
 from __future__ import annotations
@@ -44,9 +44,11 @@ rm -rf "$1/usr/lib/modules"
 cp -r {image.UML_MODULES} "$1/usr/lib"
 chroot "$1" depmod "$(ls {image.UML_MODULES})"
 """
-# This image has udev, which must not rename the network interfaces.
+# This image has udev, which must not rename the network interfaces. Both disks have the same serial number,
+# so udev must also ignore the root disk, or the link in /dev/disk/by-id could lead to either.
 PREPARE_DATABASE = """
 ln -s /dev/null "$1/etc/systemd/network/99-default.link"
+echo 'KERNEL=="vdb", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1"' >"$1/etc/udev/rules.d/10-root.rules"
 """
 
 

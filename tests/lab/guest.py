@@ -165,7 +165,8 @@ class Guest:
             self._send(signal.SIGKILL)
             wait_until(self._has_exited, STOP_TIMEOUT_S, f"{self.name} has exited")
         if self._server is not None:
-            self._server.stop()
+            self._server.send(signal.SIGKILL)  # On SIGTERM, qemu-storage-daemon would flush the disks.
+            self._server.wait(STOP_TIMEOUT_S)
         for connection in (self._channel, self._monitor):
             if connection is not None:
                 connection.close()

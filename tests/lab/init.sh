@@ -2,7 +2,7 @@
 # The init script of a guest. The root filesystem is an overlay of the host's tree and the package image, both
 # read-only, under a tmpfs. /mnt/disk is the guest's second disk, which survives a power cut.
 # Kernel parameters: lab.name=HOSTNAME and lab.project=DIRECTORY. User-Mode Linux also has lab.line=DEVICE,
-# the serial line for the lab's control server.
+# the serial line for the lab's control server. With lab.root=DEVICE, the script boots the system on that disk instead.
 /bin/busybox --install -s /bin
 mount -t devtmpfs dev /dev
 mount -t proc proc /proc
@@ -12,9 +12,22 @@ for word in $(cat /proc/cmdline); do
     lab.name=*) name=${word#*=} ;;
     lab.project=*) project=${word#*=} ;;
     lab.line=*) line=${word#*=} ;;
+    lab.root=*) root=${word#*=} ;;
     esac
 done
 for module in virtio_pci virtio_console virtiofs overlay virtio_blk virtio_net; do modprobe -q $module; done
+
+# qemu-storage-daemon announces its disks as write-through, so the kernel would never send them a flush.
+# The attribute is read-only for a disk that really has no cache, such as the volume of the benchmarks.
+for cache in $(find /sys/block/vd*/cache_type -perm -200); do echo 'write back' >"$cache" || poweroff -f; done
+
+if [ -n "$root" ]; then
+    mount -t ext4 "$root" /new || poweroff -f
+    umount /proc /sys
+    mkdir -p /new/dev
+    mount --move /dev /new/dev
+    exec switch_root /new /sbin/init
+fi
 
 if [ -n "$line" ]; then
     mount -t hostfs -o ro host /ro

@@ -305,6 +305,7 @@ def kill_server(guest: Guest) -> None:
             guest.run("kill", "-KILL", *pids, check=False)
         return not pids
 
+    assert not killed(), f"{guest.name} runs no disk server, so this fault would have no effect"
     poll_until(killed, TIMEOUT_S, "the disk server has exited")
 
 

@@ -11,6 +11,7 @@ from itertools import cycle, islice
 
 import pytest
 
+from recovery_kits.mirror.server import direct_disk
 from tests.lab import block_writers
 from tests.lab.block_writers import BLOCK_BYTES, read_ids
 from tests.lab.disk import KeepPolicy, nothing, some
@@ -141,18 +142,20 @@ class PowerCuts:
 
 
 @pytest.fixture
-def cuts(built: None, request: pytest.FixtureRequest) -> Iterator[PowerCuts]:
-    """Provide a new mirror that is in service and in sync."""
+def lab(built: None, request: pytest.FixtureRequest) -> Iterator[VmLab]:
+    """Provide two new running guests."""
     with VmLab(NODES, DISK_MB, kind=DEFAULT_GUEST) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start()
-        yield PowerCuts(lab)
+        yield lab
 
 
-def test_power_cuts_under_overlapping_writers_lose_no_acknowledged_write(cuts: PowerCuts) -> None:
+def check_durability(lab: VmLab, kills: int) -> None:
+    """Create a mirror, cut the power `kills` times, and assert that no acknowledged write is lost."""
+    cuts = PowerCuts(lab)
     chance = random.Random(1)
     kinds = (cuts.cut_both, cuts.cut_target, cuts.cut_source, cuts.restart_target)
-    for number, cut in enumerate(islice(cycle(kinds), KILLS)):
+    for number, cut in enumerate(islice(cycle(kinds), kills)):
         cuts.settle()
         cuts.start_writers(BLOCKS)
         cuts.wait_for_writes(chance.randrange(200, 1_000))
@@ -161,6 +164,20 @@ def test_power_cuts_under_overlapping_writers_lose_no_acknowledged_write(cuts: P
         print(f"cut {number + 1}, {cut.__name__}: {len(cuts.history.writes)} writes so far", flush=True)
     assert cuts.history.overlaps > 0, "no concurrent writes overlapped"
     print(
-        f"{KILLS} cuts, {len(cuts.history.writes)} acknowledged writes, {cuts.history.overlaps} overlapping; "
+        f"{kills} cuts, {len(cuts.history.writes)} acknowledged writes, {cuts.history.overlaps} overlapping; "
         f"resyncs: {dict(cuts.rejoins)}; the legs differed in at most {cuts.reordered_blocks} blocks"
     )
+
+
+def test_power_cuts_under_overlapping_writers_lose_no_acknowledged_write(lab: VmLab) -> None:
+    check_durability(lab, KILLS)
+
+
+def test_disk_server_without_sync_fails_durability_check(lab: VmLab) -> None:
+    """This negative control edits the server in the target's overlay, so the checkout stays unchanged."""
+    target = lab.guests[NODES[1]]
+    code = target.read(direct_disk.__file__)
+    assert "os.O_DSYNC" in code, "the server now syncs in another way, which this test must remove"
+    target.run("sed", "--in-place", "s/os.O_DSYNC/0/", direct_disk.__file__)
+    with pytest.raises(AssertionError, match="lost in the takeover"):
+        check_durability(lab, 1)

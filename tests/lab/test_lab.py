@@ -1,4 +1,4 @@
-"""Tests of the VM lab itself: boot, commands, disk and network faults, power cuts and cleanup."""
+"""Tests of the VM lab itself: boot, commands, the operations that only emulated guests have, and cleanup."""
 
 from __future__ import annotations
 
@@ -7,38 +7,16 @@ import signal
 import subprocess
 import sys
 import time
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.lab import guest as guests
-from tests.lab.channel import GuestUnresponsiveError
-from tests.lab.disk import DiskFault, KeepPolicy, nothing, some
 from tests.lab.lab import VmLab
+from tests.lab.probes import FIRST, SECOND, reaches, read_letters, wait_reached, write_blocks
 from tests.machines.leaks import HostState
 from tests.machines.machine import PROJECT, CommandFailedError, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
-
-# (source, destination) from db-01 to db-02.
-FIRST, SECOND = ("10.0.3.4", "10.0.6.4"), ("10.0.12.4", "10.0.14.4")
-GATEWAY = ("10.0.3.4", "10.0.3.1")
-BLOCKS = 16
-
-
-def reaches(lab: VmLab, path: tuple[str, str], timeout_s: int = 1) -> bool:
-    """Return whether a ping from db-01 along the given (source, destination) path gets a reply."""
-    ping = (guests.BUSYBOX, "ping", "-c1", f"-W{timeout_s}", "-I", *path)
-    return "1 packets received" in lab.guests["db-01"].run(*ping, check=False)
-
-
-def wait_reached(lab: VmLab, *paths: tuple[str, str]) -> None:
-    """Wait until ping works on the given paths (default: both networks). On a busy host, replies can be
-    late.
-    """
-    for way in paths or (FIRST, SECOND):
-        wait_until(partial(reaches, lab, way), 60, f"{way[1]} answers {way[0]}")
 
 
 def boot_id(lab: VmLab, node: str) -> str:
@@ -117,52 +95,6 @@ def test_spawned_process_runs_in_background_and_writes_log(lab: VmLab) -> None:
     wait_until(lambda: "told" in program.log.read_text(), 20, "its last words arrive")
 
 
-def test_command_in_d_state_times_out_without_blocking_others(lab: VmLab) -> None:
-    guest = lab.guests["db-01"]
-    read = ("dd", "if=/dev/vda", "of=/dev/null", "bs=4k", "count=1", "iflag=direct")
-    guest.run(*read)  # Loads dd and its libraries into the guest's page cache.
-    guest.data.set_fault(DiskFault.HANG)
-    try:
-        with pytest.raises(subprocess.TimeoutExpired):
-            guest.run(*read, timeout_s=2)
-        assert " D " in guest.shell("cat /proc/$(pgrep -x dd)/stat")
-    finally:
-        guest.data.set_fault(DiskFault.NONE)
-    guest.run(*read)
-
-
-def test_failing_disk_causes_io_error_in_guest(lab: VmLab) -> None:
-    guest = lab.guests["db-01"]
-    guest.data.set_fault(DiskFault.FAIL)
-    try:
-        with pytest.raises(CommandFailedError, match="Input/output error"):
-            guest.run("dd", "if=/dev/zero", "of=/dev/vda", "bs=4k", "count=1", "oflag=direct")
-    finally:
-        guest.data.set_fault(DiskFault.NONE)
-
-
-def test_cut_drops_packets_only_on_named_device(lab: VmLab) -> None:
-    lab.cut("db-02", "eth1")
-    try:
-        wait_reached(lab, FIRST)
-        assert not reaches(lab, SECOND)
-        assert lab.guests["db-02"].read("/sys/class/net/eth1/carrier") == "1\n", "the guest can't see why"
-    finally:
-        lab.heal()
-    wait_reached(lab)
-
-
-def test_partitioned_guests_still_reach_gateway(lab: VmLab) -> None:
-    lab.partition("db-01", "db-02")
-    try:
-        wait_reached(lab, GATEWAY)
-        assert not reaches(lab, FIRST)
-        assert not reaches(lab, SECOND)
-    finally:
-        lab.heal()
-    wait_reached(lab)
-
-
 def test_guest_sees_carrier_loss_when_link_is_down(lab: VmLab) -> None:
     guest = lab.guests["db-02"]
     guest.set_carrier("eth0", up=False)
@@ -172,22 +104,7 @@ def test_guest_sees_carrier_loss_when_link_is_down(lab: VmLab) -> None:
         assert not reaches(lab, FIRST)
     finally:
         guest.set_carrier("eth0", up=True)
-    wait_reached(lab)
-
-
-def test_frozen_guest_does_not_respond_until_thawed(lab: VmLab, monkeypatch: pytest.MonkeyPatch) -> None:
-    guest, boot = lab.guests["db-02"], boot_id(lab, "db-02")
-    guest.freeze()
-    try:
-        assert not reaches(lab, FIRST)
-        monkeypatch.setattr(guests, "RESPONSE_MARGIN_S", 0.0)
-        with pytest.raises(GuestUnresponsiveError):
-            guest.run("true", timeout_s=0.5)
-    finally:
-        guest.thaw()
-        monkeypatch.undo()
-    wait_reached(lab)
-    assert boot_id(lab, "db-02") == boot
+    wait_reached(lab, FIRST, SECOND)
 
 
 def test_reboot_keeps_disk_writes_and_loses_memory(lab: VmLab) -> None:
@@ -198,33 +115,14 @@ def test_reboot_keeps_disk_writes_and_loses_memory(lab: VmLab) -> None:
         assert guest.read(str(seen)) == "before"
         seen.write_text("after")
         guest.shell("echo here >/run/file; echo kept >/mnt/disk/file; sync")
-        write_blocks(lab, "r")
+        write_blocks(guest, "/dev/vda", "r")
         lab.reboot("db-01")
         assert boot_id(lab, "db-01") != boot
         assert guest.read(str(seen)) == "after", "what changed on the host is seen by guests started later"
         assert guest.shell("cat /mnt/disk/file; ls /run/file || true") == "kept\n"
-        assert blocks(lab) == "r" * BLOCKS
+        assert read_letters(guest, "/dev/vda") == {"r"}
     finally:
         seen.unlink()
-
-
-@pytest.mark.parametrize(
-    ("keep", "left"), [(nothing, {"a"}), (some(seed=3), {"a", "b"})], ids=["nothing", "some"]
-)
-def test_power_cut_drops_unflushed_writes_according_to_keep_policy(
-    lab: VmLab, keep: KeepPolicy, left: set[str]
-) -> None:
-    guest, boot = lab.guests["db-01"], boot_id(lab, "db-01")
-    guest.shell("echo kept >/mnt/disk/kept; sync; echo lost >/run/lost; sleep 1000 &")
-    write_blocks(lab, "a")
-    guest.run("sync", "/dev/vda")
-    write_blocks(lab, "b")
-    lab.power_cut("db-01", keep)
-    assert not guest.on
-    assert set(blocks(lab)) == left
-    lab.start("db-01")
-    assert boot_id(lab, "db-01") != boot
-    assert guest.shell("cat /mnt/disk/kept; ls /run/lost || true; pgrep sleep || true") == "kept\n"
 
 
 def test_frozen_guest_can_be_powered_off(lab: VmLab) -> None:
@@ -233,20 +131,7 @@ def test_frozen_guest_can_be_powered_off(lab: VmLab) -> None:
     assert not lab.guests["db-02"].on
     assert not reaches(lab, FIRST)
     lab.start("db-02")
-    wait_reached(lab)
-
-
-def write_blocks(lab: VmLab, letter: str) -> None:
-    """Fill the first blocks of db-01's disk with a letter, using one write per block and no flush."""
-    size = BLOCKS * 4096
-    dd = "dd of=/dev/vda bs=4k iflag=fullblock oflag=direct status=none"
-    lab.guests["db-01"].shell(f"head -c {size} /dev/zero | tr '\\0' {letter} | {dd}")
-
-
-def blocks(lab: VmLab) -> str:
-    """Return the letter in each of the first blocks of db-01's disk image."""
-    data = lab.disk("db-01").read_bytes()
-    return "".join(chr(data[index * 4096]) for index in range(BLOCKS))
+    wait_reached(lab, FIRST, SECOND)
 
 
 def test_lab_leaks_nothing_after_exception(built: None) -> None:

@@ -89,6 +89,7 @@ def run_and_kill(shop: PostgresqlExample, step: Step, condition: str) -> None:
     guest.shell("rm /usr/local/bin/sync; /bin/sync")
 
 
+@pytest.mark.lab
 def test_readme_moves_database_to_a_mirror_that_switches_over(shop: PostgresqlExample) -> None:
     _, prepare, protect, switch_over = steps((EXAMPLE / "README.md").read_text())
     shop.query("db-01", f"{SETUP}; INSERT INTO kept VALUES (-1)")

@@ -51,6 +51,7 @@ def stop_and_isolate_owner(cluster: VmCluster) -> None:
     cluster.power_off(STANDBY)
 
 
+@pytest.mark.lab
 def test_watchdog_fires_before_takeover_when_agent_and_guardian_hang(watched: VmCluster) -> None:
     watched.machines[OWNER].run("pkill", "-STOP", "--exact", NAME)
     watched.agents[OWNER].signal(signal.SIGSTOP)

@@ -165,29 +165,24 @@ class UmlGuest(Guest):
 
 
 class InstalledGuest(UmlGuest):
-    """A User-Mode Linux guest that boots a full system from its own root image.
-
-    A power cut does not lose any write that has reached the root image.
-    """
+    """A User-Mode Linux guest that boots a full system from its own root disk."""
 
     def __init__(self, name: str, vpc: Machine, directory: Path, root: Path) -> None:
-        """Copy the image `root` to the disk `data`, which is the root device. The disk `state` becomes
-        /dev/vda.
+        """Copy the image `root` to the disk `data`, which is the root device /dev/vdb. The disk `state`
+        becomes /dev/vda.
         """
         super().__init__(name, vpc, directory, root.stat().st_size >> 20)
         subprocess.run(("cp", "--sparse=always", str(root), str(self.data.image)), check=True, timeout=60)
-        os.chown(self.data.image, USER, USER)
 
     def _disks(self) -> dict[str, Disk]:
-        return {"state": self.state}
+        return {"state": self.state, "data": self.data}
 
     def _root_config(self) -> tuple[dict[str, Path], tuple[str, ...]]:
         # The machine id must be the same at each boot.
         machine_id = hashlib.md5(self.name.encode()).hexdigest()
-        return {"root": self.data.image}, (
-            *("ubd0=/root", "root=/dev/ubda", "rw"),
-            # The root image never loses writes, so the guest need not wait for the host's disk.
-            "rootflags=barrier=0",
+        _require_readable(image.UML_INITRAMFS)
+        return {"initramfs": image.UML_INITRAMFS}, (
+            *("initrd=/initramfs", "lab.root=/dev/vdb"),
             *(f"systemd.hostname={self.name}", f"systemd.machine_id={machine_id}"),
         )
 
