@@ -77,10 +77,9 @@ endif
 test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.4
 	$(PYTEST) -m long $(or $(ONLY),tests/kits/databases)
 
-test-long: lab lab-database mysql setup-test+slow ## Run the long and exhaustive tests before a release (five hours)
+test-long: lab lab-database mysql setup-test+slow ## Run or resume the long tests before a release (select with SLICE="nfs kits")
 	$(PYTHON) -m tests.cluster.servers
-	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all KAGE_BALANCER=all KAGE_REQUESTS_S=150 KAGE_PAGES=all \
-		KAGE_GUESTS=emulated KAGE_KILLS=50 KAGE_TARGET_KILLS=20 $(PYTEST) -s -m "long or exhaustive"
+	$(PYTHON) -m tests.long $(SLICE) $(ARGS)
 
 test-fresh: setup-fresh ## Run the README's commands on a bare Debian (as root)
 	$(PYTHON) -m tests.setup.fresh $(ARGS)

@@ -135,5 +135,6 @@ nav:
       - Stored formats: docs/development/formats.md
       - Cluster simulation: docs/development/simulation.md
       - Virtual machine lab: docs/development/lab.md
+      - Long tests: docs/development/long-tests.md
       - Releasing: docs/development/releasing.md
   - Design decisions: []

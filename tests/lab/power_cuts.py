@@ -9,15 +9,16 @@ from tests.lab.mirrored_cluster import OTHER, WAIT_TIMEOUT_S, MirroredCluster
 from tests.machines.client import now_s
 
 
-def cut_power_repeatedly(cluster: MirroredCluster, times: int) -> None:
-    """Cut the owner's power `times` times while a client writes records.
+def cut_power_repeatedly(cluster: MirroredCluster, batch: range) -> None:
+    """Cut the owner's power once for each number in `batch` while a client writes records.
 
     After each cut, assert that the standby takes over with every acknowledged record, and wait until the
     restarted node is in sync again.
     """
-    rng = random.Random(4)
+    rng = random.Random(4 + batch.start)
+    resets_before = cluster.resets
     records = cluster.start_records()
-    for kill in range(times):
+    for kill in batch:
         owner = cluster.current_owner()
         standby = OTHER[owner]
         records.wait_more(rng.randrange(5, 40), WAIT_TIMEOUT_S)
@@ -34,7 +35,7 @@ def cut_power_repeatedly(cluster: MirroredCluster, times: int) -> None:
     records.stop()
     assert cluster.missing(records, cluster.current_owner()) == []
     count, longest_s = len(records.acknowledged()), records.longest_wait_s()
-    print(f"{times} kills, {count} records, longest wait {longest_s:.1f} s", flush=True)
-    assert 3 * cluster.resets <= times, (
+    print(f"{len(batch)} kills, {count} records, longest wait {longest_s:.1f} s", flush=True)
+    assert 3 * (cluster.resets - resets_before) <= len(batch), (
         "too many guests reset themselves; check whether the host is overloaded"
     )

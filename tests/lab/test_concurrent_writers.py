@@ -7,12 +7,12 @@ import random
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from itertools import cycle, islice
 
 import pytest
 
 from recovery_kits.mirror.server import direct_disk
 from tests.lab import block_writers
+from tests.lab.batches import CUTS_PER_BATCH, batch_name, batches
 from tests.lab.block_writers import BLOCK_BYTES, read_ids
 from tests.lab.disk import KeepPolicy, nothing, some
 from tests.lab.guest import GuestProcess
@@ -25,7 +25,11 @@ from tests.machines.machine import wait_until
 from tests.support.logs import LOGS, tails
 
 KILLS = int(os.environ.get("KAGE_KILLS", "4"))
-pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.timeout(300 + 240 * KILLS)]
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.cluster,
+    pytest.mark.timeout(300 + 240 * min(KILLS, CUTS_PER_BATCH)),
+]
 
 DEVICE, DISK_MB = "/dev/md/dir1", 64
 BLOCKS = (48 << 20) // BLOCK_BYTES
@@ -150,12 +154,13 @@ def lab(built: None, request: pytest.FixtureRequest) -> Iterator[VmLab]:
         yield lab
 
 
-def check_durability(lab: VmLab, kills: int) -> None:
-    """Create a mirror, cut the power `kills` times, and assert that no acknowledged write is lost."""
+def check_durability(lab: VmLab, batch: range) -> None:
+    """Create a mirror, make a batch of power cuts, and assert that no acknowledged write is lost."""
     cuts = PowerCuts(lab)
-    chance = random.Random(1)
+    chance = random.Random(1 + batch.start)
     kinds = (cuts.cut_both, cuts.cut_target, cuts.cut_source, cuts.restart_target)
-    for number, cut in enumerate(islice(cycle(kinds), kills)):
+    for number in batch:
+        cut = kinds[number % len(kinds)]
         cuts.settle()
         cuts.start_writers(BLOCKS)
         cuts.wait_for_writes(chance.randrange(200, 1_000))
@@ -164,13 +169,15 @@ def check_durability(lab: VmLab, kills: int) -> None:
         print(f"cut {number + 1}, {cut.__name__}: {len(cuts.history.writes)} writes so far", flush=True)
     assert cuts.history.overlaps > 0, "no concurrent writes overlapped"
     print(
-        f"{kills} cuts, {len(cuts.history.writes)} acknowledged writes, {cuts.history.overlaps} overlapping; "
+        f"{len(batch)} cuts, {len(cuts.history.writes)} acknowledged writes, "
+        f"{cuts.history.overlaps} overlapping; "
         f"resyncs: {dict(cuts.rejoins)}; the legs differed in at most {cuts.reordered_blocks} blocks"
     )
 
 
-def test_power_cuts_under_overlapping_writers_lose_no_acknowledged_write(lab: VmLab) -> None:
-    check_durability(lab, KILLS)
+@pytest.mark.parametrize("batch", batches(KILLS), ids=batch_name)
+def test_power_cuts_under_overlapping_writers_lose_no_acknowledged_write(lab: VmLab, batch: range) -> None:
+    check_durability(lab, batch)
 
 
 def test_disk_server_without_sync_fails_durability_check(lab: VmLab) -> None:
@@ -180,4 +187,4 @@ def test_disk_server_without_sync_fails_durability_check(lab: VmLab) -> None:
     assert "os.O_DSYNC" in code, "the server now syncs in another way, which this test must remove"
     target.run("sed", "--in-place", "s/os.O_DSYNC/0/", direct_disk.__file__)
     with pytest.raises(AssertionError, match="lost in the takeover"):
-        check_durability(lab, 1)
+        check_durability(lab, range(1))

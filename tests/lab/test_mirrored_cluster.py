@@ -8,6 +8,7 @@ import os
 
 import pytest
 
+from tests.lab.batches import CUTS_PER_BATCH, batch_name, batches
 from tests.lab.mirror_lab import wait_settled
 from tests.lab.mirrored_cluster import ORDER, OTHER, WAIT_TIMEOUT_S, MirroredCluster
 from tests.lab.power_cuts import cut_power_repeatedly
@@ -18,7 +19,7 @@ pytestmark = [
     pytest.mark.exhaustive,
     pytest.mark.start_first,
     pytest.mark.cluster,
-    pytest.mark.timeout(1_500 + 300 * KILLS),
+    pytest.mark.timeout(1_500 + 300 * min(KILLS, CUTS_PER_BATCH)),
 ]  # The tests need a third of this timeout on an idle host.
 
 
@@ -39,10 +40,11 @@ def test_start_and_switchover_follow_dependency_order_and_lose_no_record(
     print(f"longest wait {records.longest_wait_s():.1f} s")
 
 
+@pytest.mark.parametrize("batch", batches(KILLS), ids=batch_name)
 def test_repeated_owner_power_cuts_lose_no_acknowledged_record(
-    cluster: MirroredCluster,
+    cluster: MirroredCluster, batch: range
 ) -> None:
-    cut_power_repeatedly(cluster, KILLS)
+    cut_power_repeatedly(cluster, batch)
 
 
 def test_owner_continues_alone_in_partition_and_resyncs_target_afterwards(cluster: MirroredCluster) -> None:

@@ -11,10 +11,12 @@ import os
 import random
 import re
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
 from tests.lab import image
+from tests.lab.batches import CUTS_PER_BATCH, batch_name, batches
 from tests.lab.disk import some
 from tests.lab.instances import Instances
 from tests.lab.page import Step, steps
@@ -29,7 +31,7 @@ KILLS = int(os.environ.get("KAGE_KILLS", "5"))
 pytestmark = [
     pytest.mark.long,
     pytest.mark.cluster,
-    pytest.mark.timeout(1_800 + 300 * KILLS),
+    pytest.mark.timeout(1_800 + 300 * min(KILLS, CUTS_PER_BATCH)),
 ]  # The tests need a third of this timeout on an idle host.
 
 PAGE = (EXAMPLE / "by-hand.md").read_text()
@@ -63,6 +65,20 @@ def way(request: pytest.FixtureRequest) -> str:
 @pytest.fixture(scope="module")
 def shop(way: str, request: pytest.FixtureRequest) -> Iterator[PostgresqlExample]:
     """Provide two fresh instances without any setup. Each value of `way` gets a new pair."""
+    with start_instances(request) as shop:
+        yield shop
+
+
+@pytest.fixture
+def unshared_shop(request: pytest.FixtureRequest) -> Iterator[PostgresqlExample]:
+    """Provide two fresh instances for a single test."""
+    with start_instances(request) as shop:
+        yield shop
+
+
+@contextmanager
+def start_instances(request: pytest.FixtureRequest) -> Iterator[PostgresqlExample]:
+    """Run two instances that have the package file, and attach their logs to a failed test."""
     (package,) = build_cache.current().glob("*.deb")
     try:
         lab = Instances(DISK_MB, {f"/root/{package.name}": package})
@@ -74,7 +90,8 @@ def shop(way: str, request: pytest.FixtureRequest) -> Iterator[PostgresqlExample
         yield shop
 
 
-def test_readme_builds_database_cluster_that_switches_over(shop: PostgresqlExample, way: str) -> None:
+def build_and_switch_over(shop: PostgresqlExample, way: str) -> None:
+    """Follow the page until the database runs on db-02, and assert that no row is lost."""
     shop.run_steps(*section("1. Install"), *section("2. A place for the data"))
     if way == NEW:
         shop.run_steps(*section(NEW))
@@ -103,6 +120,18 @@ def test_readme_builds_database_cluster_that_switches_over(shop: PostgresqlExamp
     assert shop.missing(rows, "db-02") == []
 
 
+@pytest.mark.parametrize("batch", batches(KILLS), ids=batch_name)
+def test_repeated_owner_power_cuts_lose_no_acknowledged_row(
+    unshared_shop: PostgresqlExample, batch: range
+) -> None:
+    build_and_switch_over(unshared_shop, NEW)
+    cut_power(unshared_shop, batch)
+
+
+def test_readme_builds_database_cluster_that_switches_over(shop: PostgresqlExample, way: str) -> None:
+    build_and_switch_over(shop, way)
+
+
 def test_dropped_table_is_restored_from_standby_snapshot_taken_under_load(shop: PostgresqlExample) -> None:
     shop.wait_in_sync("db-02")
     rows = shop.start_rows()
@@ -121,10 +150,15 @@ def test_dropped_table_is_restored_from_standby_snapshot_taken_under_load(shop: 
     shop.wait_in_service("db-02")
 
 
-def test_repeated_owner_power_cuts_lose_no_acknowledged_row(shop: PostgresqlExample, way: str) -> None:
-    chance = random.Random(25)
+def test_owner_power_cut_loses_no_acknowledged_row(shop: PostgresqlExample) -> None:
+    cut_power(shop, range(1))
+
+
+def cut_power(shop: PostgresqlExample, batch: range) -> None:
+    """Cut the power of each successive owner, starting with db-02, and assert that no row is lost."""
+    chance = random.Random(25 + batch.start)
     owner = "db-02"
-    for kill in range(KILLS if way == NEW else 1):
+    for kill in batch:
         shop.wait_in_sync(owner)
         # In the other runs, the owner may have only the arbiter's vote, for which the standby must wait
         # longer.

@@ -1,0 +1,1 @@
+"""The runner of `make test-long`, which divides the long tests into named, resumable slices."""

@@ -1,0 +1,83 @@
+"""The slices of the long and exhaustive tests, each of which should take about 15 minutes.
+
+A test belongs to the first slice with a pattern that matches the start of its id below `tests/`. In a
+pattern, only `*` is special. The last slice matches every test, so a new test cannot be left out.
+"""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+
+from tests.lab.batches import batch_name, batches
+
+KILLS = 50
+MARKERS = "long or exhaustive"
+# These variables select all cases of the exhaustive tests.
+ENVIRONMENT = {
+    **dict.fromkeys(("KAGE_EDITS", "KAGE_SERVERS", "KAGE_BALANCER", "KAGE_PAGES"), "all"),
+    "KAGE_CHANGES": "50",
+    "KAGE_REQUESTS_S": "150",
+    "KAGE_GUESTS": "emulated",
+    "KAGE_KILLS": str(KILLS),
+    "KAGE_TARGET_KILLS": "20",
+}
+# The tests of these modules share a fixture, but no test needs an earlier one. They can therefore be in
+# different slices, and a run can resume between them.
+INDEPENDENT = (
+    "tests/cluster/reconfig/test_edits.py",
+    "tests/lab/test_fault_injectors.py",
+    "tests/lab/test_mirror_incidents.py",
+    "tests/lab/test_mirrored_cluster.py",
+)
+
+
+def _lab(*modules: str) -> tuple[str, ...]:
+    return tuple(f"lab/test_{module}.py" for module in modules)
+
+
+def _slice_per_batch(name: str, module: str) -> dict[str, tuple[str, ...]]:
+    return {
+        f"{name}-{number}": (f"lab/test_{module}.py::*[{batch_name(batch)}]",)
+        for number, batch in enumerate(batches(KILLS), 1)
+    }
+
+
+SLICES: dict[str, tuple[str, ...]] = {
+    "edits": ("cluster/reconfig/test_edits.py",),
+    "clusters": ("cluster/",),
+    "console-fuzzing": ("console/test_request_fuzzing.py",),
+    "console": ("console/",),
+    "kits": ("kits/",),
+    "terraform": ("terraform/",),
+    **_slice_per_batch("writer-cuts", "concurrent_writers"),
+    **_slice_per_batch("cluster-cuts", "mirrored_cluster"),
+    **_slice_per_batch("postgresql-cuts", "postgresql"),
+    "postgresql": _lab("postgresql", "pgbench"),
+    "guided-setup": _lab("quickstart", "protect"),
+    "node-replacement": _lab("node_replacement", "watchdog"),
+    "nfs": _lab("nfs", "fileserver"),
+    "gray-failures": _lab("gray_failures"),
+    "stale-replicas": _lab("stale_replica", "mirrored_cluster"),
+    "three-nodes": _lab("*three_node*"),
+    "incidents-power": ("lab/test_mirror_incidents.py::*power_cut",),
+    "incidents-resync": ("lab/test_mirror_incidents.py::*resync",),
+    "incidents-other": _lab("mirror_incidents"),
+    "mirror": _lab("mirror"),
+    "mirror-transport": _lab("encrypted", "mirror_async", "replication_path", "concurrent_writers"),
+    "mirror-disks": _lab("mirror_disks", "mirror_convert"),
+    "mirror-other": _lab("mirror_*"),
+    "lab-other": ("lab/",),
+    "other": ("",),
+}
+
+
+def matches(test_id: str, pattern: str) -> bool:
+    """Return whether a slice's pattern matches a pytest node id."""
+    return fnmatchcase(test_id.removeprefix("tests/"), pattern.replace("[", "[[]") + "*")
+
+
+def find_slice(test_id: str) -> str:
+    """Return the name of the slice that runs a test."""
+    return next(
+        name for name, patterns in SLICES.items() if any(matches(test_id, pattern) for pattern in patterns)
+    )
