@@ -3,7 +3,7 @@
 `python -m tests.lab.debian [NAME]` builds an image with mmdebstrap, unless it is up to date with this file
 and `inside.py`. BARE (`make lab`) is a fresh system with ssh, sudo and Python, plus the lab's control
 server as a systemd unit. A guest receives its hostname and network settings at each boot, as in a cloud.
-DATABASE (`make test-lab`) has additional packages preinstalled, because guests cannot reach a Debian mirror.
+DATABASE (`make lab-database`) has more packages preinstalled, because guests cannot reach a Debian mirror.
 """
 
 from __future__ import annotations
