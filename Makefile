@@ -67,7 +67,7 @@ define suite
 	exit $$status
 endef
 
-test-lab: lab setup-terraform ## Run the virtual machine and Terraform tests (as root)
+test-lab: lab lab-database setup-terraform ## Run the virtual machine and Terraform tests (as root)
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
