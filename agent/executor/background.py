@@ -7,6 +7,8 @@ Invariants:
 - A resource has at most one background task, and none while its kit starts or stops the resource.
 - `Kit.attend` also runs while only the health check fails, because it may remove the cause. For example, it
   discovers the backends of a load balancer.
+- `Kit.attend` of a replicated resource continues until the resource is known to be stopped. After a failed
+  stop, writes would otherwise wait forever for a failed replica.
 - A task that raises an exception is reported once and restarted with backoff. It never crashes the agent.
 - A resource is withdrawn only if it is known to be out of service on this node.
 """
@@ -70,6 +72,9 @@ class BackgroundTasks:
         self._cancelled: dict[Tag, set[asyncio.Task[None]]] = {}  # Cancelled tasks that have not exited yet.
         self._hung = WeakSet[asyncio.Task[None]]()  # Those that an action has already waited for in vain.
         self._monitor_of = monitor_of
+        self._replicating = set[
+            Tag
+        ]()  # Replicated resources that were in service and have not stopped since.
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
         """Replace the set of kits. The next `after_step` call cancels the replaced kits' tasks."""
@@ -87,7 +92,10 @@ class BackgroundTasks:
         if not self._kits and not self._current:
             return
         wanted = {
-            (tag, kit.kind): (_desired_task(machine, record, self._monitor_of(tag)), kit)
+            (tag, kit.kind): (
+                _desired_task(machine, record, self._monitor_of(tag), replicates=tag in self._replicating),
+                kit,
+            )
             for machine in node_context.machines.values()
             for tag, record in machine.state.resources.items()
             if (kit := self._kits.get(tag)) is not None
@@ -123,6 +131,10 @@ class BackgroundTasks:
             task_kind = TaskKind.WITHDRAW if last in _OUT_OF_SERVICE else TaskKind.NONE
         else:
             task_kind, kit = self._current[resource] = desired
+        if task_kind is TaskKind.ATTEND and kit.replicated:
+            self._replicating.add(tag)
+        elif task_kind is not TaskKind.NONE or desired is None:
+            self._replicating.discard(tag)
         if task_kind in _OUT_OF_SERVICE:
             self._records.add(tag, kit)
         elif task_kind is TaskKind.ATTEND or (task_kind is TaskKind.NONE and not is_first):
@@ -166,7 +178,7 @@ def _has_background_tasks(kit: Kit[Any]) -> bool:
 
 
 def _desired_task(
-    machine: HierarchyMachine, record: ResourceRecord, monitor: HealthMonitor | None
+    machine: HierarchyMachine, record: ResourceRecord, monitor: HealthMonitor | None, *, replicates: bool
 ) -> TaskKind:
     monitor = monitor if machine.state.goal is Goal.UP else None
     if record.running is not None and record.running.action not in _PASSIVE_ACTIONS:
@@ -175,4 +187,6 @@ def _desired_task(
         return TaskKind.ATTEND
     if record.activity is Activity.INACTIVE:
         return TaskKind.STAND_BY if machine.state.goal is Goal.DOWN else TaskKind.WAIT
+    if replicates and machine.state.goal is Goal.DOWN:
+        return TaskKind.ATTEND
     return TaskKind.ATTEND if monitor is not None and monitor.runs_unhealthy else TaskKind.NONE

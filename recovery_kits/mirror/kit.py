@@ -13,8 +13,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +41,7 @@ from recovery_kits.mirror.disk import FoundDisk
 from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.local_replica import LocalReplica
-from recovery_kits.mirror.md.array import Array, ArrayState
+from recovery_kits.mirror.md.array import STOP_REFUSED_WITHIN_S, Array, ArrayState
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.recognition import LegRefusedError
 from recovery_kits.mirror.md.superblock import NoLeg
@@ -59,7 +59,9 @@ from recovery_kits.mirror.target import CannotServeError, Target
 _MODULES = (("md-mod",), ("raid1",), ("nbd", "nbds_max=0"))  # NBD devices are created on demand.
 _IO_TIMEOUT_S = 5.0  # for disk reads and sysfs writes
 _STOP_TIMEOUT_S = 2.0  # the time for targets to complete md's final writes when the array stops
-_PROBE_TIMEOUT_S = 1.0  # the further time for a target to show that it is not what delays the stop
+_PROBE_TIMEOUT_S = 1.0  # the minimum further time for a target to show that it does not delay the stop
+_AGREE_TIMEOUT_S = 5.0  # for one change of the in-sync set during a stop
+_FORCED_DRAIN_TIMEOUT_S = 5.0
 
 
 class MirrorKit(Kit[MirrorParameters], FindsObstacles):
@@ -173,19 +175,22 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
                 await self._promote()
 
     async def remove(self) -> None:
-        """Stop the array, and in async mode wait until the queued writes have reached the targets.
-
-        Targets that do not respond in time are disconnected, which is safe because no application writes any
-        more.
-        """
+        """Stop the array, and in async mode wait until the queued writes have reached the targets."""
         with self._as_kit_error("remove"):
             await self._stop(_STOP_TIMEOUT_S)
             await self._drain()
 
     async def force_remove(self) -> None:
-        """Stop the array with a shorter wait for the targets, and without waiting for queued writes."""
+        """Stop the array with shorter waits for the targets and for the queued writes.
+
+        Without a majority, queued writes may be lost as in a failover.
+        """
         with self._as_kit_error("force-remove"):
             await self._stop(0)
+        try:
+            await self._drain(_FORCED_DRAIN_TIMEOUT_S)
+        except (NotAgreed, OSError) as error:
+            self.tools.log(f"cannot record which replicas have received the last writes: {error}")
 
     async def stop_obstacles(self, scope: StopScope) -> list[Finding]:
         """Report the users of the device, unless another resource stops first and may release them."""
@@ -376,8 +381,6 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
         """Stop the array and disconnect all targets. Raise KitError if the device is in use.
 
         If the array has not stopped after `timeout_s`, unresponsive targets are disconnected to unblock it.
-        The others stay connected, because the cause may be a user of the device that `users` cannot see, and
-        the in-sync replicas must still receive its writes.
         """
         state, self._in_use_error = await self._array.state(), ""
         if state is not None:
@@ -387,40 +390,78 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
             stopping = asyncio.ensure_future(self._array.stop())
             try:
                 await asyncio.wait({stopping}, timeout=timeout_s)
-                while not stopping.done():
-                    await asyncio.gather(*map(self._disconnect_if_unresponsive, self._links()))
-                    await asyncio.wait({stopping}, timeout=_PROBE_TIMEOUT_S)
+                await self._unblock(stopping)
                 await stopping
             finally:
                 stopping.cancel()
         self._controls.source = None
         await self._disconnect()
 
-    async def _drain(self) -> None:
+    async def _unblock(self, stopping: asyncio.Future[None]) -> None:
+        """Disconnect unresponsive targets until the array's stop has succeeded or failed.
+
+        The device may have a user that `users` cannot see, and a disconnect acknowledges that user's writes.
+        The replicas therefore leave the in-sync set first. Without a majority, they stay connected until it
+        is evident that the device has no user: md has not refused the stop, and no write is pending.
+        """
+        loop = asyncio.get_running_loop()
+        refused_by = loop.time() + STOP_REFUSED_WITHIN_S
+        while not stopping.done():
+            links = await self._unresponsive_links()
+            if links and not stopping.done():
+                try:
+                    await self._exclude({link.node for link in links})
+                except NotAgreed:
+                    state = await self._array.state()
+                    if stopping.done() or loop.time() < refused_by or (state and state.in_flight.writes):
+                        links = []
+                await asyncio.gather(*map(self._disconnect_link, links))
+            await asyncio.wait({stopping}, timeout=_PROBE_TIMEOUT_S)
+
+    async def _unresponsive_links(self) -> list[Link]:
+        links, timeout_s = self._links(), max(_PROBE_TIMEOUT_S, self._spec.dead_after_ms / 1_000)
+        responses = await asyncio.gather(*(link.responds(timeout_s=timeout_s) for link in links))
+        return [link for link, responds in zip(links, responses, strict=True) if link.device and not responds]
+
+    async def _exclude(self, nodes: Collection[str]) -> None:
+        """Wait until a majority has recorded an in-sync set without `nodes`. Raises NotAgreed."""
+        if not (remaining := set(self.tools.replicas.in_sync()).difference(nodes)):
+            raise NotAgreed("no other replica is in sync")
+        try:
+            async with asyncio.timeout(_AGREE_TIMEOUT_S):
+                await self.tools.replicas.agree(remaining)
+        except TimeoutError as error:
+            raise NotAgreed("the voters have not responded") from error
+
+    async def _drain(self, timeout_s: float | None = None) -> None:
         """Wait until the relays have sent all queued writes, so that a clean stop in async mode loses none.
 
         A target that does not receive its writes is removed from the in-sync set and marked for a full
         resync.
         """
         await self._unsent.load()
+        in_sync = self.tools.replicas.in_sync()
         undrained = {
             node
             for node in self._spec.peers
-            if not await self._unsent.wait_until_drained(node, in_sync=node in self.tools.replicas.in_sync())
+            if not await self._drain_relay(node, timeout_s, in_sync=node in in_sync)
         }
-        in_sync = set(self.tools.replicas.in_sync())
-        if stale := sorted(undrained & in_sync):
+        if stale := sorted(undrained.intersection(in_sync)):
             self.tools.log(f"the replica on {', '.join(stale)} missed the last writes and is not in sync")
-            await self.tools.replicas.agree(in_sync - undrained)
+            await self._exclude(undrained)
         if undrained:
             await self._unsent.require_full_resync(*undrained)
 
+    async def _drain_relay(self, node: str, timeout_s: float | None, *, in_sync: bool) -> bool:
+        """Return whether the relay to `node` has delivered every write. Kill the relay after `timeout_s`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                return await self._unsent.wait_until_drained(node, in_sync=in_sync)
+        await self._unsent.abandon(node)
+        return False
+
     async def _disconnect(self) -> None:
         await asyncio.gather(*map(self._disconnect_link, self._links()))
-
-    async def _disconnect_if_unresponsive(self, link: Link) -> None:
-        if not await link.responds(timeout_s=_PROBE_TIMEOUT_S):
-            await self._disconnect_link(link)
 
     async def _disconnect_link(self, link: Link) -> None:
         await link.disconnect(in_sync=link.node in self.tools.replicas.in_sync())

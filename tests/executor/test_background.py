@@ -209,3 +209,23 @@ async def test_kit_that_calls_exit_does_not_end_agent(
         await until(lambda: notices_of_kind(agent, "duty-broke"))
         assert "SystemExit" in (await send_control(agent, "pause")).text
         assert await preflight_errors(agent.config.cluster, agent.kits, agent.kits, ()) == []
+
+
+@pytest.mark.parametrize("replicated", [False, True])
+@on_loop
+async def test_only_replicated_resource_is_attended_after_failed_stop(
+    tmp_path: Path, seen: list[str], monkeypatch: pytest.MonkeyPatch, replicated: bool
+) -> None:
+    async def refuse(kit: GenericKit) -> None:
+        raise kit.error("remove", "the device is in use")
+
+    agent = await make_agent(tmp_path)
+    monkeypatch.setattr(GenericKit, "replicated", replicated)
+    monkeypatch.setattr(GenericKit, "remove", refuse)
+    monkeypatch.setattr(GenericKit, "force_remove", refuse)
+    async with running(agent):
+        await until(lambda: notices_of_kind(agent, "in-service") and seen)
+        assert (await agent.command(STOP)).accepted
+        await until(lambda: notices_of_kind(agent, "nowhere-to-go"))
+        await asyncio.sleep(0.05)
+        assert seen.count("attend") == 1 + replicated

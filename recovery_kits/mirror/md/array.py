@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -62,6 +63,9 @@ _MDADM_ENV = {"MDADM_NO_UDEV": "1"}
 _NO_CONFIG = "--config=none"
 _MAX_NAME_BYTES = 32  # md's limit for the name of an array
 _BUSY_TRIES, _BUSY_PAUSE_S = 50, 0.1
+_STOP_RETRY_S = 4.0
+# `Array.stop` fails well within this time if the device is open, even if a leg hangs. mdadm retries for 5 s.
+STOP_REFUSED_WITHIN_S = 12.0
 _SETTLE_TRIES, _SETTLE_PAUSE_S = 50, 0.02
 _MAX_BITMAP_RENEWALS, _BITMAP_TRIES = 3, 10
 _MAX_SPEED_KIB = 2**31 - 1  # The largest limit that md can store. Its default, "system", is 200 MB/s.
@@ -184,13 +188,14 @@ class Array:
         The retries are needed because udev briefly opens the device each time a writer such as mkfs closes
         it.
         """
+        deadline = time.monotonic() + _STOP_RETRY_S
         for retries_left in reversed(range(_BUSY_TRIES)):
             if (state := await self.state()) is None:
                 return
             try:
                 await self._mdadm("--stop", f"/dev/{state.name}")
             except CommandFailed:
-                if not retries_left:
+                if not retries_left or time.monotonic() >= deadline:
                     raise
                 await asyncio.sleep(_BUSY_PAUSE_S)
             else:

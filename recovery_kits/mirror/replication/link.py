@@ -204,7 +204,8 @@ class Link:
     async def responds(self, *, timeout_s: float) -> bool:
         """Return whether the leg has a device through which the target answers a read in time.
 
-        After False, the caller must disconnect the device, which ends the read. Raises NbdError.
+        After False, the read stays pending until it is answered or the device is disconnected.
+        Raises NbdError.
         """
         self.find_device()
         if self.index is None:

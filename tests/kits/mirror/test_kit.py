@@ -100,14 +100,68 @@ async def test_user_of_the_device_is_an_obstacle_unless_a_dependent_may_release_
     assert await world.kit.stop_obstacles(StopScope(dependents=[world.kit])) == []
 
 
-@on_loop
-async def test_remove_succeeds_without_reachable_peers(world: World) -> None:
+@pytest.fixture
+def blocked(world: World, monkeypatch: pytest.MonkeyPatch) -> World:
+    """Provide a running mirror whose stop blocks until its unresponsive target is disconnected."""
+
+    def probe(_link: object) -> None:
+        raise TimeoutError
+
+    monkeypatch.setattr("recovery_kits.mirror.nbd.devices.find", lambda _identifier: 0)
+    monkeypatch.setattr("recovery_kits.mirror.replication.link.Link.probe", probe)
+    monkeypatch.setattr("recovery_kits.mirror.kit._STOP_TIMEOUT_S", 0)
     world.running = RUNNING
-    world.stop_unblocked.clear()  # Stopping the array blocks until the links are disconnected.
-    await world.kit.remove()
-    assert world.actions == ["disconnected", "stopped", "disconnected"]
-    await world.kit.remove()
-    assert world.actions[3:] == ["disconnected"]
+    world.stop_unblocked.clear()
+    return world
+
+
+@on_loop
+async def test_remove_excludes_unresponsive_target_before_disconnecting_it(blocked: World) -> None:
+    await blocked.kit.remove()
+    assert blocked.actions == ["agreed on db-01", "disconnected", "stopped", "disconnected"]
+
+
+@on_loop
+async def test_remove_succeeds_without_reachable_peers(
+    blocked: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recovery_kits.mirror.kit.STOP_REFUSED_WITHIN_S", 0)
+    blocked.failures = {"agreed on db-01": NotAgreed("no majority")}
+    await blocked.kit.remove()
+    assert blocked.actions == ["disconnected", "stopped", "disconnected"]
+    await blocked.kit.remove()
+    assert blocked.actions[3:] == ["disconnected"]
+
+
+@pytest.mark.parametrize(("refused_within_s", "writes"), [(60, 0), (0, 1)])
+@on_loop
+async def test_remove_without_majority_keeps_target_connected_while_device_may_have_a_user(
+    blocked: World, monkeypatch: pytest.MonkeyPatch, refused_within_s: int, writes: int
+) -> None:
+    monkeypatch.setattr("recovery_kits.mirror.kit.STOP_REFUSED_WITHIN_S", refused_within_s)
+    blocked.running = replace(RUNNING, in_flight=replace(RUNNING.in_flight, writes=writes))
+    blocked.failures = {
+        "agreed on db-01": NotAgreed("no majority"),
+        "stopped": CommandFailed(("mdadm",), 1, "Device busy"),
+    }
+    asyncio.get_running_loop().call_later(0.2, blocked.stop_unblocked.set)
+    with pytest.raises(KitError, match="Device busy"):
+        await blocked.kit.remove()
+    assert blocked.actions == []
+
+
+@on_loop
+async def test_force_remove_excludes_replica_with_backlog_if_there_is_a_majority(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recovery_kits.mirror.kit._FORCED_DRAIN_TIMEOUT_S", 0)
+    monkeypatch.setattr(world.kit._unsent, "wait_until_drained", lambda *_, **__: asyncio.Event().wait())
+    world.failures = {"agreed on db-01": NotAgreed("no majority")}
+    await world.kit.force_remove()
+    world.failures = {}
+    await world.kit.force_remove()
+    assert world.actions[-1] == "agreed on db-01"
+    assert "db-02" in world.kit._unsent
 
 
 @on_loop
