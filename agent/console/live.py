@@ -9,11 +9,13 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import functools
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 
+from agent.console.guest_view import filter_report
 from agent.console.upstream import ServerSentEvent, Upstream
 
 RECONNECT_DELAY_S = 0.5  # The delay before reconnecting to the agent.
@@ -34,6 +36,8 @@ class EventBroadcaster:
         self._sequence, self._updated = 0, asyncio.Event()
         self._last_beat_at, self._closed = -MAX_BEAT_AGE_S, False
         self._browsers, self._has_browsers = 0, asyncio.Event()
+        self._filter_report = functools.lru_cache(maxsize=8)(filter_report)  # Guests share the results.
+        self._filter_lock = asyncio.Lock()
 
     async def run(self) -> None:
         """Read the agent's event stream while any browser is connected, and reconnect after errors.
@@ -74,37 +78,43 @@ class EventBroadcaster:
         updated.set()
 
     async def subscribe(
-        self, until: float, is_allowed: Callable[[], bool] = lambda: True
+        self, until: float, is_allowed: Callable[[], bool] = lambda: True, *, for_guest: bool = False
     ) -> AsyncIterator[bytes]:
         """Yield the server-sent events for one browser: the latest status, followed by all updates.
 
         The stream ends when the console stops, when the browser's session expires at the Unix time `until`,
-        or when `is_allowed`, which is called before each event, returns False.
+        or when `is_allowed`, which is called before each event, returns False. With `for_guest`, the
+        events contain no script output.
         """
         self._browsers += 1
         self._has_browsers.set()
         try:
-            async for text in self._stream(until):
+            async for kind, data in self._stream(until):
+                shown = await self._filter_for_guest(data) if for_guest and kind != "beat" else data
                 if not is_allowed():
                     return
-                yield text
+                yield _encode_event(kind, shown)
         finally:
             self._browsers -= 1
 
-    async def _stream(self, until: float) -> AsyncIterator[bytes]:
+    async def _filter_for_guest(self, data: bytes) -> bytes:
+        async with self._filter_lock:
+            return await asyncio.to_thread(self._filter_report, data)
+
+    async def _stream(self, until: float) -> AsyncIterator[tuple[str, bytes]]:
         seen = self._sequence
         if "status" in self._latest:
-            yield _encode_event("status", self._latest["status"][1])
+            yield ("status", self._latest["status"][1])
         if "beat" in self._latest and asyncio.get_running_loop().time() - self._last_beat_at < MAX_BEAT_AGE_S:
-            yield _encode_event("beat", self._latest["beat"][1])
+            yield ("beat", self._latest["beat"][1])
         while time.time() < until and not self._closed:
             updated, before, seen = self._updated, seen, self._sequence
             for kind, (number, data) in tuple(self._latest.items()):
                 if number > before:
-                    yield _encode_event(kind, data)
+                    yield (kind, data)
             for number, event in tuple(self._events):
                 if number > before:
-                    yield _encode_event("event", event.data)
+                    yield ("event", event.data)
             await updated.wait()
 
 

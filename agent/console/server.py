@@ -4,7 +4,7 @@ Invariants:
 - Without a valid token, no cluster data is returned and no request is proxied to the agent.
 - A session, including its open stream, ends when its user signs out, is removed, or gets a different role or
   password, and when its signing key is removed.
-- A user with the guest role cannot change anything.
+- A user with the guest role cannot change anything, and gets the agent's reports only through `guest_view`.
 - Tokens are accepted only in the Authorization header, never in a cookie, which prevents cross-site request
   forgery.
 """
@@ -50,6 +50,7 @@ from agent.api.transport.responses import (
 from agent.api.transport.tokens import Token
 from agent.console.charts import Sampler
 from agent.console.drills import DrillRunner
+from agent.console.guest_view import filter_report
 from agent.console.live import EventBroadcaster
 from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, console_port
@@ -279,7 +280,7 @@ class Console:
                 return False
             return True
 
-        events = self._broadcaster.subscribe(token.until, is_allowed)
+        events = self._broadcaster.subscribe(token.until, is_allowed, for_guest=token.role == "guest")
         return StreamingResponse(
             events, media_type="text/event-stream", headers={"Cache-Control": "no-store"}
         )
@@ -333,7 +334,18 @@ class Console:
             _log.info("%s: POST %s", token.user, target)  # The body may be a configuration, with its secrets.
         if query := request.scope["query_string"].decode("ascii"):
             target = f"{target}?{query}"
-        return await self._forward(request.method, target, body, user=token.user, bearer=admin_token)
+        response = await self._forward(request.method, target, body, user=token.user, bearer=admin_token)
+        if token.role != "guest" or not response.body:
+            return response
+        try:
+            report = await asyncio.to_thread(filter_report, bytes(response.body))
+        except msgspec.DecodeError as error:
+            raise HttpError(
+                502,
+                "the agent on this console's node sent no valid report",
+                "use the console of another node",
+            ) from error
+        return Response(report, response.status_code, media_type="application/json")
 
     async def _forward(self, method: str, target: str, body: bytes, *, user: str, bearer: str) -> Response:
         try:

@@ -40,7 +40,8 @@ def test_role_limits_output_and_secret_parameters(node: Node, role: tokens.Role,
     parts = ("details", "output", "parameters")
     responses = [console_request(node, "GET", f"{RESOURCE}/{part}", token) for part in parts]
     assert [response.status for response in responses] == statuses
-    assert responses[0].json["nodes"]["db-01"]["last_check"]["why"] == "no reply"
+    reason = responses[0].json["nodes"]["db-01"]["last_check"]["why"]
+    assert reason == ("(hidden from guests)" if role == "guest" else "no reply")
     assert [b"listening" in response.body for response in responses] == [False, role != "guest", False]
     assert [b"s3cret" in response.body for response in responses] == [False, False, role == "administrator"]
 
@@ -82,7 +83,7 @@ def open_details(browser: Any, node: Node, role: tokens.Role) -> ConsolePage:
     node.agent.activities = ACTIVITIES
     window = ConsolePage(browser, node, role)
     window.page.get_by_role("button", name="ip-vip", exact=True).click()
-    window.wait_for("the node did not reply within 2 s")
+    window.wait_for("(hidden from guests)" if role == "guest" else "the node did not reply within 2 s")
     return window
 
 

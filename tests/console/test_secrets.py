@@ -102,7 +102,7 @@ def plant(template: str, random: Random, home: Path) -> str:
 
 
 def console_outputs(agent: AgentProcess, home: Path, text: str) -> Iterator[tuple[str, str]]:
-    """Yield a guest's reports and the scripts' output, after an administrator has tried to apply `text`."""
+    """Yield the reports and the scripts' output, after an administrator has tried to apply `text`."""
     settings, console = agent.api.console(), Node(home, "db-01")  # The first node's port.
     key = bytes.fromhex(settings.secrets[0])
     right = tokens.issue_token("right", "boss", "administrator")
@@ -117,7 +117,7 @@ def console_outputs(agent: AgentProcess, home: Path, text: str) -> Iterator[tupl
         assert console_request(console, "POST", "/v1/config/apply", admin, body).status == 409
         assert console_request(console, "GET", "/v1/config", guest).status == 403
         for report in GUEST_REPORTS:
-            response = console_request(console, "GET", f"/v1/{report}", guest)
+            response = console_request(console, "GET", f"/v1/{report}", admin)  # A guest gets a subset.
             assert response.status == 200, response.body
             yield report, response.body.decode()
         for report in ("script/details", "script/output"):

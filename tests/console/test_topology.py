@@ -263,7 +263,8 @@ def test_key_press_opens_live_details_with_actions_of_role(node: Node, browser: 
     page, backend = window.page, "[data-id='backend:lb:10.0.3.23:8080']"
     page.press(backend, "Enter")
     show(node, build_scene(2, scenes.last_backend_down))
-    page.locator("dialog").get_by_text("Connection refused").wait_for()
+    reason = "(hidden from guests)" if role == "guest" else "Connection refused"
+    page.locator("dialog").get_by_text(reason).wait_for()
     assert page.locator(".topo-buttons button").all_inner_texts() == (
         ["Drain…"] if role == "operator" else []
     )

@@ -1,8 +1,8 @@
 """HTTP endpoints for the details of a resource, and for samples of the metrics that the console charts.
 
 Invariants:
-- Each level of access has its own route. Only `/output` returns script output, and only `/parameters`, which
-  requires an admin token on the console's socket, returns values that may be secret.
+- Only `/output` returns the log of a resource's scripts, and only `/parameters`, which requires an admin
+  token on the console's socket, returns values that may be secret.
 """
 
 from __future__ import annotations

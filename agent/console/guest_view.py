@@ -1,0 +1,78 @@
+"""Removes the text that may quote a script from the reports that the console sends to a guest.
+
+A kit puts the output of a program into the reason for a failure. That reason reaches peers, stored events and
+other messages as plain text, in which the output cannot be recognized. A guest therefore gets states, names,
+figures and the sentences of the message catalogue, but no free-form text.
+
+Invariants:
+- Whether a text is hidden depends on the field that holds it, so the rule also covers older peers and events.
+- A hidden text stays non-empty, because the page treats the presence of a reason as a fault.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set as AbstractSet
+from typing import Any
+
+import msgspec
+
+from agent import i18n
+from agent.decoding import decode_json
+
+HIDDEN = "(hidden from guests)"
+# The report fields and verdict placeholders that hold free-form text. A test fails for an unclassified one.
+FREE_TEXT = frozenset(
+    {"why", "why_not", "why_unknown", "text", "progress", "trouble", "troubles", "problem", "remedy"}
+    | {"shortfalls", "unproved", "warnings", "remarks", "rolling", "returned", "question"}
+)
+# The fields that map a configured name to a string. Such a name may equal the name of a field.
+NAMED_STRINGS = frozenset({"services", "troubles", "silent"})
+# The placeholders of an event that hold a name, a time or a figure. A string in any other one is hidden.
+_PUBLIC_PLACEHOLDERS = frozenset(
+    {"id", "node", "nodes", "peer", "owner", "lost", "to", "voter", "voters", "where", "start", "stop"}
+    | {"hierarchy", "hierarchies", "tag", "tags", "pool", "pools", "name", "names", "policy", "task", "what"}
+    | {"action", "outcome", "before", "event", "code", "command", "mode", "user", "missing", "counts"}
+    | {"path", "source", "port", "digest", "mine", "its", "version", "keys", "number", "term", "size"}
+    | {"when", "since", "until", "seconds", "minutes", "ms", "duration", "out", "planned", "percent"}
+)
+
+
+def filter_report(body: bytes) -> bytes:
+    """Return a JSON report, or the data of a server-sent event, as a guest may see it."""
+    report = decode_json(body, type=object)
+    return msgspec.json.encode(_filter(report, "", _public_texts(report)))
+
+
+def _public_texts(report: Any) -> set[str]:
+    """Return the configuration notes and maintenance reasons of a status, which other fields repeat."""
+    if not isinstance(report, dict) or "notes" not in report:
+        return set()
+    windows = (view.get("maintenance") for view in (*report["nodes"], *report["hierarchies"]))
+    return {*report["notes"], *(window["why"] for window in windows if window)}
+
+
+def _filter(value: Any, field: str, public: AbstractSet[str]) -> Any:
+    if isinstance(value, str):
+        return HIDDEN if value and field in FREE_TEXT and value not in public else value
+    if isinstance(value, list):
+        return [_filter(item, field, public) for item in value]
+    if not isinstance(value, dict) or field == "parameters":  # The agent has masked the parameters.
+        return value
+    if field in NAMED_STRINGS or field in ("nodes", "copies"):
+        return {
+            name: _filter(item, field if isinstance(item, str) else "", public)
+            for name, item in value.items()
+        }
+    shown = {key: _filter(item, key, public) for key, item in value.items()}
+    if isinstance(value.get("phrase"), dict) and isinstance(value.get("text"), str):
+        phrase = _filter_phrase(value["phrase"], "")
+        shown |= {"phrase": phrase, "text": i18n.texts().render(phrase, HIDDEN)}
+    return shown
+
+
+def _filter_phrase(value: Any, placeholder: str) -> Any:
+    if isinstance(value, dict):
+        return {key: _filter_phrase(item, key) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_filter_phrase(item, placeholder) for item in value]
+    return HIDDEN if value and isinstance(value, str) and placeholder not in _PUBLIC_PLACEHOLDERS else value

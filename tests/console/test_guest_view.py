@@ -1,0 +1,209 @@
+"""Tests that script output reaches an operator of the console, but no guest."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from starlette.routing import Route
+
+from agent import i18n
+from agent.api import reports
+from agent.api.reports.balancers import PoolReport
+from agent.api.reports.mirrors import MirrorReport
+from agent.api.reports.topology import TopologyReport
+from agent.api.routes.inspection import ResourceDetails
+from agent.api.transport import tokens
+from agent.console import ports as places
+from agent.console import server
+from agent.console.guest_view import FREE_TEXT, HIDDEN, NAMED_STRINGS, filter_report
+from agent.console.upstream import Upstream
+from agent.pools.reports import PoolShown
+from tests.api.fake_agent import server_thread
+from tests.console.conftest import Node, wait_until_port_listens
+from tests.console.http_requests import console_request
+from tests.support.loopback import LONG_DEAD_AFTER, loopback
+from tests.support.waiting import wait_until
+
+MARKER = "Zq7x"
+REPORT_TYPES = (
+    *(reports.StatusReport, reports.HistoryReport, reports.TimelinesReport, reports.ReadyView),
+    *(reports.TasksReport, reports.DrillsReport, MirrorReport, PoolReport, PoolShown),
+    *(TopologyReport, ResourceDetails),
+)
+# The string fields and verdict placeholders that cannot quote a program.
+PUBLIC = """
+about action address addresses after all asked at avoid awaited backends before candidate cause
+closing_rules cluster comm command compared_with config_digest confirms depends_on drain event file
+filesystem hierarchies hierarchy holds id in_sync instance keys kind kit lack lacks_quorum least local lost
+may_lack_writes_of member mode name names node nodes notes number outcome owner parameters path paths peer
+phase picture planned_by policy pool pools preferred_address quorum reached read_by reason remote removed_by
+role rule service services severity silent source standing state switchback table tag tags target tone
+unheard until up user values verb version workers zone
+"""
+SCRIPT = f"""#!/bin/sh
+up=$0.$KAGE_TAG
+if (test -e "$0.fails" || test "$KAGE_ACTION" = restore) && test "$KAGE_TAG" = "$KAGE_NODE-$KAGE_ACTION"; then
+    echo "{MARKER}-$KAGE_TAG" >&2
+    exit 1
+fi
+case $KAGE_ACTION in
+restore) : > "$up" ;;
+remove) rm -f "$up" ;;
+quick-check) test -e "$up" ;;
+esac
+"""
+HIERARCHY = """
+[hierarchy.of-{tag}]
+nodes = ["{tag[0]}"]
+[hierarchy.of-{tag}.resource.{tag}]
+kit = "generic"
+id = "{tag}"
+restore = "{script}"
+remove = "{script}"
+quick_check = "{script}"
+check_interval = "500ms"
+"""
+# Each resource is named after the node and the action that fail. The console runs on node a.
+TAGS = [f"{node}-{action}" for node in "ab" for action in ("restore", "quick-check", "remove")]
+
+
+def as_guest(report: object) -> Any:
+    return json.loads(filter_report(msgspec.json.encode(report)))
+
+
+def string_fields() -> Iterator[tuple[str, Any]]:
+    """Yield the name and JSON schema of each field of a guest's reports that can hold arbitrary strings."""
+    for component in msgspec.json.schema_components(REPORT_TYPES)[1].values():
+        for name, schema in component.get("properties", {}).items():
+            if '"string"' in json.dumps(schema):
+                yield name, schema
+
+
+def string_names() -> set[str]:
+    catalogue = i18n.texts()
+    sentences = [catalogue.headline, catalogue.why, catalogue.advice, catalogue.problem]
+    return {name for name, _ in string_fields()} | set(re.findall(r"{(\w+)}", str(sentences)))
+
+
+def test_every_string_of_a_report_is_classified() -> None:
+    assert string_names() - FREE_TEXT == set(PUBLIC.split()), "Add each new name to FREE_TEXT or to PUBLIC."
+    maps = {
+        name for name, schema in string_fields() if schema.get("additionalProperties") == {"type": "string"}
+    }
+    assert maps == NAMED_STRINGS
+
+
+def test_event_keeps_its_sentence_without_the_quoted_reason() -> None:
+    phrase = {"id": "failing-over", "to": "b", "why": {"id": "about", "what": "db", "why": MARKER}}
+    shown = as_guest({"text": i18n.in_english(phrase), "phrase": phrase})
+    assert shown["text"] == f"Failing over to b. Cause: db: {HIDDEN}"
+    assert MARKER not in str(shown)
+
+
+@pytest.mark.parametrize("phrase", [None, {"id": "of-a-later-release", "detail": [MARKER]}])
+def test_event_of_another_release_is_hidden(phrase: object) -> None:
+    shown = as_guest({"kind": "resource-failed", "text": MARKER, "phrase": phrase})
+    assert (shown["kind"], shown["text"]) == ("resource-failed", HIDDEN)
+    assert MARKER not in str(shown)
+
+
+def test_name_that_equals_a_field_changes_nothing() -> None:
+    report = {"services": {"text": "down"}, "nodes": {"services": {"state": "OSF", "why": MARKER}}}
+    assert as_guest(report) == {**report, "nodes": {"services": {"state": "OSF", "why": HIDDEN}}}
+    assert as_guest({"troubles": {"a": MARKER, "b": ""}}) == {"troubles": {"a": HIDDEN, "b": ""}}
+    details = {"parameters": {"a": {"text": '"public"'}}, "nodes": {"parameters": {"trouble": MARKER}}}
+    assert as_guest(details) == {**details, "nodes": {"parameters": {"trouble": HIDDEN}}}
+
+
+def test_status_keeps_configuration_notes_and_maintenance_reasons() -> None:
+    status = {"notes": ["one path"], "nodes": [{"maintenance": {"why": "patch"}}], "hierarchies": []}
+    assert as_guest({**status, "warnings": ["one path", MARKER]}) == {
+        **status,
+        "warnings": ["one path", HIDDEN],
+    }
+
+
+def open_stream(console: Node, token: str) -> closing[http.client.HTTPResponse]:
+    connection = http.client.HTTPConnection(places.HOST, console.port, timeout=20)
+    connection.request(
+        "GET", "/v1/stream", headers={"Authorization": f"Bearer {token}", "Connection": "close"}
+    )
+    return closing(connection.getresponse())
+
+
+def read_until(stream: http.client.HTTPResponse, *patterns: str) -> str:
+    """Read a stream until each of `patterns` has matched a line."""
+    text = ""
+    while missing := [pattern for pattern in patterns if not re.search(pattern, text)]:
+        line = stream.readline().decode()
+        assert line, missing
+        assert text.count("event: beat") < 30, missing
+        text += line
+    return text
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ports")
+def test_script_output_reaches_guest_on_no_route_or_stream(tmp_path: Path) -> None:
+    script, config, console = tmp_path / "leak", tmp_path / "cluster.toml", Node(tmp_path, "db-01")
+    script.write_text(SCRIPT)
+    script.chmod(0o755)
+    with loopback(tmp_path) as cluster:
+        cluster.configure(LONG_DEAD_AFTER)
+        config.write_text(
+            config.read_text() + "".join(HIERARCHY.format(tag=tag, script=script) for tag in TAGS)
+        )
+        agent, _ = cluster.start_both()
+        wait_until(lambda: all((tmp_path / f"leak.{tag}").exists() for tag in TAGS if "restore" not in tag))
+        settings, socket_path = agent.api.console(), Path(f"{agent.runtime}-console/agent.sock")
+        guest, operator, admin = (
+            tokens.encode_token(
+                tokens.issue_token("session", "m.sato", role), bytes.fromhex(settings.secrets[0])
+            )
+            for role in tokens.ROLES
+        )
+        targets = {
+            re.sub("{.*}", tag, route.path)
+            for route in server.Console(Upstream(socket_path), settings).application().routes
+            if isinstance(route, Route) and "GET" in (route.methods or ()) and route.path != "/v1/stream"
+            for tag in TAGS
+        }
+
+        def get(target: str, token: str) -> str:
+            response = console_request(console, "GET", target.replace("/events", "/events?limit=1000"), token)
+            assert response.status < 500, (target, response.body)
+            return response.body.decode()
+
+        with (
+            server_thread(server.serve(socket_path), wait_until_port_listens(places.FIRST_PORT)),
+            open_stream(console, guest) as guest_stream,
+            open_stream(console, operator) as operator_stream,
+        ):
+            read_until(operator_stream, "event: beat")
+            (tmp_path / "leak.fails").touch()
+            for node in "ab":
+                stop = f"/v1/hierarchies/of-{node}-remove/out-of-service"
+                assert console_request(console, "POST", stop, admin, b"{}").status < 300
+            wait_until(
+                lambda: set(re.findall(rf"{MARKER}-([\w-]+)", get("/v1/history/events", operator))) >= {*TAGS}
+            )
+            read_until(operator_stream, f'"cluster".*{MARKER}-b-quick-check', f'"at_ms".*{MARKER}-a-remove')
+            seen = {target: get(target, guest) for target in targets}
+            seen["stream"] = read_until(
+                guest_stream,
+                '"tag":"b-quick-check"[^}]*"why":"[^"]',
+                "Action remove failed",
+                "resource-failed",
+            )
+            assert MARKER in get("/v1/resources/b-quick-check/details", operator)
+    assert [target for target, text in seen.items() if MARKER in text] == []
+    for target in ("stream", "/v1/history/events", "/v1/resources/b-quick-check/details"):
+        assert HIDDEN in seen[target]
