@@ -10,7 +10,8 @@ import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from agent.config.aliases import ALIASES, kit_aliases
+from agent.config.aliases import aliases_of, kit_aliases
+from agent.config.layout import TABLES
 from agent.config.schema.arbiter import FORMER
 from agent.config.toml.editor import ConfigEditError, TomlEditor
 from agent.config.toml.positions import KeyPath
@@ -58,7 +59,7 @@ def with_node_overrides(text: str, node: str, settings: Mapping[str, str]) -> st
 
 def _existing_spelling(table: Mapping[str, Any], node: str, key: str) -> str:
     """Return `key` as the overrides of `node` already spell it, so that it is not added a second time."""
-    aliases = kit_aliases(table["kit"]) if "kit" in table else ALIASES["fencing level"]
+    aliases = kit_aliases(table["kit"]) if "kit" in table else aliases_of(*TABLES["fencing.level.*"])
     spellings = next((pair for pair in aliases.items() if key in pair), ())
     return next((spelling for spelling in spellings if spelling in table.get("node", {}).get(node, {})), key)
 

@@ -202,7 +202,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
             *unmatchable.notes(document, problems),
             *(f"{show_key(where)}: {redact(reason, secrets)}" for where, reason in violations.values()),
         ),
-        new_syntax=dict.fromkeys(aliased_keys, KEY_ALIASES) | find_additions(document),
+        new_syntax=dict.fromkeys(aliased_keys, KEY_ALIASES) | find_additions(document, kits),
         borne=tuple(violations),
         secrets=secrets,
     )

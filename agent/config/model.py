@@ -58,7 +58,8 @@ class AwsSetup:
         Region | None,
         Meta(
             description="The AWS region. Defaults to the region of the EC2 instance, which is read from "
-            "IMDSv2."
+            "IMDSv2.",
+            extra={"safe": True},
         ),
     ] = None
     connect_timeout_ms: Annotated[

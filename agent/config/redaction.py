@@ -1,8 +1,7 @@
 """Separates the values of a configuration that are safe to show from those that may contain a secret.
 
-A value is safe only if its key is declared safe: by a type that cannot hold free-form text, by an entry in
-`_SAFE_TEXT`, or by `Meta(extra={"safe": True})` in a third-party kit. Every other value is masked, including
-the values of unknown keys.
+A value is safe only if its key is declared safe: by a type that cannot hold free-form text, or by
+`Meta(extra={"safe": True})` on its field. Every other value is masked, including the values of unknown keys.
 
 Invariants:
 - Neither the name of a key nor the look of a value makes that value safe.
@@ -15,25 +14,18 @@ import functools
 import json
 import re
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum, EnumMeta
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 from urllib.parse import quote
 
-from agent.config.aliases import ALIASES, kit_aliases
-from agent.config.model import AwsSetup, ResourceSetup, SelfFenceTable
-from agent.config.resolve.managed_pools import InstancesTable
+from agent.config.aliases import aliases_of
+from agent.config.layout import Classes, walk_tables
+from agent.config.model import ResourceSetup
 from agent.config.resolve.resources import Kits
-from agent.config.schema import arbiter, health_check, notify
-from agent.config.schema.balancer_pools import Pool, PoolTable
-from agent.config.schema.console import ConsoleTable, ConsoleUserTable
-from agent.config.schema.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
-from agent.config.schema.health import HealthTable
-from agent.config.schema.request_classes import ClassTable
-from agent.config.schema.rules import RuleTable
-from agent.config.schema.watchdog import WatchdogSetup
-from agent.config.tables import ClusterTable, HierarchyTable, ResourceTable
+from agent.config.schema import health_check
+from agent.config.schema.balancer_pools import Pool
 from agent.config.toml.durations import format_duration
 from agent.config.toml.host_port import HostPort
 from agent.config.toml.positions import KeyPath, find_spans, quoted, show_key
@@ -46,74 +38,6 @@ MIN_SECRET_LENGTH = 4  # A shorter value is not searched for in text, where it w
 MIN_SUBSTRING_LENGTH = 8  # A shorter value is replaced only where it is a whole word.
 _QUOTED_LENGTH = 56  # `values.show` truncates a long value to this many characters.
 
-# The text keys of the built-in tables and kits that hold only names and identifiers, by class name.
-_SAFE_TEXT = {
-    "ClusterTable": "name witnesses workers replaced forced",
-    "HierarchyTable": "nodes probe_exclude probe_include after waits_for avoid",
-    "ResourceTable": "kit depends_on",
-    "HealthCheckTable": "path host expect tls_name",
-    "PoolTable": "members members_by vpcs drained affinity_cookie tls_name check_path check_host "
-    "check_expect check_closing check_user check_service error_pages affinity_cookie_attributes",
-    "InstancesTable": "nodes after",
-    "HealthTable": "of not_between",
-    "RuleTable": "answer paths hosts methods hours balancers",
-    "ClassTable": "paths",
-    "AwsSetup": "region",
-    "DynamoDbParameters": "table region",
-    "S3Parameters": "bucket prefix region",
-    "Ec2Target": "instance",
-    "ClusterLabsTarget": "agent",
-    "NotifyTable": "hierarchies",
-    "SnsParameters": "topic",
-    "SesParameters": "sender to region",
-    "SmtpParameters": "host sender to",
-    "CloudWatchParameters": "namespace alarm_topics region",
-    "ConsoleTable": "domain",
-    "ContainerParameters": "name image",
-    "DatabaseParameters": "user",
-    "EbsParameters": "volume device_name",
-    "ElasticIpParameters": "allocation_id device interface",
-    "EniParameters": "interface mac",
-    "FilesystemParameters": "device type",
-    "GenericParameters": "id",
-    "HaproxyParameters": "lifecycle_hook access_log_to",
-    "IpParameters": "device",
-    "LbHealthParameters": "path",
-    "LvmParameters": "group",
-    "MirrorParameters": "name comm_path",
-    "NfsParameters": "exports",
-    "OcfParameters": "agent",
-    "PrivateIpParameters": "device interface",
-    "Route53Parameters": "hosted_zone_id name value device role_arn",
-    "RouteParameters": "destination route_tables route_tables_by vpc role_arn device interface",
-    "SystemdParameters": "unit",
-    "TargetGroupParameters": "target_groups instances",
-    "TransitGatewayRouteParameters": "route_tables attachments role_arn",
-}
-_ARBITER = (arbiter.ArbiterTable, *arbiter.KINDS.values())
-# The classes that declare the keys of each table, other than a resource's. The first match applies.
-_TABLES: Sequence[tuple[list[str], tuple[type[Any], ...]]] = [
-    (pattern.split("."), classes)
-    for pattern, classes in {
-        "cluster": (ClusterTable,),
-        "hierarchy.*": (HierarchyTable,),
-        "pool.*": (PoolTable, InstancesTable),
-        "health.*": (HealthTable,),
-        "rule.*": (RuleTable,),
-        "class.*": (ClassTable,),
-        "aws": (AwsSetup,),
-        "arbiter.former": _ARBITER,
-        "arbiter": _ARBITER,
-        "fencing.level.*.node.*": (LevelTable, Ec2Target, ClusterLabsTarget),
-        "fencing.level.*": (LevelTable, Ec2Target, ClusterLabsTarget),
-        "fencing": (FencingTable,),
-        "watchdog": (WatchdogSetup,),
-        "self_fence": (SelfFenceTable,),
-        "notify.*": (notify.NotifyTable, *notify.KINDS.values()),
-        "console.user.*": (ConsoleUserTable,),
-        "console": (ConsoleTable,),
-    }.items()
-]
 # Parts of a masked value that stay readable in messages: a short word or number, an option without a value,
 # an IPv4 address, and a path in a standard directory.
 _ORDINARY = re.compile(
@@ -131,7 +55,7 @@ def resource_parameters(setup: ResourceSetup, node: NodeId, role: str) -> dict[s
     Only the role "administrator", which may read the whole configuration, sees values that are not declared
     safe. The caller must have verified the role. Unset and empty parameters are omitted.
     """
-    reveal, aliases = role == "administrator", kit_aliases(setup.kit)
+    reveal, aliases = role == "administrator", aliases_of(type(setup.parameters[node]))
     shown = {aliases.get(key, key): text for key, text in _format_keys(setup.parameters[node], reveal=reveal)}
     if (check := setup.health_checks.get(node)) is not None:
         shown |= {f"{health_check.KEY}.{key}": text for key, text in _format_keys(check, reveal=reveal)}
@@ -232,27 +156,19 @@ def _parts(value: str) -> Iterator[str]:
 
 def _classify(document: Table, kits: Kits) -> Iterator[tuple[KeyPath, Any, Any]]:
     """Yield the key path and value of every scalar in a configuration, and what may be shown in its place."""
+    tables = {where: classes for where, _, classes in walk_tables(document, kits, nested=False)}
     for where, value in leaves(document):
         if where[0] == "comm_path" and len(where) == 3:  # The keys are the names of the nodes.
             yield where, value, value
         else:
-            yield where, value, _shown(value, *_locate(document, where, kits))
+            yield where, value, _shown(value, *_locate(tables, where))
 
 
-def _locate(document: Table, where: KeyPath, kits: Kits) -> tuple[tuple[type[Any], ...], KeyPath]:
+def _locate(tables: Mapping[KeyPath, Classes], where: KeyPath) -> tuple[Classes, KeyPath]:
     """Return the classes that declare the table around `where`, and the key path within that table."""
-    match where:
-        case ("hierarchy" | "pool" as section, str(name), "resource", str(tag), str(), *_):
-            rest = where[6:] if where[4] == "node" else where[4:]
-            if rest[:1] == (health_check.KEY,):
-                return (health_check.HealthCheckTable,), rest[1:]
-            kit = kits.get(str(document[section][name]["resource"][tag].get("kit")))
-            return (ResourceTable, *([kit.Parameters] if kit else [])), rest
-    for pattern, classes in _TABLES:
-        if len(where) > len(pattern) and all(
-            part in ("*", key) for part, key in zip(pattern, where, strict=False)
-        ):
-            return classes, where[len(pattern) :]
+    for length in range(len(where) - 1, 0, -1):
+        if classes := tables.get(where[:length]):
+            return classes, where[length:]
     return (), where
 
 
@@ -283,12 +199,10 @@ def _safety(classes: tuple[Any, ...], keys: tuple[str, ...]) -> Literal["safe", 
             return "safe"
         if inner is not None and inner is not HostPort:
             return _safety((inner,), keys[1:])
-        built_in = [base.__name__ for base in cls.__mro__ if _is_built_in(base)]
-        if any(meta.extra and meta.extra.get("safe") is True for meta in unwrap(parameter.hint)[1]):
-            return "safe"
-        if len(keys) > 1:
+        # No safe built-in key takes a table, so the keys in such a table are unknown.
+        if len(keys) > 1 and (_is_built_in(cls) or not parameter.safe):
             return "masked"
-        if any(parameter.key in _SAFE_TEXT.get(name, "").split() for name in built_in):
+        if parameter.safe:
             return "safe"
         types = set(_scalar_types(parameter.hint))
         if types == {Path}:
@@ -300,11 +214,8 @@ def _safety(classes: tuple[Any, ...], keys: tuple[str, ...]) -> Literal["safe", 
 
 
 def _parameter(cls: type[Any], key: str) -> Parameter | None:
-    originals = (name for aliases in ALIASES.values() for name, alias in aliases.items() if alias == key)
-    parameters = parameters_of(cls)
-    if key in parameters or not _is_built_in(cls):
-        return parameters.get(key)
-    return next((parameters[name] for name in originals if name in parameters), None)
+    originals = {alias: original for original, alias in aliases_of(cls).items()}
+    return parameters_of(cls).get(originals.get(key, key))
 
 
 def _is_built_in(cls: type[Any]) -> bool:

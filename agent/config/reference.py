@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from agent.config.aliases import ALIASES, Aliases
+from agent.config.aliases import Aliases, aliases_of
 from agent.config.load import MAX_HIERARCHIES, MAX_RESOURCES, MAX_VOTING_NODES
 from agent.config.model import AwsSetup, SelfFenceTable
 from agent.config.resolve.managed_pools import InstancesTable
@@ -31,9 +31,6 @@ from agent.config.tables import (
 from agent.config.toml.durations import format_duration
 from agent.config.toml.reader import Parameter, inner_table, parameters_of
 from agent.config.toml.values import Duration, expected, show, unwrap
-
-# An original key has the same alias in every built-in table that contains it.
-_ALL_ALIASES = {original: alias for aliases in ALIASES.values() for original, alias in aliases.items()}
 
 _INTRODUCTION = f"""\
 # cluster.toml
@@ -156,8 +153,9 @@ def reference() -> str:
     return "\n".join(sections)
 
 
-def markdown_table(cls: type[Any], aliases: Aliases = _ALL_ALIASES) -> str:
+def markdown_table(cls: type[Any], aliases: Aliases | None = None) -> str:
     """Return a Markdown table that documents every TOML key of the dataclass `cls`."""
+    aliases = aliases_of(cls) if aliases is None else aliases
     rows = [_row(parameter, aliases.get(parameter.key)) for parameter in parameters_of(cls).values()]
     return "\n".join(["| key | value | default | description |", "|---|---|---|---|", *rows])
 

@@ -50,7 +50,13 @@ ActionTimeout = Annotated[int, Meta(ge=10, le=DAY_MS)]
 class ClusterTable:
     """The [cluster] table: name, key file, and the heartbeat, quorum and self-fencing settings."""
 
-    name: Annotated[Name, Meta(description="The name of the cluster, as shown in reports and notifications.")]
+    name: Annotated[
+        Name,
+        Meta(
+            description="The name of the cluster, as shown in reports and notifications.",
+            extra={"safe": True},
+        ),
+    ]
     key_file: Annotated[
         Path,
         Meta(
@@ -92,14 +98,16 @@ class ClusterTable:
         tuple[str, ...],
         Meta(
             description="Nodes that vote but run no resources. Their addresses must be listed in every comm "
-            "path."
+            "path.",
+            extra={"safe": True},
         ),
     ] = ()
     workers: Annotated[
         tuple[str, ...],
         Meta(
             description="Nodes that run only pool instances and do not vote. Their addresses must be listed "
-            "in every comm path."
+            "in every comm path.",
+            extra={"safe": True},
         ),
     ] = ()
     replaced: Annotated[
@@ -107,7 +115,8 @@ class ClusterTable:
         Meta(
             description="Nodes whose host was removed or replaced, listed once for "
             "each removal or replacement. A former "
-            "host cannot vote if it comes back. `kage node replace` adds entries to this list."
+            "host cannot vote if it comes back. `kage node replace` adds entries to this list.",
+            extra={"safe": True},
         ),
     ] = ()
     forced: Annotated[
@@ -115,7 +124,8 @@ class ClusterTable:
         Meta(
             description="The voters that `kage quorum force` removed. Only that command adds entries. While "
             "the list is not empty, the cluster may have fewer than three votes. You can delete the key once "
-            "the cluster has three votes again."
+            "the cluster has three votes again.",
+            extra={"since": 3, "safe": True},
         ),
     ] = ()
     takeover_margin_ms: Annotated[
@@ -156,6 +166,7 @@ class ClusterTable:
             "by then reboots.",
             ge=100,
             le=3_600_000,
+            extra={"alias": "stop_timeout"},
         ),
     ] = None
     isolation_check: Annotated[
@@ -228,6 +239,7 @@ class ConfirmTable:
             "confirm`.",
             ge=1_000,
             le=DAY_MS,
+            extra={"alias": "timeout"},
         ),
     ]
     default: Annotated[
@@ -249,7 +261,11 @@ class HierarchyTable:
 
     nodes: Annotated[
         tuple[str, ...],
-        Meta(description="The nodes that may run the hierarchy, highest priority first.", min_length=1),
+        Meta(
+            description="The nodes that may run the hierarchy, highest priority first.",
+            min_length=1,
+            extra={"safe": True},
+        ),
     ]
     switchback: Annotated[
         Switchback,
@@ -297,6 +313,7 @@ class HierarchyTable:
             description="The tags of resources that standbys do not probe for instances that were started by "
             "hand. List a resource whose check can pass on a standby, starts what it finds missing, or is "
             "too costly to run there.",
+            extra={"since": 3, "safe": True},
         ),
     ] = ()
     probe_include: Annotated[
@@ -305,6 +322,7 @@ class HierarchyTable:
             description="The tags of `generic` resources that standbys also probe periodically and at "
             "startup, instead of only when maintenance ends. List a resource whose `quick_check` tests only "
             "the local instance and changes nothing.",
+            extra={"since": 4, "safe": True},
         ),
     ] = ()
     compare: Annotated[
@@ -320,13 +338,15 @@ class HierarchyTable:
             description="Directories or files whose database data `kage ready` and `kage check` accept "
             "although it is not on a `filesystem` resource, for example because it is on a permanently "
             "mounted network share.",
+            extra={"since": 3},
         ),
     ] = ()
     after: Annotated[
         tuple[str, ...],
         Meta(
             description="Hierarchies that `kage start --all` starts before this hierarchy, and that "
-            "`kage stop --all` stops after it. Failovers ignore this order; see `waits_for`."
+            "`kage stop --all` stops after it. Failovers ignore this order; see `waits_for`.",
+            extra={"safe": True},
         ),
     ] = ()
     waits_for: Annotated[
@@ -334,7 +354,8 @@ class HierarchyTable:
         Meta(
             description="Hierarchies that must be in service, on any node, before this hierarchy starts, "
             "also at boot and in a failover. If they are stopped together with this hierarchy, they stop "
-            "after it. This hierarchy keeps running if they stop or fail."
+            "after it. This hierarchy keeps running if they stop or fail.",
+            extra={"since": 3, "safe": True},
         ),
     ] = ()
     avoid: Annotated[
@@ -342,7 +363,8 @@ class HierarchyTable:
         Meta(
             description="Hierarchies with which this hierarchy should not share a node. Whenever the cluster "
             "chooses a node, it prefers one that does not run them. This never prevents a takeover, and "
-            "never moves a running hierarchy."
+            "never moves a running hierarchy.",
+            extra={"since": 3, "safe": True},
         ),
     ] = ()
 
@@ -369,7 +391,8 @@ class LimitsTable:
         Meta(
             description="The maximum total duration of a restore or local recovery. The `restore` and "
             "`recover` timeouts restart whenever the kit detects progress, for example during a database's "
-            "crash recovery, up to this limit."
+            "crash recovery, up to this limit.",
+            extra={"alias": "max_restore"},
         ),
     ] = Limits.restore_most_ms
 
@@ -378,12 +401,20 @@ class LimitsTable:
 class ResourceTable:
     """The keys of [hierarchy.NAME.resource.TAG] that all resources share, excluding the kit's parameters."""
 
-    kit: Annotated[str, Meta(description="The recovery kit that manages the resource.", examples=["ip"])]
+    kit: Annotated[
+        str,
+        Meta(
+            description="The recovery kit that manages the resource.",
+            examples=["ip"],
+            extra={"values_since": {"mysql": 3, "track": 3}, "safe": True},
+        ),
+    ]
     depends_on: Annotated[
         tuple[str, ...],
         Meta(
             description="The tags of the resources in the same hierarchy that must be in service before "
-            "this resource starts."
+            "this resource starts.",
+            extra={"safe": True},
         ),
     ] = Resource.depends_on
     check_interval_ms: Annotated[
@@ -431,9 +462,10 @@ class ResourceTable:
             "locally."
         ),
     ] = Resource.failover
-    limits: Annotated[LimitsTable, Meta(description="The timeout of each action on the resource.")] = (
-        LimitsTable()
-    )
+    limits: Annotated[
+        LimitsTable,
+        Meta(description="The timeout of each action on the resource.", extra={"alias": "timeouts"}),
+    ] = LimitsTable()
 
     def core_limits(self) -> Limits:
         """Convert the action timeouts of the resource to the core's `Limits` model."""

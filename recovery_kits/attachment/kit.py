@@ -36,6 +36,7 @@ AttachTimeoutMs = Annotated[
             "it to this node and waiting for its device to appear."
         ),
         ge=0,
+        extra={"alias": "attach_timeout"},
     ),
 ]
 

@@ -15,10 +15,14 @@ from recovery_kits.contract import Aws, Finding
 
 InterfaceId = Annotated[str, Meta(pattern=r"^eni-[0-9a-f]{8,17}\Z", examples=["eni-0123456789abcdef0"])]
 DeviceParameter = Annotated[
-    str, Meta(description="The network device whose ENI receives the traffic.", min_length=1)
+    str,
+    Meta(
+        description="The network device whose ENI receives the traffic.", min_length=1, extra={"safe": True}
+    ),
 ]
 InterfaceParameter = Annotated[
-    InterfaceId | None, Meta(description="The ID of the ENI to use instead of the ENI of `device`.")
+    InterfaceId | None,
+    Meta(description="The ID of the ENI to use instead of the ENI of `device`.", extra={"safe": True}),
 ]
 
 

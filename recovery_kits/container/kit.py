@@ -63,6 +63,7 @@ class ContainerParameters:
         Meta(
             description="The name of the container, which is the same on every node.",
             pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$",
+            extra={"safe": True},
         ),
     ]
     image: Annotated[
@@ -72,6 +73,7 @@ class ContainerParameters:
             "node, because it is never pulled.",
             pattern=r"^[^-\s]\S*$",
             examples=["registry.example.com/shop:7.1"],
+            extra={"safe": True},
         ),
     ]
     engine: Annotated[Literal["podman", "docker"], Meta(description="The container engine to use.")] = (
@@ -102,6 +104,7 @@ class ContainerParameters:
             "stop may take half of `timeouts.remove`.",
             ge=0,
             le=3_600_000,
+            extra={"alias": "stop_timeout"},
         ),
     ] = 10_000
 

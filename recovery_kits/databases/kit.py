@@ -64,7 +64,11 @@ class DatabaseParameters:
     ] = None
     user: Annotated[
         str | None,
-        Meta(description="The user that runs the server. Defaults to the owner of `data`.", min_length=1),
+        Meta(
+            description="The user that runs the server. Defaults to the owner of `data`.",
+            min_length=1,
+            extra={"safe": True},
+        ),
     ] = None
     port: Annotated[
         int | None,
@@ -84,6 +88,7 @@ class DatabaseParameters:
             "stopped by force and runs crash recovery at its next start.",
             ge=0,
             le=3_600_000,
+            extra={"alias": "fast_shutdown_timeout"},
         ),
     ] = 20_000
 

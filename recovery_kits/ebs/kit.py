@@ -34,7 +34,11 @@ class EbsParameters:
     """Parameters of a resource with `kit = "ebs"`."""
 
     volume: Annotated[
-        VolumeId, Meta(description="The ID of the volume. It must be in the availability zone of all nodes.")
+        VolumeId,
+        Meta(
+            description="The ID of the volume. It must be in the availability zone of all nodes.",
+            extra={"safe": True},
+        ),
     ]
     device_name: Annotated[
         str,
@@ -42,6 +46,7 @@ class EbsParameters:
             description="The device name of the attachment in EC2. No other volume of the node may use it.",
             pattern=r"^/dev/(sd[b-z]|xvd[b-z][a-z]?)\Z",
             examples=["/dev/sdf"],
+            extra={"safe": True},
         ),
     ] = "/dev/sdf"
     device_link: Annotated[

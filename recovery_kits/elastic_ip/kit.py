@@ -33,7 +33,10 @@ class ElasticIpParameters:
 
     allocation_id: Annotated[
         AllocationId | None,
-        Meta(description="The allocation ID of the Elastic IP. Set either this or `public_ip`."),
+        Meta(
+            description="The allocation ID of the Elastic IP. Set either this or `public_ip`.",
+            extra={"safe": True},
+        ),
     ] = None
     public_ip: Annotated[
         IPv4Address | None,

@@ -34,6 +34,7 @@ class FilesystemParameters:
             "such as tmpfs or nfs.",
             min_length=1,
             examples=["UUID=0a3407de-014b-458b-b5c1-848e92a327a3", "/dev/md/dir1"],
+            extra={"safe": True},
         ),
     ]
     mount_point: Annotated[
@@ -43,7 +44,9 @@ class FilesystemParameters:
     type: Annotated[
         str,
         Meta(
-            description="The filesystem type, as for mount -t. Use none for a bind mount.", examples=["xfs"]
+            description="The filesystem type, as for mount -t. Use none for a bind mount.",
+            examples=["xfs"],
+            extra={"safe": True},
         ),
     ] = "auto"
     options: Annotated[

@@ -34,6 +34,7 @@ class GenericParameters:
             description="The ID by which the scripts identify the application. It is passed as -i (-n for "
             "`recover`) and as KAGE_ID. Resources that share a restore script need different IDs.",
             min_length=1,
+            extra={"safe": True},
         ),
     ]
     restore: Annotated[

@@ -44,14 +44,16 @@ class HaproxyParameters:
         bool,
         Meta(
             description="Whether clients of an HTTP pool may use HTTP/2, which gRPC requires. It is "
-            "negotiated on TLS ports, and accepted with prior knowledge (h2c) on the others."
+            "negotiated on TLS ports, and accepted with prior knowledge (h2c) on the others.",
+            extra={"since": 3},
         ),
     ] = True
     redirect_to_https: Annotated[
         bool,
         Meta(
             description="Whether plain HTTP requests are redirected to HTTPS with status 308. The host, path "
-            "and query are kept."
+            "and query are kept.",
+            extra={"since": 3},
         ),
     ] = False
     trusted_proxies: Annotated[
@@ -59,21 +61,24 @@ class HaproxyParameters:
         Meta(
             description="The networks of HTTP proxies in front of the load balancer, such as a CDN. Their "
             "`X-Forwarded-For` header identifies the client. Forwarding headers from other sources are "
-            "removed. If this is empty, the agent's environment variable `KAGE_TRUSTED_PROXIES` applies."
+            "removed. If this is empty, the agent's environment variable `KAGE_TRUSTED_PROXIES` applies.",
+            extra={"since": 3},
         ),
     ] = ()
     proxy_protocol_from: Annotated[
         tuple[IPv4Network | IPv6Network, ...],
         Meta(
             description="The networks whose connections must begin with a PROXY protocol header, version 1 "
-            "or 2, which identifies the client. Other sources connect without one."
+            "or 2, which identifies the client. Other sources connect without one.",
+            extra={"since": 3},
         ),
     ] = ()
     access_log: Annotated[
         Literal["all", "errors", "off"],
         Meta(
             description="The requests that are logged. `errors` selects those that failed, were retried or "
-            "received a 5xx status."
+            "received a 5xx status.",
+            extra={"since": 3},
         ),
     ] = "all"
     access_log_to: Annotated[
@@ -84,6 +89,7 @@ class HaproxyParameters:
             "is the systemd journal.",
             pattern=r"^(/[A-Za-z0-9_./-]{1,96}|[0-9.]+:[0-9]+|\[[0-9A-Fa-f:]+\]:[0-9]+)\Z",
             examples=["10.0.0.9:514"],
+            extra={"since": 3, "safe": True},
         ),
     ] = "/dev/log"
     reload_grace_ms: Annotated[
@@ -93,6 +99,7 @@ class HaproxyParameters:
             "change that reloads HAProxy, or after their backend is removed from the pool.",
             ge=1_000,
             le=7 * 86_400_000,
+            extra={"since": 3},
         ),
     ] = OLD_WORKER_TIMEOUT_S * 1_000
     peer_port: Annotated[
@@ -111,6 +118,7 @@ class HaproxyParameters:
             "balancer completes the hook once the instance's backend is drained. Give each load balancer "
             "its own hook.",
             examples=["lb-web"],
+            extra={"safe": True},
         ),
     ] = None
     raw: Annotated[
@@ -120,6 +128,7 @@ class HaproxyParameters:
             "`frontend:`, `backend:` for all pools, or `backend POOL:` for one. HAProxy validates them in "
             "`kage check` and before a change is applied.",
             examples=[["global: maxconn 20000", "backend: compression algo gzip"]],
+            extra={"since": 3},
         ),
     ] = ()
 

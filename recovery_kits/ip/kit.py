@@ -57,6 +57,7 @@ class IpParameters:
             min_length=1,
             max_length=15,
             examples=["eth0"],
+            extra={"safe": True},
         ),
     ]
     announce: Annotated[

@@ -52,6 +52,7 @@ class LbHealthParameters:
             "TCP health check, which only opens a connection.",
             pattern=r"^/[!-~]*\Z",
             examples=["/health"],
+            extra={"safe": True},
         ),
     ] = None
     address: Annotated[

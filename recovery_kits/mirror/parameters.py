@@ -32,6 +32,7 @@ class MirrorParameters:
             "Defaults to the resource's tag.",
             pattern="^[A-Za-z0-9][A-Za-z0-9._-]{0,30}$",
             examples=["dir1"],
+            extra={"safe": True},
         ),
     ] = None
     mode: Annotated[
@@ -49,6 +50,7 @@ class MirrorParameters:
             "data that a failover can lose. Writes block at this limit, or earlier if the target is slow.",
             ge=1 << 20,
             le=1 << 30,
+            extra={"alias": "max_lag_bytes"},
         ),
     ] = 64 << 20
     lag_within_ms: Annotated[
@@ -58,6 +60,7 @@ class MirrorParameters:
             "further writes block. A failover can lose only the writes of this period.",
             ge=100,
             le=60_000,
+            extra={"alias": "max_lag_time"},
         ),
     ] = 5_000
     port: Annotated[
@@ -74,6 +77,7 @@ class MirrorParameters:
             description="The name of the comm path that carries the replication traffic. The other comm "
             "paths are used if it fails. Defaults to the comm path with the highest priority.",
             examples=["replication"],
+            extra={"since": 3, "safe": True},
         ),
     ] = None
     bitmap_chunk_kib: Annotated[

@@ -58,6 +58,7 @@ class NfsParameters:
             "DNS. By default, each export gets no_subtree_check and an fsid derived from its path.",
             min_length=1,
             examples=["/mnt/DIR1/share 10.0.1.0/24(rw) 10.0.4.0/24(ro)"],
+            extra={"safe": True},
         ),
     ]
     state: Annotated[

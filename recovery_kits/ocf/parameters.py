@@ -46,6 +46,7 @@ class OcfParameters:
             description="The OCF resource agent. `kage kit list` shows the agents installed on this node.",
             pattern=r"^(ocf:)?[A-Za-z0-9_][A-Za-z0-9_.-]*:[A-Za-z0-9_][A-Za-z0-9_.-]*\Z",
             examples=["heartbeat:nginx"],
+            extra={"safe": True},
         ),
     ]
     parameters: Annotated[

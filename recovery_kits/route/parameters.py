@@ -30,11 +30,15 @@ class RouteParameters:
             description="The address or network that clients connect to. It must be outside the VPC's CIDR "
             "range.",
             examples=["10.1.0.10/32", "fd00::10/128", "pl-0123456789abcdef0"],
+            extra={"safe": True},
         ),
     ]
     route_tables: Annotated[
         tuple[TableId, ...],
-        Meta(description="The route tables of all subnets that must reach the destination."),
+        Meta(
+            description="The route tables of all subnets that must reach the destination.",
+            extra={"safe": True},
+        ),
     ] = ()
     route_tables_by: Annotated[
         str | None,
@@ -44,15 +48,22 @@ class RouteParameters:
             description="Find the tables in the VPC, including tables added later, instead of listing them "
             "in `route_tables`. `vip` finds tables that already have a route to the destination, and "
             "`tag:KEY=VALUE` finds tables by tag.",
+            extra={"safe": True},
         ),
     ] = None
     vpc: Annotated[
         VpcId | None,
-        Meta(description="The VPC that `route_tables_by` searches. Defaults to the VPC of the ENI."),
+        Meta(
+            description="The VPC that `route_tables_by` searches. Defaults to the VPC of the ENI.",
+            extra={"safe": True},
+        ),
     ] = None
     role_arn: Annotated[
         RoleArn | None,
-        Meta(description="The IAM role to assume for route tables that belong to another account."),
+        Meta(
+            description="The IAM role to assume for route tables that belong to another account.",
+            extra={"safe": True},
+        ),
     ] = None
     device: DeviceParameter = "eth0"
     interface: InterfaceParameter = None

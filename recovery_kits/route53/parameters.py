@@ -32,8 +32,10 @@ Hostname = Annotated[
 class Route53Parameters:
     """Parameters of a resource with `kit = "route53"`."""
 
-    hosted_zone_id: Annotated[HostedZoneId, Meta(description="The ID of the hosted zone of the record.")]
-    name: Annotated[Hostname, Meta(description="The DNS name that clients resolve.")]
+    hosted_zone_id: Annotated[
+        HostedZoneId, Meta(description="The ID of the hosted zone of the record.", extra={"safe": True})
+    ]
+    name: Annotated[Hostname, Meta(description="The DNS name that clients resolve.", extra={"safe": True})]
     record_type: Annotated[RecordType, Meta(description="The type of the DNS record.")] = "A"
     value: Annotated[
         str | None,
@@ -41,11 +43,16 @@ class Route53Parameters:
             description="This node's IP address, or its DNS name for a CNAME record. Defaults to the address "
             "of `device` if that is set, and otherwise to the address of the highest-priority comm path.",
             examples=["10.0.3.4"],
+            extra={"safe": True},
         ),
     ] = None
     device: Annotated[
         str | None,
-        Meta(description="The network device whose first address becomes the record's value.", min_length=1),
+        Meta(
+            description="The network device whose first address becomes the record's value.",
+            min_length=1,
+            extra={"safe": True},
+        ),
     ] = None
     ttl_ms: Annotated[
         int,
@@ -64,10 +71,14 @@ class Route53Parameters:
             "the restore can take up to two minutes, and the total must fit within `timeouts.restore`.",
             ge=0,
             le=180_000,
+            extra={"alias": "sync_timeout"},
         ),
     ] = 60_000
     role_arn: Annotated[
-        RoleArn | None, Meta(description="The IAM role to assume if the zone belongs to another account.")
+        RoleArn | None,
+        Meta(
+            description="The IAM role to assume if the zone belongs to another account.", extra={"safe": True}
+        ),
     ] = None
 
     def __post_init__(self) -> None:

@@ -62,6 +62,7 @@ class SystemdParameters:
             "Kagemusha decides where it starts.",
             pattern=r"^[A-Za-z0-9:_.\\@-]+\.(service|socket|target|timer|mount|path|slice|scope|swap)$",
             examples=["postgresql@15-main.service"],
+            extra={"safe": True},
         ),
     ]
 

@@ -51,12 +51,16 @@ class TargetGroupParameters:
     """Parameters of a resource with `kit = "target-group"`."""
 
     target_groups: Annotated[
-        tuple[GroupArn, ...], Meta(description="The ARNs of the target groups.", min_length=1)
+        tuple[GroupArn, ...],
+        Meta(description="The ARNs of the target groups.", min_length=1, extra={"safe": True}),
     ]
     port: Annotated[int, Meta(description="The port on which the targets receive traffic.", ge=1, le=65_535)]
     instances: Annotated[
         tuple[InstanceId, ...],
-        Meta(description="The instance IDs of all nodes, for groups with the target type instance."),
+        Meta(
+            description="The instance IDs of all nodes, for groups with the target type instance.",
+            extra={"safe": True},
+        ),
     ] = ()
     addresses: Annotated[
         tuple[IPv4Address | IPv6Address, ...],

@@ -32,7 +32,9 @@ class TransitGatewayRouteParameters:
     route_tables: Annotated[
         tuple[TableId, ...],
         Meta(
-            description="All transit gateway route tables that need a route to the destination.", min_length=1
+            description="All transit gateway route tables that need a route to the destination.",
+            min_length=1,
+            extra={"safe": True},
         ),
     ]
     attachments: Annotated[
@@ -41,11 +43,15 @@ class TransitGatewayRouteParameters:
             description="The transit gateway attachment of this node's VPC. List one for all tables, or one "
             "per table in the same order if the tables belong to different transit gateways.",
             min_length=1,
+            extra={"safe": True},
         ),
     ]
     role_arn: Annotated[
         RoleArn | None,
-        Meta(description="The IAM role to assume if the transit gateway belongs to another account."),
+        Meta(
+            description="The IAM role to assume if the transit gateway belongs to another account.",
+            extra={"safe": True},
+        ),
     ] = None
 
     def __post_init__(self) -> None:

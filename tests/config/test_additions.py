@@ -10,3 +10,9 @@ def test_new_keys_of_hierarchy_and_kit_are_found_with_their_paths():
         "hierarchy.shop.probe_exclude": 3,
         "hierarchy.shop.resource.disk.comm_path": 3,
     }
+
+
+def test_new_keys_are_found_in_cluster_table_and_in_override_of_pool_resource():
+    resources = {"lb": {"kit": "haproxy", "node": {"a": {"http2": True}}}}
+    document = {"cluster": {"forced": [], "port": 1}, "pool": {"web": {"resource": resources}}}
+    assert find_additions(document) == {"cluster.forced": 3, "pool.web.resource.lb.node.a.http2": 3}

@@ -5,18 +5,33 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Annotated
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import Meta
 
-from agent.config.aliases import ALIASES
+from agent.config.aliases import aliases_of, kit_aliases
 from agent.config.errors import ConfigError, Problem
+from agent.config.layout import TABLES
 from agent.config.load import parse
 from agent.config.model import Config
+from agent.config.tables import ConfirmTable, LimitsTable, ResourceTable
 from recovery_kits.generic import GenericKit
 from recovery_kits.registry import kits
 
+ALIASES = {
+    **{
+        pattern.removesuffix(".*").replace(".", " "): aliases_of(*classes)
+        for pattern, classes in TABLES.items()
+        if not pattern.endswith(".node.*")
+    },
+    "confirm_failover": aliases_of(ConfirmTable),
+    "resource": aliases_of(ResourceTable),
+    "timeouts": aliases_of(LimitsTable),
+    **{f"kit {kind}": kit_aliases(kind) for kind in kits()},
+}
 # Each marker <kind:key> stands for a key of ALIASES in either spelling.
 TEMPLATE = """
 [cluster]
@@ -179,6 +194,26 @@ def test_invalid_value_is_reported_under_spelling_of_file(preferred: list[tuple[
 def test_missing_and_mistyped_keys_are_reported_in_preferred_spelling() -> None:
     assert only_problem(spell([]).replace('answer = "status 403"', "")).key == "rule.admin.response"
     assert "max_queued" in only_problem(spell([]).replace("queue_most", "max_queue")).message
+
+
+def test_third_party_kit_declares_alias_version_and_safety_on_its_field() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class Parameters(GenericKit.Parameters):
+        sid: Annotated[str, Meta(extra={"alias": "instance", "since": 4, "safe": True})]
+
+    custom = {
+        **kits(),
+        "custom": type("CustomKit", (GenericKit,), {"kind": "custom", "Parameters": Parameters}),
+    }
+    resource = '[hierarchy.app.resource.own]\nkit = "custom"\nid = "x"\nrestore = "/r"\nremove = "/r"\n'
+    original, preferred = (
+        parse(f'{spell([])}{resource}{key} = "Orders-19"\n', Path("cluster.toml"), custom)
+        for key in ("sid", "instance")
+    )
+    assert preferred.resources["own"].parameters["db-01"].sid == "Orders-19"
+    assert preferred.digest == original.digest
+    assert preferred.new_syntax["hierarchy.app.resource.own.sid"] == 4
+    assert "Orders-19" not in preferred.secrets
 
 
 def test_parameter_of_third_party_kit_is_not_taken_for_alias() -> None:

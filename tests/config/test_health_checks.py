@@ -1,4 +1,4 @@
-"""Tests of the `health-check` table of a resource, and of the registry of additions to the file's syntax."""
+"""Tests of the `health-check` table of a resource."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from agent.config import additions
 from agent.config.diff import InService, plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse
@@ -90,15 +89,6 @@ def test_standbys_do_not_probe_resource_that_has_only_health_check() -> None:
 def test_changed_health_check_does_not_restart_resource() -> None:
     change = plan(load(BASE), load(BASE + "health-check.port = 1\n"), {NAME: InService(ME, [Tag("db")])})
     assert (change.retuned, change.retiring, change.refusals) == (("db",), (), ())
-
-
-def test_additions_are_found_by_table_and_by_kit(monkeypatch: pytest.MonkeyPatch) -> None:
-    keys = {"cluster": {"port": 4}, "kit generic": {"info": 5}, "kit ip": {"id": 6}}
-    monkeypatch.setattr(additions, "NEW_KEYS", keys)
-    assert load(BASE + 'node.a.info = "x"\n').new_syntax == {
-        "cluster.port": 4,
-        "hierarchy.app.resource.db.node.a.info": 5,
-    }
 
 
 @pytest.mark.parametrize("key", ["health-check.start_timeout", "node.a.health-check.start_timeout"])

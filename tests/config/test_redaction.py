@@ -17,15 +17,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Meta
 
-from agent.config import redaction
 from agent.config.errors import ConfigError
+from agent.config.layout import TABLES
 from agent.config.load import parse
 from agent.config.model import ResourceSetup
 from agent.config.redaction import find_secrets, redact, redact_toml, resource_parameters
 from agent.config.schema import arbiter, notify
 from agent.config.schema.fencing import ClusterLabsTarget, Ec2Target
 from agent.config.schema.health_check import HealthCheckTable
-from agent.config.tables import ClusterTable, ResourceTable
 from agent.config.toml.reader import parameters_of
 from agent.core.ids import NodeId, Tag
 from recovery_kits.haproxy.parameters import HaproxyParameters
@@ -124,22 +123,9 @@ def declared_tables() -> Iterator[tuple[str, type[Any]]]:
     yield '[hierarchy.web.resource.new]\nkit = "track"\nhealth-check.', HealthCheckTable
     kinds = {cls: f'kind = "{kind}"\n' for kind, cls in (*notify.KINDS.items(), *arbiter.KINDS.items())}
     kinds |= {ClusterLabsTarget: 'kind = "agent"\n', Ec2Target: 'kind = "ec2"\n'}
-    for pattern, classes in redaction._TABLES:
-        if pattern != ["cluster"]:  # CONFIG has this table.
-            yield from (
-                (f"[{'.'.join(pattern).replace('*', 'a')}]\n{kinds.get(cls, '')}", cls) for cls in classes
-            )
-
-
-def safe_text_keys(cls: type[Any]) -> set[str]:
-    return {key for base in cls.__mro__ for key in redaction._SAFE_TEXT.get(base.__name__, "").split()}
-
-
-def test_keys_declared_safe_exist() -> None:
-    classes = {ClusterTable, ResourceTable, *(cls for _, cls in declared_tables())}
-    declared = {(base.__name__, key) for cls in classes for base in cls.__mro__ for key in parameters_of(cls)}
-    listed = {(name, key) for name, keys in redaction._SAFE_TEXT.items() for key in keys.split()}
-    assert listed - declared == set()
+    for pattern, classes in TABLES.items():
+        if pattern not in ("cluster", "comm_path.*"):  # CONFIG has these tables.
+            yield from ((f"[{pattern.replace('*', 'a')}]\n{kinds.get(cls, '')}", cls) for cls in classes)
 
 
 @pytest.mark.slow
@@ -147,7 +133,7 @@ def test_marker_in_every_free_text_key_reaches_no_message_or_masked_file() -> No
     random, leaks, planted = Random(0), [], set()
     for opening, cls in declared_tables():
         for key, parameter in parameters_of(cls).items():
-            if key in safe_text_keys(cls) or not re.search(r"\bstr\b|Path", repr(parameter.hint)):
+            if parameter.safe or not re.search(r"\bstr\b|Path", repr(parameter.hint)):
                 continue
             if cls is HaproxyParameters and key == "pool":  # It is the name of a table.
                 continue

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from agent.config.additions import NEW_KEYS, NEW_KITS, NEW_NOTICE_KINDS, NEW_VALUES
+from agent.config.additions import NEW_NOTICE_KINDS
+from agent.config.schema import health_check
+from agent.config.toml.reader import parameters_of
 from agent.core.protocol_version import KEY_ALIASES
 from packages.version import VERSION
 from tests.released.checkout import VERSIONS, recorded
+from tests.released.recorders.syntax import declared_tables
 
 _INTRODUCTION = """
 ## Settings by release
@@ -35,11 +38,13 @@ def section() -> str:
 
 def _settings() -> Iterator[tuple[int, str, str]]:
     """Yield the protocol version, the place and the description of each addition."""
-    for table, keys in NEW_KEYS.items():
-        yield from ((since, _place(table), f"`{key}`") for key, since in keys.items())
-    for table, values in NEW_VALUES.items():
-        yield from ((since, _place(table), f'`{key} = "{value}"`') for (key, value), since in values.items())
-    yield from ((since, _place("resource"), f'`kit = "{kit}"`') for kit, since in NEW_KITS.items())
+    for table, cls in declared_tables():
+        for key, parameter in parameters_of(cls).items():
+            if parameter.since:
+                yield parameter.since, _place(table), f"`{key}`"
+            for value, since in parameter.values_since:
+                yield since, _place(table), f'`{key} = "{value}"`'
+    yield health_check.SINCE, _place("resource"), f"`{health_check.KEY}`"
     yield from ((since, "A destination's `notices`", f"`{kind}`") for kind, since in NEW_NOTICE_KINDS.items())
     yield KEY_ALIASES, "Any table", 'The preferred spelling of each key that is "also spelled" in another way'
     yield 3, _place("pool.*"), "names of hosts in `members`"
@@ -47,7 +52,7 @@ def _settings() -> Iterator[tuple[int, str, str]]:
 
 
 def _place(table: str) -> str:
-    match table.split():
+    match table.replace("hierarchy.*.resource.*", "resource").replace("resource.", "resource ").split():
         case ["kit", kit]:
             return f"A resource of the `{kit}` kit"
         case ["resource"]:

@@ -30,31 +30,30 @@ def unregistered(current: dict[str, dict[str, list[Any]]]) -> Iterator[str]:
     released = recorded(RELEASED[-1], "syntax.json")
     version = recorded(RELEASED[-1], "vocabulary.json")["vocabulary"] + 1
     for table, keys in current.items():
-        name = table.replace(f"{RESOURCE}.", "resource ").replace(RESOURCE, "resource")
         if table.startswith("kit ") and table not in released:
             if required_version(table, {}) < version:
-                yield f'NEW_KITS: "{table.removeprefix("kit ")}": {version}'
+                yield f'"values_since" of ResourceTable.kit: "{table.removeprefix("kit ")}": {version}'
             continue
         for key, choices in keys.items():
             known = released.get(table, {}).get(key)
             if known is None and required_version(table, {key: ""}) < version:
-                yield f'NEW_KEYS["{name}"]: "{key}": {version}'
+                yield f'"since" of {key} in {table}: {version}'
             for value in choices if known is not None and key != "notices" else ():
                 if value not in known and required_version(table, {key: value}) < version:
-                    yield f'NEW_VALUES["{name}"]: ("{key}", "{value}"): {version}'
+                    yield f'"values_since" of {key} in {table}: "{value}": {version}'
 
 
 def test_unreleased_kits_keys_and_values_require_a_newer_agent() -> None:
     entries = list(unregistered(syntax()))
-    assert not entries, "Add these entries to agent/config/additions.py:\n" + "\n".join(entries)
+    assert not entries, "Declare these in Meta(extra=...) of their fields:\n" + "\n".join(entries)
 
 
 def test_unregistered_kit_key_and_value_are_reported() -> None:
     current = {"kit tape": {}, "kit ip": {"colour": []}, "pool.*": {"check": ["grpc", "smtp2"]}}
     assert [entry.rpartition(":")[0] for entry in unregistered(current)] == [
-        'NEW_KITS: "tape"',
-        'NEW_KEYS["kit ip"]: "colour"',
-        'NEW_VALUES["pool.*"]: ("check", "smtp2")',
+        '"values_since" of ResourceTable.kit: "tape"',
+        '"since" of colour in kit ip',
+        '"values_since" of check in pool.*: "smtp2"',
     ]
 
 

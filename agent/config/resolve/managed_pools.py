@@ -39,15 +39,20 @@ class InstancesTable:
             description="The workers that may run an instance of the pool. Each worker runs at most one "
             "instance.",
             min_length=1,
+            extra={"safe": True},
         ),
     ]
-    least: Annotated[int, Meta(description="The minimum number of running instances.", ge=1, le=1_000)] = 1
+    least: Annotated[
+        int,
+        Meta(description="The minimum number of running instances.", ge=1, le=1_000, extra={"alias": "min"}),
+    ] = 1
     most: Annotated[
         int | None,
         Meta(
             description="The maximum number of running instances. Defaults to the number of `nodes`.",
             ge=1,
             le=1_000,
+            extra={"alias": "max"},
         ),
     ] = None
     mode: Annotated[
@@ -74,7 +79,10 @@ class InstancesTable:
     ] = 0
     after: Annotated[
         tuple[str, ...],
-        Meta(description="Hierarchies that must be in service before an instance of the pool starts."),
+        Meta(
+            description="Hierarchies that must be in service before an instance of the pool starts.",
+            extra={"safe": True},
+        ),
     ] = ()
     change_every_ms: Annotated[
         int | None,
@@ -83,6 +91,7 @@ class InstancesTable:
             "the measured startup time of an instance, but at least 1 minute and at most 10 minutes.",
             ge=1_000,
             le=DAY_MS,
+            extra={"alias": "min_change_interval"},
         ),
     ] = None
     approval_timeout_ms: Annotated[
@@ -92,6 +101,7 @@ class InstancesTable:
             "approval. Defaults to `answer_within` if that is set, and to 15 minutes otherwise.",
             ge=1_000,
             le=DAY_MS,
+            extra={"since": 3},
         ),
     ] = None
     answer_within_ms: Annotated[
@@ -112,6 +122,7 @@ class InstancesTable:
             "resources' `restore` timeouts, plus 30 seconds.",
             ge=1_000,
             le=DAY_MS,
+            extra={"since": 3},
         ),
     ] = None
 

@@ -38,13 +38,15 @@ class DynamoDbParameters:
             title='a DynamoDB table name (3 to 255 letters, digits, "_", "." or "-")',
             pattern=r"^[A-Za-z0-9_.-]{3,255}\Z",
             examples=["kagemusha"],
+            extra={"safe": True},
         ),
     ]
     region: Annotated[
         Region | None,
         Meta(
             description="The region of the table, which must be the same for all nodes. Defaults to "
-            "`aws.region`."
+            "`aws.region`.",
+            extra={"safe": True},
         ),
     ] = None
 
@@ -60,6 +62,7 @@ class S3Parameters:
             title='an S3 bucket name (3 to 63 lower-case letters, digits, "." or "-")',
             pattern=r"^[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]\Z",
             examples=["example-kagemusha"],
+            extra={"safe": True},
         ),
     ]
     prefix: Annotated[
@@ -70,10 +73,12 @@ class S3Parameters:
             '"/",',
             pattern=r"^([A-Za-z0-9_.-][A-Za-z0-9/_.-]{0,199})?\Z",
             examples=["kagemusha/"],
+            extra={"safe": True},
         ),
     ] = "kagemusha/"
     region: Annotated[
-        Region | None, Meta(description="The region of the bucket. Defaults to `aws.region`.")
+        Region | None,
+        Meta(description="The region of the bucket. Defaults to `aws.region`.", extra={"safe": True}),
     ] = None
 
 

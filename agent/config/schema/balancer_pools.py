@@ -92,7 +92,8 @@ class PoolTable:
         tuple[_MemberText, ...],
         Meta(
             description="The backends of the pool, by IP address or DNS name. A name is resolved every 10 s, "
-            "and each of its addresses becomes a backend. A weight is from 1 to 256 and defaults to 1."
+            "and each of its addresses becomes a backend. A weight is from 1 to 256 and defaults to 1.",
+            extra={"safe": True},
         ),
     ] = ()
     members_by: Annotated[
@@ -103,6 +104,7 @@ class PoolTable:
             "instances of that Auto Scaling group. The list is refreshed every 30 s.",
             pattern=r"^(tag:[^=\x00-\x1f]+=[^\x00-\x1f]*|group:[^\x00-\x1f]+)\Z",
             examples=["tag:pool=shop", "group:shop"],
+            extra={"safe": True},
         ),
     ] = None
     port: Annotated[
@@ -112,7 +114,8 @@ class PoolTable:
         tuple[_VpcId, ...],
         Meta(
             description="The VPCs in which `members_by` discovers backends. Defaults to the VPC of the node. "
-            "Matching instances in other VPCs are excluded, with a warning."
+            "Matching instances in other VPCs are excluded, with a warning.",
+            extra={"since": 3, "safe": True},
         ),
     ] = ()
     drained: Annotated[
@@ -122,7 +125,8 @@ class PoolTable:
         ],
         Meta(
             description="Backends that receive no new clients during a daily time window. The times are in "
-            "UTC unless a time zone follows them."
+            "UTC unless a time zone follows them.",
+            extra={"safe": True},
         ),
     ] = ()
     protocol: Annotated[
@@ -133,13 +137,17 @@ class PoolTable:
     ] = "http"
     http_version: Annotated[
         Literal["1.1", "2"],
-        Meta(description="The HTTP version of the requests to the backends. gRPC requires `2`."),
+        Meta(
+            description="The HTTP version of the requests to the backends. gRPC requires `2`.",
+            extra={"since": 3},
+        ),
     ] = "1.1"
     send_proxy: Annotated[
         Literal["v1", "v2"] | None,
         Meta(
             description="The version of the PROXY protocol with which the load balancer passes the client's "
-            "address to the backends. Health checks use it too."
+            "address to the backends. Health checks use it too.",
+            extra={"since": 3},
         ),
     ] = None
     balance: Annotated[
@@ -166,11 +174,15 @@ class PoolTable:
             "to JSESSIONID otherwise.",
             pattern=r"^[A-Za-z0-9_.-]+\Z",
             examples=["SESSION"],
+            extra={"safe": True},
         ),
     ] = None
     affinity_cookie_attributes: Annotated[
         tuple[_CookieAttribute, ...],
-        Meta(description='The attributes of the cookie that `affinity = "active"` sets.'),
+        Meta(
+            description='The attributes of the cookie that `affinity = "active"` sets.',
+            extra={"since": 3, "safe": True},
+        ),
     ] = ()
     affinity_timeout_ms: Annotated[
         int | None,
@@ -180,6 +192,7 @@ class PoolTable:
             "`client` affinity, and to the lifetime of the cookie with `active`.",
             ge=1_000,
             le=14 * DAY_MS,
+            extra={"since": 3},
         ),
     ] = None
     affinity_mask: Annotated[
@@ -189,12 +202,16 @@ class PoolTable:
             "share a backend. Defaults to 32.",
             ge=1,
             le=32,
+            extra={"since": 3},
         ),
     ] = None
     affinity_mask_ipv6: Annotated[
         int | None,
         Meta(
-            description="The equivalent of `affinity_mask` for IPv6 clients. Defaults to 128.", ge=1, le=128
+            description="The equivalent of `affinity_mask` for IPv6 clients. Defaults to 128.",
+            ge=1,
+            le=128,
+            extra={"since": 3},
         ),
     ] = None
     weights: Annotated[
@@ -212,10 +229,17 @@ class PoolTable:
             "queued. `auto` adapts the limit to the load that the backend can handle without slowing down. "
             "If this is not set, there is no limit and no queue.",
             examples=[50],
+            extra={"alias": "max_concurrent_requests"},
         ),
     ] = None
     queue_within_ms: Annotated[
-        int, Meta(description="How long a request may wait in the queue for a backend.", ge=100, le=DAY_MS)
+        int,
+        Meta(
+            description="How long a request may wait in the queue for a backend.",
+            ge=100,
+            le=DAY_MS,
+            extra={"alias": "queue_timeout"},
+        ),
     ] = 10_000
     queue_most: Annotated[
         int,
@@ -225,6 +249,7 @@ class PoolTable:
             "first, starting when the queue is one-eighth full.",
             ge=8,
             le=1_000_000,
+            extra={"alias": "max_queued"},
         ),
     ] = 1_000
     guarantee: Annotated[
@@ -252,6 +277,7 @@ class PoolTable:
             "another one.",
             ge=100,
             le=DAY_MS,
+            extra={"since": 3},
         ),
     ] = 4_000
     keep_alive_timeout_ms: Annotated[
@@ -261,6 +287,7 @@ class PoolTable:
             "the load balancer's own `pool` applies to all of its clients.",
             ge=1,
             le=DAY_MS,
+            extra={"since": 3},
         ),
     ] = 10_000
     cut_sessions: Annotated[
@@ -268,7 +295,8 @@ class PoolTable:
         Meta(
             description="Whether the open connections of a backend are closed when it is marked down. "
             'Otherwise it only receives no new requests. Defaults to true with `protocol = "tcp"`, and to '
-            "false for HTTP."
+            "false for HTTP.",
+            extra={"since": 3},
         ),
     ] = None
     drain_session_timeout_ms: Annotated[
@@ -278,6 +306,7 @@ class PoolTable:
             "sessions then go to other backends.",
             ge=0,
             le=DAY_MS,
+            extra={"since": 3},
         ),
     ] = round(SESSION_TIMEOUT_S * 1_000)
     drain_request_timeout_ms: Annotated[
@@ -287,6 +316,7 @@ class PoolTable:
             "backend may be stopped.",
             ge=1_000,
             le=DAY_MS,
+            extra={"since": 3},
         ),
     ] = round(REQUEST_TIMEOUT_S * 1_000)
     slow_start_ms: Annotated[
@@ -310,18 +340,26 @@ class PoolTable:
         HostName | None,
         Meta(
             description="The host name that the backends' certificates must contain. If this is not set, "
-            "any name is accepted."
+            "any name is accepted.",
+            extra={"safe": True},
         ),
     ] = None
     check: Annotated[
         Literal["http", "tcp", "grpc", "ldap", "mysql", "pgsql", "redis", "smtp"] | None,
         Meta(
             description="The type of health check that the load balancer sends to each backend. "
-            "Defaults to `protocol`. `grpc` calls the standard gRPC health service."
+            "Defaults to `protocol`. `grpc` calls the standard gRPC health service.",
+            extra={"values_since": {"grpc": 3}},
         ),
     ] = None
     check_interval_ms: Annotated[
-        int, Meta(description="The interval between the health checks of a backend.", ge=100, le=DAY_MS)
+        int,
+        Meta(
+            description="The interval between the health checks of a backend.",
+            ge=100,
+            le=DAY_MS,
+            extra={"since": 3},
+        ),
     ] = 2_000
     check_timeout_ms: Annotated[
         int | None,
@@ -330,6 +368,7 @@ class PoolTable:
             "the whole check must finish within `check_interval`.",
             ge=100,
             le=DAY_MS,
+            extra={"since": 3},
         ),
     ] = None
     check_fall: Annotated[
@@ -339,6 +378,7 @@ class PoolTable:
             "connections for clients, after which a backend is down.",
             ge=1,
             le=100,
+            extra={"since": 3},
         ),
     ] = 3
     check_rise: Annotated[
@@ -347,6 +387,7 @@ class PoolTable:
             description="The number of consecutive passed health checks after which a backend is up.",
             ge=1,
             le=100,
+            extra={"since": 3},
         ),
     ] = 2
     check_service: Annotated[
@@ -355,6 +396,7 @@ class PoolTable:
             description="The service whose status a `grpc` health check requests. Defaults to the whole "
             "server.",
             examples=["shop.Orders"],
+            extra={"since": 3, "safe": True},
         ),
     ] = None
     check_path: Annotated[
@@ -363,6 +405,7 @@ class PoolTable:
             description="The path that an HTTP health check requests. A status from 200 to 399 counts as "
             "healthy.",
             examples=["/health"],
+            extra={"safe": True},
         ),
     ] = "/"
     check_host: Annotated[
@@ -371,7 +414,8 @@ class PoolTable:
             description=(
                 "The `Host` header of an HTTP or gRPC health check. By default, HTTP/1.1 sends "
                 "none, and HTTP/2 sends `tls_name` or `localhost`."
-            )
+            ),
+            extra={"safe": True},
         ),
     ] = None
     check_body: Annotated[
@@ -385,7 +429,8 @@ class PoolTable:
         Line | None,
         Meta(
             description="A regular expression that the first 16 KB of the response to an HTTP health check "
-            "must match."
+            "must match.",
+            extra={"safe": True},
         ),
     ] = None
     check_closing: Annotated[
@@ -393,7 +438,8 @@ class PoolTable:
         Meta(
             description="A regular expression that identifies a backend that is about to shut down. If the "
             "response to an HTTP health check matches, the backend keeps its current clients but receives "
-            "no new clients."
+            "no new clients.",
+            extra={"safe": True},
         ),
     ] = None
     check_user: Annotated[
@@ -402,6 +448,7 @@ class PoolTable:
             description="The database user for the `mysql` and `pgsql` health checks, which send no "
             "password. For MySQL, the user must exist.",
             examples=["haproxy"],
+            extra={"safe": True},
         ),
     ] = None
     sorry_page: Annotated[
@@ -415,7 +462,8 @@ class PoolTable:
         tuple[_ErrorPage, ...],
         Meta(
             description="Custom HTML pages for other errors. Each entry is a status code, `4xx` or `5xx`, "
-            "followed by the path of the file. The status of the response does not change."
+            "followed by the path of the file. The status of the response does not change.",
+            extra={"safe": True},
         ),
     ] = ()
     replace_errors: Annotated[

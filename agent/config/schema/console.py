@@ -54,6 +54,7 @@ class ConsoleTable:
             title="a domain name",
             pattern=r"^([A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?(\.(?!\Z)|\Z))*\Z",
             examples=["example.com"],
+            extra={"safe": True},
         ),
     ] = ""
     port: Annotated[Port, Meta(description="The TCP port on which the console listens on every node.")] = 7440

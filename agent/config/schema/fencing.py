@@ -83,6 +83,7 @@ class Ec2Target:
             title="an EC2 instance ID",
             pattern=r"^i-([0-9a-f]{8}|[0-9a-f]{17})\Z",
             examples=["i-0123456789abcdef0"],
+            extra={"safe": True},
         ),
     ]
     action: Annotated[
@@ -94,7 +95,13 @@ class Ec2Target:
         ),
     ] = "stop"
     limit_ms: Annotated[
-        int, Meta(description="How long to wait for the instance to stop.", ge=5_000, le=900_000)
+        int,
+        Meta(
+            description="How long to wait for the instance to stop.",
+            ge=5_000,
+            le=900_000,
+            extra={"alias": "timeout"},
+        ),
     ] = 60_000
 
     @property
@@ -114,6 +121,7 @@ class ClusterLabsTarget:
             title="the name or absolute path of a fence agent",
             pattern=r"^(fence_[a-z0-9_]+|/\S+)\Z",
             examples=["fence_ipmilan"],
+            extra={"safe": True},
         ),
     ]
     options: Annotated[
@@ -147,7 +155,10 @@ class ClusterLabsTarget:
     limit_ms: Annotated[
         int,
         Meta(
-            description="Timeout for one fencing attempt, including the verification.", ge=1_000, le=900_000
+            description="Timeout for one fencing attempt, including the verification.",
+            ge=1_000,
+            le=900_000,
+            extra={"alias": "timeout"},
         ),
     ] = 60_000
 

@@ -23,7 +23,11 @@ class HealthTable:
 
     of: Annotated[
         tuple[str, ...],
-        Meta(description="The pools and hierarchies to which the policy applies.", min_length=1),
+        Meta(
+            description="The pools and hierarchies to which the policy applies.",
+            min_length=1,
+            extra={"alias": "applies_to", "safe": True},
+        ),
     ]
     older_than_ms: Annotated[
         int | None,
@@ -69,6 +73,7 @@ class HealthTable:
             "policy.",
             ge=10_000,
             le=DAY_MS,
+            extra={"alias": "duration"},
         ),
     ] = 300_000
     mode: Annotated[
@@ -90,7 +95,8 @@ class HealthTable:
         tuple[str, ...],
         Meta(
             description='Daily time windows, such as "08:00-19:00 Asia/Tokyo", during which the policy '
-            "restarts nothing. A restart that is still needed happens afterwards."
+            "restarts nothing. A restart that is still needed happens afterwards.",
+            extra={"safe": True},
         ),
     ] = ()
     restarts_most: Annotated[
@@ -101,6 +107,7 @@ class HealthTable:
             "been healthy for `min_restart_interval`.",
             ge=1,
             le=5,
+            extra={"alias": "max_restarts"},
         ),
     ] = 3
     restart_every_ms: Annotated[
@@ -110,6 +117,7 @@ class HealthTable:
             "within this time.",
             ge=60_000,
             le=365 * DAY_MS,
+            extra={"alias": "min_restart_interval"},
         ),
     ] = 3_600_000
 

@@ -21,6 +21,7 @@ from agent.config.toml.values import show
 
 # A kit's parameters are Python identifiers, so the hyphen rules out a collision with any of them.
 KEY = "health-check"
+SINCE = 3  # The protocol version that introduced the table, which is not a field of `ResourceTable`.
 TRACK_KIT = "track"  # The kit whose health check runs on every node and determines the node's eligibility.
 
 _LABEL = "[A-Za-z0-9_-]{1,63}"  # TLS cannot send a name that has an empty or a longer label.
@@ -61,11 +62,18 @@ class HealthCheckTable:
     ] = None
     path: Annotated[
         Annotated[str, Meta(title="a percent-encoded URL path", pattern=r"^/[!-~]*\Z")] | None,
-        Meta(description="The path that an HTTP check requests. Defaults to `/`.", examples=["/health"]),
+        Meta(
+            description="The path that an HTTP check requests. Defaults to `/`.",
+            examples=["/health"],
+            extra={"safe": True},
+        ),
     ] = None
     host: Annotated[
         _HostName | None,
-        Meta(description="The `Host` header of an HTTP check. Defaults to the address and port."),
+        Meta(
+            description="The `Host` header of an HTTP check. Defaults to the address and port.",
+            extra={"safe": True},
+        ),
     ] = None
     body: Annotated[
         Line | None,
@@ -81,7 +89,8 @@ class HealthCheckTable:
         Line | None,
         Meta(
             description="A text that the first 16 KB of the HTTP response's body must contain. Unlike a "
-            "pool's `check_expect`, it is not a regular expression."
+            "pool's `check_expect`, it is not a regular expression.",
+            extra={"safe": True},
         ),
     ] = None
     tls_authority: Annotated[
@@ -95,7 +104,8 @@ class HealthCheckTable:
         _HostName | None,
         Meta(
             description="The host name that the server's certificate must contain. If this is not set, any "
-            "name is accepted."
+            "name is accepted.",
+            extra={"safe": True},
         ),
     ] = None
     command: Annotated[
@@ -120,6 +130,7 @@ class HealthCheckTable:
             "responses other than 503 fail a switchover or the restart of a running application.",
             ge=100,
             le=86_400_000,
+            extra={"since": 4},
         ),
     ] = None
     fall: Annotated[

@@ -42,7 +42,12 @@ MailAddress = Annotated[
 ]
 Recipients = Annotated[
     tuple[MailAddress, ...],
-    Meta(description="The email addresses of the recipients.", min_length=1, max_length=50),
+    Meta(
+        description="The email addresses of the recipients.",
+        min_length=1,
+        max_length=50,
+        extra={"safe": True},
+    ),
 ]
 CaFile = Annotated[
     Path | None,
@@ -51,7 +56,9 @@ CaFile = Annotated[
         "this for a private CA."
     ),
 ]
-DeliveryTimeout = Annotated[int, Meta(description="Timeout for one delivery attempt.", ge=100, le=300_000)]
+DeliveryTimeout = Annotated[
+    int, Meta(description="Timeout for one delivery attempt.", ge=100, le=300_000, extra={"alias": "timeout"})
+]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +73,8 @@ class NotifyTable:
         tuple[str, ...],
         Meta(
             description="If set, notices about a hierarchy are sent only for these hierarchies. Notices "
-            "that are not about a hierarchy are not affected."
+            "that are not about a hierarchy are not affected.",
+            extra={"safe": True},
         ),
     ] = ()
     notices: Annotated[
@@ -85,7 +93,10 @@ class SnsParameters:
 
     topic: Annotated[
         TopicArn,
-        Meta(description="The ARN of the SNS topic, which may be in a different region than the cluster."),
+        Meta(
+            description="The ARN of the SNS topic, which may be in a different region than the cluster.",
+            extra={"safe": True},
+        ),
     ]
 
     @property
@@ -99,10 +110,16 @@ class SesParameters:
     """The parameters of a notification destination that sends email through Amazon SES."""
 
     sender: Annotated[
-        MailAddress, Meta(description="The sender's email address, which must be a verified identity in SES.")
+        MailAddress,
+        Meta(
+            description="The sender's email address, which must be a verified identity in SES.",
+            extra={"safe": True},
+        ),
     ]
     to: Recipients
-    region: Annotated[Region | None, Meta(description="The SES region. Defaults to `aws.region`.")] = None
+    region: Annotated[
+        Region | None, Meta(description="The SES region. Defaults to `aws.region`.", extra={"safe": True})
+    ] = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,9 +133,10 @@ class SmtpParameters:
             title="a host name or IP address",
             pattern=r"^[A-Za-z0-9:.-]{1,253}\Z",
             examples=["mail.example.com"],
+            extra={"safe": True},
         ),
     ]
-    sender: Annotated[MailAddress, Meta(description="The sender's email address.")]
+    sender: Annotated[MailAddress, Meta(description="The sender's email address.", extra={"safe": True})]
     to: Recipients
     tls: Annotated[
         Literal["starttls", "tls", "none"],
@@ -238,6 +256,7 @@ class CloudWatchParameters:
             'start with "AWS/",',
             pattern=r"^(?!AWS/)[A-Za-z0-9._/#:-]{1,255}\Z",
             examples=["Kagemusha"],
+            extra={"safe": True},
         ),
     ] = "Kagemusha"
     interval_ms: Annotated[
@@ -250,11 +269,13 @@ class CloudWatchParameters:
             "or show that a hierarchy is out of service. The agent creates and maintains the CloudWatch "
             "alarms for this. If the list is empty, it creates no alarms.",
             max_length=5,
+            extra={"safe": True},
         ),
     ] = ()
-    region: Annotated[Region | None, Meta(description="The CloudWatch region. Defaults to `aws.region`.")] = (
-        None
-    )
+    region: Annotated[
+        Region | None,
+        Meta(description="The CloudWatch region. Defaults to `aws.region`.", extra={"safe": True}),
+    ] = None
 
 
 DestinationParameters = (

@@ -32,6 +32,7 @@ class ClassTable:
             description="The request paths that belong to the class. A path that ends with `*` matches as a "
             "prefix.",
             min_length=1,
+            extra={"safe": True},
         ),
     ]
     goal_ms: Annotated[

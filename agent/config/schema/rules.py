@@ -53,28 +53,35 @@ class RuleTable:
             "CODE` returns a 4xx or 5xx status, `redirect URL` redirects the client, and `pool NAME` sends "
             "the request to another pool.",
             examples=["sorry", "status 403", "redirect https://example.com/", "pool images"],
+            extra={"alias": "response", "safe": True},
         ),
     ]
     paths: Annotated[
         tuple[RequestPath, ...],
         Meta(
             description="Match only requests for one of these paths. A path that ends with `*` matches as a "
-            "prefix. The request's path is normalized first."
+            "prefix. The request's path is normalized first.",
+            extra={"safe": True},
         ),
     ] = ()
     hosts: Annotated[
         tuple[_HostPattern, ...],
         Meta(
             description="Match only requests for one of these host names. `*.example.com` matches all "
-            "subdomains of example.com, at any depth."
+            "subdomains of example.com, at any depth.",
+            extra={"safe": True},
         ),
     ] = ()
     cookies: Annotated[
         tuple[_Cookie, ...],
-        Meta(description="Match only requests with one of these cookies, given as `NAME` or `NAME=VALUE`."),
+        Meta(
+            description="Match only requests with one of these cookies, given as `NAME` or `NAME=VALUE`.",
+            extra={"since": 3},
+        ),
     ] = ()
     methods: Annotated[
-        tuple[_Method, ...], Meta(description="Match only requests that use one of these HTTP methods.")
+        tuple[_Method, ...],
+        Meta(description="Match only requests that use one of these HTTP methods.", extra={"safe": True}),
     ] = ()
     clients: Annotated[
         tuple[IPv4Network | IPv6Network, ...],
@@ -93,11 +100,15 @@ class RuleTable:
             description="Match only during this daily time window, which may span midnight. The times are "
             "in UTC unless a time zone follows them.",
             examples=["22:00-06:00", "22:00-06:00 Asia/Tokyo"],
+            extra={"safe": True},
         ),
     ] = None
     balancers: Annotated[
         tuple[Name, ...],
-        Meta(description="The tags of the load balancers that use the rule. By default, all of them use it."),
+        Meta(
+            description="The tags of the load balancers that use the rule. By default, all of them use it.",
+            extra={"since": 3, "safe": True},
+        ),
     ] = ()
     on: Annotated[
         bool, Meta(description="Whether the rule is enabled. `kage rule` can override this at run time.")

@@ -16,6 +16,8 @@ Recovery kits declare their parameters as follows, and the agent declares its ow
 - values.py lists the supported types. `Meta` provides the constraints (ge, le, gt, lt, pattern, min_length,
   max_length), the description for the TOML reference, and examples for error messages. Give an example with
   every pattern, because error messages do not show the regular expression.
+- `Meta(extra={...})` declares the other properties of a key: `safe`, `alias`, `since` and `values_since`.
+  `Parameter` describes them.
 - Constraints that involve several fields are checked in `__post_init__`, which raises
   `agent.config.errors.BadParameter("device", "what is wrong, and how to fix it")`.
 - A kit parameter cannot have the name of a key that is common to all resources (`tables.ResourceTable`).
@@ -58,6 +60,10 @@ class Parameter:
     required: bool
     default: Any  # None if the parameter is required.
     description: str
+    safe: bool = False  # The value cannot hold a secret, so it is not masked.
+    alias: str = ""  # The preferred spelling, if it differs from `key`. Digests use `key`.
+    since: int = 0  # The protocol version that introduced the key, or 0 if every supported agent reads it.
+    values_since: tuple[tuple[str, int], ...] = ()  # Later values and their versions, declared as a dict.
 
 
 def parameters_of(cls: type[Any]) -> Mapping[str, Parameter]:
@@ -76,6 +82,7 @@ def _parameters_of(cls: Any) -> Mapping[str, Parameter]:
         if key != field.name:
             hint = annotated(Duration, metas)
         default = field.default if field.default_factory is MISSING else field.default_factory()
+        extra = {name: value for meta in metas for name, value in (meta.extra or {}).items()}
         parameters[key] = Parameter(
             name=field.name,
             key=key,
@@ -83,6 +90,11 @@ def _parameters_of(cls: Any) -> Mapping[str, Parameter]:
             required=default is MISSING,
             default=None if default is MISSING else default,
             description=next((meta.description for meta in metas if meta.description), ""),
+            safe=extra.get("safe") is True,
+            # A third-party kit may use these names in `extra` for data of its own.
+            alias=alias if isinstance(alias := extra.get("alias"), str) else "",
+            since=since if isinstance(since := extra.get("since"), int) else 0,
+            values_since=tuple(extra.get("values_since", {}).items()),
         )
     return MappingProxyType(parameters)
 

@@ -22,13 +22,18 @@ def choices(hint: Any) -> list[Any]:
     return [choice for inner in get_args(hint) for choice in choices(inner)]
 
 
-def syntax() -> dict[str, dict[str, list[Any]]]:
-    """Return the keys of each table with their choices. The parameters of a kit are under "kit NAME"."""
+def declared_tables() -> list[tuple[str, Any]]:
+    """Return each class that declares keys, with its table. The table of a kit's parameters is "kit NAME"."""
     of_kits = [(f"kit {name}", kits()[name].Parameters) for name in BUILT_IN]
     kit_types = {kind for _, kind in of_kits}
     others = [(table, kind) for table, kinds in FIXED.items() for kind in kinds if kind not in kit_types]
+    return [*others, *of_kits]
+
+
+def syntax() -> dict[str, dict[str, list[Any]]]:
+    """Return the keys of each table with their choices."""
     found = dict[str, dict[str, list[Any]]]()
-    for table, kind in (*others, *of_kits):
+    for table, kind in declared_tables():
         keys = found.setdefault(table, {})
         for key, parameter in parameters_of(kind).items():
             keys.setdefault(key, []).extend(choices(parameter.hint))
