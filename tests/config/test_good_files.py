@@ -120,6 +120,7 @@ def test_resource_policy_and_timeouts_are_parsed() -> None:
         max_recoveries=0,
         recovery_window_ms=300_000,
         failover=False,
+        notify_only=True,
         reasserts=True,
         touches=(Thing("address 10.1.0.10"),),
     )

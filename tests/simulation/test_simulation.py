@@ -36,7 +36,7 @@ DETECTING_SEEDS = {
     "arbiter_written_unconditionally": 443,
     "identity_conflict_ignored": 87,
     "new_hierarchy_does_not_wait_for_peers": 87,
-    "booting_standby_trusts_scripts": 28,
+    "booting_standby_trusts_scripts": 58,
     "standby_stops_what_works_on_owner": 18,
 }
 

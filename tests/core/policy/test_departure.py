@@ -311,6 +311,8 @@ def test_resource_left_to_operator_does_not_reset_owner_when_voters_restart() ->
     stop_agents(scene, CANDIDATE, VOTER).run(2 * GRANT_MS)
     scene.start()
     scene.run(4 * GRANT_MS)
-    assert changes_since(scene, since) == []
+    assert set(changes_since(scene, since)) == {
+        (OWNER, action) for action in REMOVALS
+    }  # The stop is retried.
     assert scene.holders(SERVICE) == scene.in_service(healthy.name) == [OWNER]
     assert not is_pinned(scene)
