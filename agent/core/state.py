@@ -1,7 +1,8 @@
 """The complete state of one node, as plain data.
 
 The state can be serialized, copied and compared. A journal starts with it, a replay resumes from it, and the
-model checker in the tests hashes it. Field names are therefore part of the journal format.
+model checker in the tests hashes it. Field names are therefore part of the journal format. Older peers
+decode the state for `kage plan`: they ignore a new field, but reject a new member of an enum.
 """
 
 from __future__ import annotations
@@ -87,7 +88,6 @@ class ProbeFinding(Enum):
     ABSENT = "absent"
     STRAY = "stray"  # it runs, although the cluster did not start it
     SUSPECTED = "suspected"  # its check passes, but may be reaching the owner's instance
-    UNKNOWN = "unknown"  # its initial check was skipped or inconclusive, and it has not been probed since
     UNTESTED = "untested"  # it was just stopped or changed, and the next probe tests whether its check fails
     ALWAYS_PASSES = "always-passes"  # its check passes although it is stopped, so probes prove nothing
 
@@ -132,6 +132,7 @@ class ResourceRecord:
     lingers: bool = False
     track: TrackResult | None = None  # the latest result of its health check, if the resource is `tracked`
     finding: ProbeFinding = ProbeFinding.ABSENT
+    is_assumed_absent: bool = False  # whether no conclusive check supports the finding ABSENT yet
     # Whether its first conclusive probe beside a healthy owner failed, which shows that the check tests only
     # the local instance. None until there has been such a probe.
     check_is_local: bool | None = None

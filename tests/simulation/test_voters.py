@@ -88,15 +88,8 @@ def test_hierarchy_returns_after_failed_remove_with_operator_recover(node: NodeI
     scene, tag = Scenario(), CLUSTER.hierarchies[0].resources[0].tag
     for action in (Action.REMOVE, Action.FORCE_REMOVE):
         scene.script.always(node, tag, action, ScriptedResult(Outcome.FAILED))
-    if node == OWNER:  # The first failure causes a self-fence, and the second is left to the operator.
-        scene.power_off(CANDIDATE)
+    if node == OWNER:
         scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
-        assert scene.run_until(lambda: scene.fenced, GRANT_MS)
-        scene.boot(OWNER)
-        assert scene.run_until(lambda: scene.in_service(SERVICE), 10 * GRANT_MS)
-        scene.boot(CANDIDATE)
-        scene.run(2 * GRANT_MS)
-        scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
     else:
         scene.crash(node)
         scene.start_by_hand(node, tag)

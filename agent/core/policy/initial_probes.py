@@ -95,7 +95,7 @@ def _assume_stopped(spec: Resource, record: ResourceRecord, at: Instant) -> None
     if spec.is_probed and record.activity is Activity.ACTIVE:
         record.finding = ProbeFinding.SUSPECTED
     elif spec.is_probed and (not record.probed or record.unknown_why):
-        record.finding, record.probe_at = ProbeFinding.UNKNOWN, at
+        record.finding, record.is_assumed_absent, record.probe_at = ProbeFinding.ABSENT, True, at
     record.activity, record.probed, record.started, record.unknown_why = Activity.INACTIVE, True, False, ""
 
 

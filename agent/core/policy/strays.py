@@ -127,7 +127,7 @@ def delays_own_start(context: NodeContext, machine: HierarchyMachine, at: Instan
     doubtful = [
         spec.tag
         for spec, record in machine.standby_entries
-        if record.finding in (ProbeFinding.SUSPECTED, ProbeFinding.UNKNOWN)
+        if (record.finding is ProbeFinding.SUSPECTED or record.is_assumed_absent)
         and any(machine.spec_of(tag).kit in MOUNT_KITS and tag not in running for tag in spec.depends_on)
     ]
     trusted = [spec.tag for spec, _ in machine.standby_entries if not spec.untrusted_check]

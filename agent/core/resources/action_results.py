@@ -442,5 +442,6 @@ def _apply_remove(record: ResourceRecord, result: ActionFinished) -> None:
             False,
         )
         record.finding, record.probe_at, record.remove_error = ProbeFinding.UNTESTED, result.at, ""
+        record.is_assumed_absent = False
     else:
         record.activity = Activity.UNKNOWN

@@ -61,6 +61,7 @@ def is_routine_probe(machine: HierarchyMachine, action: ActionId, at: Instant) -
         and record.running.action is Action.CHECK
         and not (record.running.outdated or record.running.cancelled)
         and record.finding is ProbeFinding.ABSENT
+        and not record.is_assumed_absent
         and record.check_is_local is not None
         and not (machine.state.strays.to_check or machine.state.strays.to_stop)
         and record.probe_at is not None
@@ -79,7 +80,7 @@ def track_owner(machine: HierarchyMachine, at: Instant, *, is_healthy: bool) -> 
             if record.finding is ProbeFinding.STRAY and not record.check_is_local:
                 record.finding = ProbeFinding.SUSPECTED
             is_idle = record.finding is ProbeFinding.ABSENT and spec.tag not in strays.to_check
-            if record.check_is_local is None and is_idle:
+            if record.check_is_local is None and is_idle and not record.is_assumed_absent:
                 record.probe_at = _reachable_at(spec, at)
 
 
@@ -146,7 +147,7 @@ def apply_reload(machine: HierarchyMachine, altered: Collection[Tag], at: Instan
         if is_stray and not spec.is_probed:
             record.finding = ProbeFinding.ABSENT
         elif spec.tag in altered and not spec.probe_interval_ms and record.finding is not ProbeFinding.STRAY:
-            record.finding, record.check_is_local = ProbeFinding.UNKNOWN, None
+            record.finding, record.is_assumed_absent, record.check_is_local = ProbeFinding.ABSENT, True, None
         elif spec.tag in altered:
             record.finding, record.probe_at = record.finding if is_stray else ProbeFinding.UNTESTED, at
             record.check_is_local = record.check_is_local if is_stray else None
@@ -187,6 +188,7 @@ def _classify_check(machine: HierarchyMachine, spec: Resource, started_at: Insta
 def _apply_probe(machine: HierarchyMachine, spec: Resource, result: ActionFinished) -> list[Effect]:
     record, strays = machine.state.resources[spec.tag], machine.state.strays
     before, effects = record.finding, list[Effect]()
+    record.is_assumed_absent = False
     is_decisive = spec.tag in strays.to_check and not strays.only_probes
     if result.outcome is Outcome.OK and before is ProbeFinding.UNTESTED and spec.probe_interval_ms:
         record.finding = ProbeFinding.ALWAYS_PASSES
