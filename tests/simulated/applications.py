@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from agent.core.effects import StartAction
 from agent.core.enums import Action
 from agent.core.ids import NodeId, Tag
+from agent.core.state import Goal
 from tests.simulated.machine import Machine
 
 if TYPE_CHECKING:
@@ -35,7 +36,9 @@ class ApplicationFaults:
         if (machine.name, start.tag) not in self._responds:
             return False
         if start.action is Action.CHECK:
-            return start.tag in machine.working
+            # As in the executor, the health check is no part of a probe.
+            hierarchy = machine.agent.node.state.hierarchies.get(start.hierarchy) if machine.agent else None
+            return hierarchy is not None and hierarchy.goal is Goal.UP and start.tag in machine.working
         return start.action in (Action.RESTORE, Action.RECOVER)
 
     def responds(self, machine: Machine, start: StartAction) -> bool:
