@@ -1,0 +1,19 @@
+"""Recognition of the English sentences that earlier releases send to their peers or have stored.
+
+Current agents attach a `Phrase` or a field to anything that a program must recognize, so their wording may
+change. Call these functions only if that information is absent.
+
+Invariants:
+- No other module takes a decision from the wording of the product's own messages.
+- The strings in this module are frozen: they are those of the releases, and do not follow the catalogue.
+"""
+
+from __future__ import annotations
+
+_WRONG_RESPONSES = ("the status is", "the body of the response does not contain the text")
+
+
+def is_negative_check(reason: str, target: str, *, is_http: bool) -> bool:
+    """Return whether 0.3.0 reports a failed health check of `target`. An HTTP server must have responded."""
+    prefix = f"the health check of {target} failed: "
+    return reason.startswith(tuple(prefix + text for text in _WRONG_RESPONSES) if is_http else prefix)
