@@ -197,6 +197,18 @@ class AuthorityView(msgspec.Struct, frozen=True, kw_only=True):
     votes: dict[str, VoteView]  # By node name, plus "(arbiter)". Voters whose vote is unknown are omitted.
 
 
+class ClientPathView(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether a resource answers one node at a virtual address of its hierarchy."""
+
+    tag: str
+    address: str  # The virtual address and the port.
+    node: str  # The node that probes the address: the owner, or a standby.
+    # "ok" | "unverified" (it has never answered). For a path that has worked before, also "failed",
+    # "pending" (no result since the resource started) or "unknown" (the node cannot run the probe).
+    state: str
+    why: str = ""
+
+
 class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster-wide status of one hierarchy (a group of resources that fail over together)."""
 
@@ -220,6 +232,8 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     )  # The hierarchies that it prefers to run apart from.
     # The addresses and DNS names at which clients reach the service, as far as its resources define them.
     addresses: list[str] = msgspec.field(default_factory=list)
+    # The paths to the resources that are in service and have a known port. The owner's come first.
+    client_paths: list[ClientPathView] = msgspec.field(default_factory=list)
 
 
 class ArbiterView(msgspec.Struct, frozen=True, kw_only=True):
