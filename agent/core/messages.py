@@ -175,6 +175,9 @@ class HierarchyReport:
     leaving: bool = False  # whether this owner is about to stop it; see `agent.core.policy.ordering`
     # The node's own digest and the last version that it matched, if the register has another digest.
     differs: Definition | None = None
+    planned: bool = False  # whether this owner stops or starts it as planned work
+    moves_to: NodeId | None = None  # the node for which this owner stops it
+    failed_until_s: int = 0  # the Unix time at which the record of `failed` expires; 0 if unknown
     degraded_on: NodeId | None = None  # see `agent.core.policy.shared_faults`
     responded: bool = False  # whether the node is ineligible only because a resource responded with errors
 

@@ -102,6 +102,10 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     # An older agent drops the definition, and the others restore it (`registers.inherit_definition`).
     (Register, "definition"): FIRST_VERSION,
     (HierarchyReport, "differs"): FIRST_VERSION,
+    # These three are only displayed.
+    (HierarchyReport, "planned"): FIRST_VERSION,
+    (HierarchyReport, "moves_to"): FIRST_VERSION,
+    (HierarchyReport, "failed_until_s"): FIRST_VERSION,
     # An older agent treats a degraded hierarchy like any other failed one, and is never its way back.
     (HierarchyReport, "degraded_on"): FIRST_VERSION,
     (HierarchyReport, "responded"): FIRST_VERSION,

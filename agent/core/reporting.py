@@ -7,7 +7,7 @@ from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
 from agent.core.messages import HierarchyReport, Report, shorten_reason
 from agent.core.model import VoterList
-from agent.core.policy import definitions, maintenance_timers, ordering, reachability, strays
+from agent.core.policy import definitions, maintenance_timers, ordering, planned_work, reachability, strays
 from agent.core.policy.eligibility import active_failure, ineligibility_reason
 from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, arbiter_errors  # noqa: F401 (released here)
 from agent.core.protocol_version import VOTER_LIST_VERSION
@@ -46,7 +46,7 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
     """Return this node's status report for one hierarchy."""
     ineligible_reason, failed = ineligibility_reason(context, name, at), active_failure(context, name, at)
     machine = context.machines[name]
-    replicas = machine.state.copies
+    replicas, epoch_ms = machine.state.copies, context.state.epoch_ms
     return HierarchyReport(
         register=context.authority.reported_register(name),
         stance=context.authority.vote_state(name),
@@ -67,6 +67,9 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         awaited=machine.state.candidacy.awaited,
         leaving=ordering.is_leaving(context, name),
         differs=definitions.differing_definition(context, name),
+        planned=planned_work.is_in_progress(context, name),
+        moves_to=machine.state.leaving.successor if machine.state.leaving is not None else None,
+        failed_until_s=(epoch_ms + failed.until) // 1_000 if failed is not None and epoch_ms else 0,
         degraded_on=machine.state.shared_fault.degraded_on,
         responded=failed is not None
         and failed.responded

@@ -18,7 +18,13 @@ from msgspec.structs import replace
 
 from agent.api.analysis.lookup import RUNNING_STATES
 from agent.api.analysis.quorum_loss import count_voters
-from agent.api.analysis.verdict import REACHABLE, absent_node_advice, arbiter_advice, with_verdicts
+from agent.api.analysis.verdict import (
+    REACHABLE,
+    absent_node_advice,
+    arbiter_advice,
+    hierarchy_health,
+    with_verdicts,
+)
 from agent.api.reports import (
     Advice,
     HealthReport,
@@ -35,13 +41,6 @@ from agent.i18n import in_english, texts
 from agent.pools.reports import PoolShown
 
 HEALTHY, DEGRADED, UNKNOWN, DOWN = STATES = ("healthy", "degraded", "unknown", "down")  # From best to worst.
-_STATE_BY_TONE = {"ok": HEALTHY, "warning": DEGRADED, "off": DEGRADED, "unknown": UNKNOWN}  # Otherwise down.
-_STATE_BY_VERDICT = {
-    "no-instance": HEALTHY,
-    "probing": UNKNOWN,
-    "awaits-quorum": UNKNOWN,
-    "left-running": UNKNOWN,
-}
 _SHOW_POOLS, _SHOW_NODES = "kage pools", "kage node list"
 ARBITER_WARNING = "the arbiter is unavailable"  # The start of the status warning about an arbiter outage.
 
@@ -72,7 +71,7 @@ def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
         *_node_problems(_without_repeated_strays(status, on_standbys)),
         *_approval_problems(evidence.tasks),
     ]
-    services = {hierarchy.name: _hierarchy_state(hierarchy) for hierarchy in status.hierarchies}
+    services = {hierarchy.name: hierarchy_health(status, hierarchy) for hierarchy in status.hierarchies}
     services |= {name: HEALTHY for name in status.pools if name not in services}
     for problem in problems:
         if problem.service in services:
@@ -113,25 +112,6 @@ def active_balancers(status: StatusReport) -> Iterator[tuple[HierarchyView, Reso
             on_owner = resource.nodes.get(hierarchy.owner or "")
             if resource.kit in BALANCERS and on_owner is not None and on_owner.state in RUNNING_STATES:
                 yield hierarchy, resource
-
-
-def _hierarchy_state(hierarchy: HierarchyView) -> str:
-    verdict, owner = hierarchy.verdict, hierarchy.owner or ""
-    assert verdict is not None
-    # Clients depend on a resource that is worth a failover, even if no other resource does.
-    if any(
-        resource.failover and owner in resource.nodes and resource.nodes[owner].state == "OSF"
-        for resource in hierarchy.resources
-    ):
-        return DOWN
-    if verdict.id == "starting" and hierarchy.nodes[owner].phase == "running":
-        return DEGRADED  # A resource is being added to a hierarchy that keeps serving.
-    if verdict.id in _STATE_BY_VERDICT:
-        return _STATE_BY_VERDICT[verdict.id]
-    # Maintenance changes the tone of a hierarchy that is starting or stopping to a warning.
-    if verdict.tone == "warning" and verdict.id not in {"in-service", "damaged"}:
-        return DOWN
-    return _STATE_BY_TONE.get(verdict.tone, DOWN)
 
 
 def _balancer_problems(status: StatusReport, reports: Sequence[PoolReport]) -> Iterator[Problem]:

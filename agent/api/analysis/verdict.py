@@ -20,6 +20,7 @@ from agent.api.analysis.lookup import (
     stopped_resources,
 )
 from agent.api.analysis.quorum_loss import removed_verdict, with_way_out
+from agent.api.analysis.service_state import INTERRUPTED, SERVING, failed_on, service_state
 from agent.api.reports import (
     Advice,
     HierarchyView,
@@ -76,6 +77,17 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     if verdict.id == "in-service" and node is not None and node.maintenance is not None:
         return _on_node_in_maintenance(node.name, node.maintenance, verdict)
     return verdict
+
+
+def hierarchy_health(status: StatusReport, hierarchy: HierarchyView) -> str:
+    """Return the health state of a hierarchy that has a verdict."""
+    verdict, state = hierarchy.verdict, service_state(status, hierarchy)
+    assert verdict is not None
+    if state == SERVING:
+        return "healthy" if verdict.tone == "ok" else "degraded"
+    if verdict.tone == "off":  # The hierarchy is meant to be stopped.
+        return "healthy" if verdict.id == "no-instance" else "degraded"
+    return "down" if state == INTERRUPTED else "unknown"
 
 
 def _voter_repairs(status: StatusReport) -> Iterator[Advice]:
@@ -293,12 +305,6 @@ def _needs_first_replica(status: StatusReport, hierarchy: HierarchyView) -> bool
     reachable = {node.name for node in status.nodes if node.standing in REACHABLE}
     mirrored = any(resource.replicated for resource in hierarchy.resources)
     return mirrored and not hierarchy.in_sync and reachable.issuperset(hierarchy.nodes)
-
-
-def failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
-    """Return the tags of the hierarchy's resources that have failed on `node`, dependencies first."""
-    states = ((resource.tag, resource.nodes.get(node)) for resource in reversed(hierarchy.resources))
-    return [tag for tag, status in states if status is not None and status.state == "OSF"]
 
 
 def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:

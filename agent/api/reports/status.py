@@ -72,6 +72,8 @@ class ResourceView(msgspec.Struct, frozen=True, kw_only=True):
     replicated: bool = False
     checked: bool = True  # A periodic check monitors the resource.
     failover: bool = True  # A failure that local recovery does not fix causes a failover.
+    notify_only: bool = False  # A failure is only reported.
+    is_address: bool = False  # The resource only directs clients to its node.
 
 
 class WaitView(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,6 +119,7 @@ class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
     eligible: bool
     why_not: str = ""
     waits: WaitView | None = None
+    failed_until_time: float | None = None  # Time at which a failure stops making the node ineligible.
     # Replica states by resource tag, as far as the kits have reported them.
     copies: dict[str, CopyView] = msgspec.field(default_factory=dict)
     reach: ReachView | None = None  # None if unknown, or if no resource of the hierarchy has network targets.
@@ -209,6 +212,13 @@ class ClientPathView(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""
 
 
+class MoveView(msgspec.Struct, frozen=True, kw_only=True):
+    """A switchover, failover, restart or requested start or stop that is in progress."""
+
+    planned: bool  # No failure caused it.
+    to: str | None = None  # The node that is to run the hierarchy. None for a stop, or if it is not chosen.
+
+
 class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster-wide status of one hierarchy (a group of resources that fail over together)."""
 
@@ -223,6 +233,7 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     authority: AuthorityView | None = None  # None with quorum "none".
     # Nodes whose replicas hold every acknowledged write.
     in_sync: list[str] = msgspec.field(default_factory=list)
+    move: MoveView | None = None  # None if none is known. An owner before 0.4.0 reports none.
     verdict: Verdict | None = None  # None in a report from an older agent.
     maintenance: MaintenanceView | None = None  # None if the hierarchy is not in maintenance.
     # The hierarchies in its `waits_for` that are not in service. A start, also on a standby, waits for them.

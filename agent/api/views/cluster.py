@@ -9,6 +9,7 @@ from agent.api.reports import (
     HierarchyOnNode,
     HierarchyView,
     MaintenanceView,
+    MoveView,
     NodeView,
     PathView,
     ReachView,
@@ -19,12 +20,12 @@ from agent.api.views.quorum import authority_view, takeover_quorum_problem, wait
 from agent.api.views.source import ReportSource
 from agent.config.model import Config
 from agent.core import reporting
-from agent.core.enums import PathState, PeerStanding
+from agent.core.enums import PathState, PeerStanding, Phase
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import HierarchyReport, Maintenance, ResourceReport
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.policy import maintenance, maintenance_timers, ordering
+from agent.core.policy import maintenance, maintenance_timers, ordering, planned_work
 from agent.core.policy.placement import UNREACHABLE_REASONS, UNREPORTED
 from agent.core.policy.vote_count import arbiter_errors
 from agent.core.state import NodeState, PeerState
@@ -111,6 +112,7 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
                 if report
                 else UNREACHABLE_REASONS.get(node.context.peer_status(name), UNREPORTED),
                 waits=wait_view(node, spec, name, report=report, at=at),
+                failed_until_time=(report.failed_until_s or None) if report and report.failed else None,
                 copies=copy_views(report),
                 reach=_reach_view(report),
                 shortfalls=[]
@@ -133,9 +135,12 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
                 replicated=resource.replicated,
                 checked=resource.check_interval_ms > 0,
                 failover=resource.failover,
+                notify_only=resource.notify_only,
+                is_address=resource.is_address,
             )
             for resource in reversed(spec.resources)
         ],
+        move=_move_view(node, spec, reports.get(register.owner) if register.owner else None),
         unattended=register.unattended,
         authority=authority_view(node, spec.name, at),
         in_sync=list(register.in_sync),
@@ -169,6 +174,17 @@ def service_addresses(config: Config, spec: Hierarchy, owner: NodeId | None) -> 
         [listener for listener, bound in listeners.items() if bound == host] or [host] for host in hosts
     ]
     return list(dict.fromkeys(address for addresses in with_ports for address in addresses))
+
+
+def _move_view(node: Node, spec: Hierarchy, of_owner: HierarchyReport | None) -> MoveView | None:
+    register = node.context.authority.register(spec.name)
+    if of_owner is None:
+        planned, to = planned_work.is_release_planned(node.context, spec.name), register.successor
+    elif of_owner.planned and of_owner.phase in (Phase.STOPPED, Phase.STARTING):
+        planned, to = True, of_owner.moves_to or register.owner
+    else:
+        planned, to = of_owner.planned, of_owner.moves_to
+    return MoveView(planned=planned, to=to) if (planned or to) and not register.held else None
 
 
 def _reach_view(report: HierarchyReport | None) -> ReachView | None:

@@ -535,7 +535,7 @@ def _continue_move(
     effects = ordering.stop_in_order(context, machine, leaving, at)
     if not machine.is_down:
         return effects
-    machine.state.leaving = None
+    machine.state.leaving, machine.state.planned_start = None, leaving.planned
     name, successor = machine.spec.name, leaving.successor
     eligible = {candidate.node for candidate in candidates(context, name, at) if candidate.can_take_over}
     stays = _waits_for_reboot(context, machine)

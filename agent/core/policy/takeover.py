@@ -23,7 +23,7 @@ from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.phrases import message
-from agent.core.policy import maintenance, preconditions, resumption, rollback
+from agent.core.policy import maintenance, planned_work, preconditions, resumption, rollback
 from agent.core.policy.eligibility import (
     ineligibility_reason,
     is_last_resort,
@@ -76,9 +76,10 @@ def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> lis
     """Start a takeover if nothing blocks it, and otherwise start the action that can clear the blocker."""
     name, owner = machine.spec.name, context.authority.register(machine.spec.name).owner
     if owner is not None and context.peer_status(owner) is PeerStanding.ALIVE:
-        machine.state.candidacy = Candidacy()
+        machine.state.candidacy, machine.state.planned_start = Candidacy(), False
         return []  # This is a fast path for the common case; `evaluate` would reach the same result.
     rollback.record_origin(context, machine)
+    machine.state.planned_start = planned_work.is_release_planned(context, name)
     if is_last_resort(context, name, at):
         # The flag stays set, or two failed nodes would each keep yielding to the other.
         machine.state.candidacy.is_last_resort = True

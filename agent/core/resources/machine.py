@@ -372,7 +372,7 @@ class HierarchyMachine:
         if self.state.arrived or not self.all_active:
             return []
         self.state.arrived, self.state.tries, self.state.trouble = True, 0, None
-        self.state.arrival, self.state.backoff_until = None, NEVER
+        self.state.arrival, self.state.backoff_until, self.state.planned_start = None, NEVER, False
         took_ms = at - self.state.goal_since
         return [self.notify(at, Kind.IN_SERVICE, Severity.INFO, message("in-service"), took_ms=took_ms)]
 

@@ -1,0 +1,140 @@
+"""Determines from a status report whether a hierarchy serves its clients, and whether it has a standby.
+
+The verdict, the health state, the availability report and the notifications all use these functions.
+
+Invariants:
+- A hierarchy counts as serving only if its owner is reachable and reports it as running.
+- Planned work stops counting as planned as soon as it fails or cannot continue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from agent.api.analysis.lookup import RUNNING_STATES, is_left_running
+from agent.api.reports import HierarchyView, ResourceView, StatusReport, WaitView
+
+SERVING, INTERRUPTED, UNKNOWN = "serving", "interrupted", "unknown"
+
+
+def interrupts_service(resources: Sequence[ResourceView], failed: Collection[str]) -> bool:
+    """Return whether the failure of the resources with the tags `failed` interrupts a hierarchy's service.
+
+    Clients need each resource that is worth a failover, and its dependencies. A `notify_only` dependency is
+    exempt, because its dependent has a check of its own, unless that dependent is merely an address. A tag
+    that is no longer configured counts as needed. Nothing is served if every resource has failed.
+    """
+    if not failed:
+        return False
+    needed, behind_address, optional = set[str](), set[str](), set[str]()
+    for resource in resources:  # Each resource precedes its dependencies.
+        if resource.failover or resource.tag in (behind_address if resource.notify_only else needed):
+            needed.update(resource.depends_on)
+            behind_address.update(resource.depends_on if resource.is_address else ())
+        else:
+            optional.add(resource.tag)
+    return not optional.issuperset(failed) or all(resource.tag in failed for resource in resources)
+
+
+def failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
+    """Return the tags of the hierarchy's resources that have failed on `node`, dependencies first."""
+    states = ((resource.tag, resource.nodes.get(node)) for resource in reversed(hierarchy.resources))
+    return [tag for tag, status in states if status is not None and status.state == "OSF"]
+
+
+def service_state(status: StatusReport, hierarchy: HierarchyView) -> str:
+    """Return `SERVING`, `INTERRUPTED`, or `UNKNOWN` if the reporting node has no evidence for either."""
+    if status.removed_by:
+        return UNKNOWN
+    if hierarchy.owner is None:
+        return INTERRUPTED
+    owner = hierarchy.nodes.get(hierarchy.owner)
+    if owner is None or owner.phase == "unknown":
+        return _state_without_owner(status, hierarchy)
+    if owner.phase == "probing" and owner.waits is None:
+        return UNKNOWN
+    failed = failed_on(hierarchy, hierarchy.owner)
+    if interrupts_service(hierarchy.resources, [*failed, *_tags_of_paths(hierarchy, "failed")]):
+        return INTERRUPTED
+    # A start never completes while an optional resource fails, although the others serve.
+    has_started = owner.phase == "running" or (
+        owner.phase == "starting"
+        and bool(failed)
+        and not interrupts_service(hierarchy.resources, _not_running(hierarchy, hierarchy.owner))
+    )
+    if not has_started:
+        return INTERRUPTED
+    return (
+        UNKNOWN if interrupts_service(hierarchy.resources, _tags_of_paths(hierarchy, "unknown")) else SERVING
+    )
+
+
+def is_planned(status: StatusReport, hierarchy: HierarchyView) -> bool:
+    """Return whether planned work explains why the hierarchy is not known to serve its clients."""
+    if service_state(status, hierarchy) == SERVING:
+        return False
+    if hierarchy.held or (is_left_running(hierarchy) and _owner_standing(status, hierarchy) == "left"):
+        return True
+    if hierarchy.maintenance is not None:
+        return _owner_standing(status, hierarchy) != "lost"
+    if hierarchy.move is None or not hierarchy.move.planned:
+        return False
+    if hierarchy.owner is not None:
+        return (
+            not failed_on(hierarchy, hierarchy.owner) or hierarchy.nodes[hierarchy.owner].phase == "stopping"
+        )
+    is_blocked = any(_is_blocked(view.waits) for view in hierarchy.nodes.values() if view.waits is not None)
+    return hierarchy.term == 0 or (not is_blocked and any(view.eligible for view in hierarchy.nodes.values()))
+
+
+def standbys(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
+    """Return the nodes for which no obstacle to a takeover from the owner is known."""
+    return [
+        name
+        for name, view in hierarchy.nodes.items()
+        if name != hierarchy.owner
+        and (view.eligible or view.awaits_check)
+        and not (view.lacks_quorum or view.shortfalls or lacks_arbiter(status, name))
+    ]
+
+
+def has_standby(status: StatusReport, hierarchy: HierarchyView) -> bool:
+    """Return whether any node is expected to take over if the owner fails."""
+    return bool(standbys(status, hierarchy))
+
+
+def lacks_arbiter(status: StatusReport, node: str) -> bool:
+    """Return whether `node` would need the arbiter's vote for a takeover, and cannot get it."""
+    if status.arbiter is None or not status.arbiter.needed:
+        return False
+    # An older agent reports only its own access to the arbiter.
+    is_local_fault = node == status.node and bool(status.arbiter.trouble)
+    return is_local_fault or any(view.name == node and view.lacks_arbiter for view in status.nodes)
+
+
+def _tags_of_paths(hierarchy: HierarchyView, state: str) -> list[str]:
+    return [path.tag for path in hierarchy.client_paths if path.state == state]
+
+
+def _not_running(hierarchy: HierarchyView, node: str) -> list[str]:
+    states = ((resource.tag, resource.nodes.get(node)) for resource in hierarchy.resources)
+    return [tag for tag, status in states if status is None or status.state not in RUNNING_STATES]
+
+
+def _state_without_owner(status: StatusReport, hierarchy: HierarchyView) -> str:
+    """Return the state of a hierarchy whose owner sends no report."""
+    waits = next((view.waits for view in hierarchy.nodes.values() if view.waits is not None), None)
+    if waits is not None:
+        return UNKNOWN if _is_blocked(waits) else INTERRUPTED
+    standing = _owner_standing(status, hierarchy)
+    is_gone = standing is None or (standing == "lost" and not is_left_running(hierarchy))
+    return INTERRUPTED if is_gone else UNKNOWN
+
+
+def _is_blocked(waits: WaitView) -> bool:
+    """Return whether a takeover is refused because the hierarchy may be running beyond a partition."""
+    return waits.reason in {"isolated", "votes"} or waits.answered is False
+
+
+def _owner_standing(status: StatusReport, hierarchy: HierarchyView) -> str | None:
+    return next((node.standing for node in status.nodes if node.name == hierarchy.owner), None)

@@ -1,0 +1,31 @@
+"""Distinguishes planned stops and starts from those that a failure causes. No decision depends on this."""
+
+from __future__ import annotations
+
+from agent.core.context import NodeContext
+from agent.core.ids import HierarchyId
+from agent.core.policy import maintenance
+
+
+def is_in_progress(context: NodeContext, name: HierarchyId) -> bool:
+    """Return whether this node owns the hierarchy, and stops or starts it as planned work."""
+    hierarchy = context.machines[name].state
+    if hierarchy.leaving is not None:
+        return hierarchy.leaving.planned
+    is_first_attempt = hierarchy.planned_start and hierarchy.trouble is None and not hierarchy.tries
+    return is_first_attempt and context.authority.register(name).owner == context.state.me
+
+
+def is_release_planned(context: NodeContext, name: HierarchyId) -> bool:
+    """Return whether the hierarchy has no owner because it is new, or because planned work released it."""
+    register, state = context.authority.register(name), context.state
+    if register.owner is not None:
+        return False
+    if register.held or register.term == 0 or maintenance.keeps_stopped(state, name):
+        return True
+    if context.machines[name].state.planned_start:
+        return True
+    if register.successor is None or register.previous not in state.peers:
+        return False
+    report = context.peer_report(register.previous, name)
+    return report is not None and report.failed is None
