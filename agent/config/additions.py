@@ -8,7 +8,6 @@ Declare a new key with `since` on its field, and a new value with `values_since`
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 from agent.config.layout import find_tables, walk_tables
@@ -17,23 +16,11 @@ from agent.config.schema import health_check
 from agent.config.schema.balancer_pools import is_named_member
 from agent.config.toml.positions import show_key
 from agent.config.toml.reader import parameters_of
+from agent.core.effects import Kind
 from recovery_kits import registry
 
 _WILDCARD_HOSTS = 3  # `*.example.com` in the `hosts` of a rule.
-# The kinds that the `notices` key of a destination can name.
-NEW_NOTICE_KINDS: Mapping[str, int] = {
-    "certificate-expiring": 3,
-    "certificate-rejected": 3,
-    "config-missed": 3,
-    "members-excluded": 3,
-    "node-removed": 3,
-    "order-wait": 3,
-    "path-impaired": 3,
-    "quorum-forced": 3,
-    "start-delayed": 3,
-    "stop-forced": 3,
-    "stray-resource": 3,
-}
+FIRST_CHECKED_VERSION = 3  # The additions of earlier versions are not checked.
 
 
 def find_additions(document: dict[str, Any], kits: Kits | None = None) -> dict[str, int]:
@@ -57,5 +44,9 @@ def find_additions(document: dict[str, Any], kits: Kits | None = None) -> dict[s
         found |= {f'hosts = ["{host}"]': _WILDCARD_HOSTS for host in rule.get("hosts", ()) if "*" in host}
     for _, destination in find_tables(document, "notify.*"):
         kinds = destination.get("notices", ())
-        found |= {f'notices = ["{kind}"]': since for kind, since in NEW_NOTICE_KINDS.items() if kind in kinds}
+        found |= {
+            f'notices = ["{kind.value}"]': kind.since
+            for kind in Kind
+            if kind.value in kinds and kind.since >= FIRST_CHECKED_VERSION
+        }
     return found

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
+from typing import Any, Final, Literal, Self
 
 from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, RequestId, Tag
@@ -210,81 +211,121 @@ class Severity(Enum):
     ALARM = "alarm"
 
 
-class Kind(Enum):
-    """The type of a notice. The same values appear in `kage events`, in metrics and in the manual."""
+@dataclass(frozen=True)
+class Lasting:
+    """The course of a fault that is an active condition until it ends. See `agent.system.conditions`."""
 
-    PATH_UP = "path-up"
-    PATH_DOWN = "path-down"
-    PATH_IMPAIRED = "path-impaired"
-    PEER_ALIVE = "peer-alive"
-    PEER_LOST = "peer-lost"
-    PEER_LEFT = "peer-left"
-    OWNERSHIP_SOUGHT = "ownership-sought"
-    OWNERSHIP_TAKEN = "ownership-taken"
-    OWNERSHIP_RELEASED = "ownership-released"
-    OWNERSHIP_LOST = "ownership-lost"
-    OWNERSHIP_DENIED = "ownership-denied"
-    ARBITER_TROUBLE = "arbiter-trouble"
-    ARBITER_MENDED = "arbiter-mended"
-    MOVE_BEGUN = "move-begun"
-    FAILOVER_BEGUN = "failover-begun"
-    ADOPTED = "adopted"
-    ACTION_FINISHED = "action-finished"
-    RESOURCE_FAILED = "resource-failed"
-    RESOURCE_RECOVERED = "resource-recovered"
-    RESOURCE_UNKNOWN = "resource-unknown"
-    STOP_FORCED = "stop-forced"
-    STRAY_RESOURCE = "stray-resource"
-    START_DELAYED = "start-delayed"
-    IN_SERVICE = "in-service"
-    OUT_OF_SERVICE = "out-of-service"
-    NOWHERE_TO_GO = "nowhere-to-go"
-    FAILURES_CLEARED = "failures-cleared"
-    FENCING_MYSELF = "fencing-myself"
-    FENCING_PEER = "fencing-peer"
-    PEER_FENCED = "peer-fenced"
-    FENCING_FAILED = "fencing-failed"
-    ISOLATED = "isolated"
-    UNGUARDED = "unguarded"
-    CONFIRMATION = "confirmation"
-    REPLICA_TRUSTED = "replica-trusted"
-    REPLICAS_CHANGED = "replicas-changed"
-    MEMBER_DOWN = "member-down"
-    MEMBER_UP = "member-up"
-    POOL_DOWN = "pool-down"
-    POOL_UP = "pool-up"
-    CLASS_LATE = "class-late"
-    CLASS_IN_TIME = "class-in-time"
-    MEMBERS_EXCLUDED = "members-excluded"
-    CERTIFICATE_REJECTED = "certificate-rejected"
-    CERTIFICATE_EXPIRING = "certificate-expiring"
-    POOL_CHANGED = "pool-changed"
-    POOL_SHORT = "pool-short"
-    WORKER_LOST = "worker-lost"
-    WORKER_BACK = "worker-back"
-    UNWELL = "unwell"
-    DUTY_BROKE = "duty-broke"
-    DESTINATION_FAILED = "destination-failed"
-    DESTINATION_MENDED = "destination-mended"
-    STORE_FAILED = "store-failed"
-    STORE_MENDED = "store-mended"
-    CONFIG_LOADED = "config-loaded"
-    CONFIG_REFUSED = "config-refused"
-    CONFIG_APART = "config-apart"
-    QUORUM_FORCED = "quorum-forced"
-    NODE_REMOVED = "node-removed"
-    CONFIG_MISSED = "config-missed"
-    MAINTENANCE = "maintenance"
-    ORDER_WAIT = "order-wait"
-    ANNOUNCED = "announced"
-    STANDBY_NOT_READY = "standby-not-ready"
-    STANDBY_READY = "standby-ready"
-    AGENT_STARTED = "agent-started"
-    PAUSED = "paused"
-    DEPARTING = "departing"
-    DRILL = "drill"
-    COMMAND = "command"
-    OTHER = "other"  # never emitted; replaces a kind that only a newer version knows
+    severity: Severity = Severity.ALARM  # the severity of the event that reports its start
+    health: Literal["healthy", "degraded", "unknown", "down"] = "degraded"  # the health state that it causes
+    ends_with: str = ""  # the kind of the event that reports its end, if that is another kind
+    on_owner: bool = False  # True if it ends when this node no longer owns the hierarchy
+
+
+@dataclass(frozen=True)
+class Derived:
+    """The course of a lasting fault that every node derives from the reports, so it needs no condition."""
+
+    problem: str = ""  # the id of the health problem that shows it, or "" if the hierarchy's verdict does
+
+
+MOMENTARY: Final = None  # the course of an event that is over when it is logged
+
+
+class Kind(Enum):
+    """The type of a notice. The same values appear in `kage events`, in metrics and in the manual.
+
+    Each member declares its value, the protocol version that introduced it, and its course.
+    """
+
+    _value_: str
+    since: int
+    course: Lasting | Derived | None
+
+    def __new__(cls, value: str, *declaration: Any) -> Self:
+        """Create a member whose value is only the first item of its declaration."""
+        member = object.__new__(cls)
+        member._value_ = value
+        member.since, member.course = declaration
+        return member
+
+    @property
+    def lasting(self) -> Lasting:
+        """Return the declaration of a kind that can be an active condition."""
+        assert isinstance(self.course, Lasting), f"{self} is not declared as Lasting"
+        return self.course
+
+    PATH_UP = "path-up", 1, MOMENTARY
+    PATH_DOWN = "path-down", 1, Derived("path-down")
+    PATH_IMPAIRED = "path-impaired", 3, Lasting(ends_with="path-up")
+    PEER_ALIVE = "peer-alive", 1, MOMENTARY
+    PEER_LOST = "peer-lost", 1, Derived("node-absent")
+    PEER_LEFT = "peer-left", 1, Derived("node-absent")
+    OWNERSHIP_SOUGHT = "ownership-sought", 1, MOMENTARY
+    OWNERSHIP_TAKEN = "ownership-taken", 1, MOMENTARY
+    OWNERSHIP_RELEASED = "ownership-released", 1, MOMENTARY
+    OWNERSHIP_LOST = "ownership-lost", 1, MOMENTARY
+    OWNERSHIP_DENIED = "ownership-denied", 1, MOMENTARY
+    ARBITER_TROUBLE = "arbiter-trouble", 1, Lasting(ends_with="arbiter-mended")
+    ARBITER_MENDED = "arbiter-mended", 1, MOMENTARY
+    MOVE_BEGUN = "move-begun", 1, MOMENTARY
+    FAILOVER_BEGUN = "failover-begun", 1, MOMENTARY
+    ADOPTED = "adopted", 1, MOMENTARY
+    ACTION_FINISHED = "action-finished", 1, MOMENTARY
+    RESOURCE_FAILED = "resource-failed", 1, Derived()
+    RESOURCE_RECOVERED = "resource-recovered", 1, MOMENTARY
+    RESOURCE_UNKNOWN = "resource-unknown", 1, Derived()
+    STOP_FORCED = "stop-forced", 3, MOMENTARY
+    STRAY_RESOURCE = "stray-resource", 3, Lasting()
+    START_DELAYED = "start-delayed", 3, Derived()
+    IN_SERVICE = "in-service", 1, MOMENTARY
+    OUT_OF_SERVICE = "out-of-service", 1, MOMENTARY
+    NOWHERE_TO_GO = "nowhere-to-go", 1, Derived()
+    FAILURES_CLEARED = "failures-cleared", 1, MOMENTARY
+    FENCING_MYSELF = "fencing-myself", 1, MOMENTARY
+    FENCING_PEER = "fencing-peer", 1, MOMENTARY
+    PEER_FENCED = "peer-fenced", 1, MOMENTARY
+    FENCING_FAILED = "fencing-failed", 1, Derived("node-absent")
+    ISOLATED = "isolated", 1, Lasting()
+    UNGUARDED = "unguarded", 1, Lasting()
+    CONFIRMATION = "confirmation", 1, Derived()
+    REPLICA_TRUSTED = "replica-trusted", 1, MOMENTARY
+    REPLICAS_CHANGED = "replicas-changed", 1, Derived()
+    MEMBER_DOWN = "member-down", 2, Derived("backend-down")
+    MEMBER_UP = "member-up", 2, MOMENTARY
+    POOL_DOWN = "pool-down", 2, Derived("no-backends")
+    POOL_UP = "pool-up", 2, MOMENTARY
+    CLASS_LATE = "class-late", 2, Lasting(Severity.WARNING, ends_with="class-in-time", on_owner=True)
+    CLASS_IN_TIME = "class-in-time", 2, MOMENTARY
+    MEMBERS_EXCLUDED = "members-excluded", 3, Lasting(Severity.WARNING, on_owner=True)
+    CERTIFICATE_REJECTED = "certificate-rejected", 3, Lasting(Severity.WARNING)
+    CERTIFICATE_EXPIRING = "certificate-expiring", 3, Lasting(Severity.WARNING)
+    POOL_CHANGED = "pool-changed", 2, Derived("roll-halted")
+    POOL_SHORT = "pool-short", 2, Derived("pool-short")
+    WORKER_LOST = "worker-lost", 2, Derived("worker-lost")
+    WORKER_BACK = "worker-back", 2, MOMENTARY
+    UNWELL = "unwell", 2, Lasting(Severity.WARNING)
+    DUTY_BROKE = "duty-broke", 1, Lasting()
+    DESTINATION_FAILED = "destination-failed", 1, Lasting(Severity.WARNING, ends_with="destination-mended")
+    DESTINATION_MENDED = "destination-mended", 1, MOMENTARY
+    STORE_FAILED = "store-failed", 1, Lasting(ends_with="store-mended")
+    STORE_MENDED = "store-mended", 1, MOMENTARY
+    CONFIG_LOADED = "config-loaded", 1, MOMENTARY
+    CONFIG_REFUSED = "config-refused", 1, Lasting(Severity.WARNING)
+    CONFIG_APART = "config-apart", 2, Lasting()
+    QUORUM_FORCED = "quorum-forced", 3, MOMENTARY
+    NODE_REMOVED = "node-removed", 3, Lasting()
+    CONFIG_MISSED = "config-missed", 3, Lasting()
+    MAINTENANCE = "maintenance", 2, Derived()
+    ORDER_WAIT = "order-wait", 3, Derived()
+    ANNOUNCED = "announced", 2, Lasting(Severity.WARNING)
+    STANDBY_NOT_READY = "standby-not-ready", 2, Derived("standby-not-ready")
+    STANDBY_READY = "standby-ready", 2, MOMENTARY
+    AGENT_STARTED = "agent-started", 2, MOMENTARY
+    PAUSED = "paused", 1, MOMENTARY
+    DEPARTING = "departing", 1, MOMENTARY
+    DRILL = "drill", 2, MOMENTARY
+    COMMAND = "command", 1, MOMENTARY
+    OTHER = "other", 2, MOMENTARY  # never emitted; replaces a kind that only a newer version knows
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -77,6 +77,7 @@ from agent.runtime.view import ClusterView
 from agent.storage.notice_log import NoticeLog
 from agent.storage.state import LoadedState, StateWriter, Store, StoreError
 from agent.system.clock import Clock, boottime_ms, watch_wall_clock
+from agent.system.conditions import Conditions
 from recovery_kits.contract import Kit
 
 ACTION_DRAIN_TIMEOUT_S = 4.0  # the time that a stopping agent waits for running kit actions to finish
@@ -156,6 +157,7 @@ class Agent:
             stored.previous_run_end,
         )
         self.comm = self._make_comm()
+        self.conditions = Conditions(self.notices.add)
         self.supervisor = Supervisor(self.emit)
         self.rpc = PeerRpc(self.comm, self.supervisor.report)
         self.path_monitor = PathMonitor(self.comm, lambda: self.config, self.emit)
@@ -227,6 +229,7 @@ class Agent:
             rpc=self.rpc,
             cluster=ClusterView(self.node, self.comm.peer_info),
             emit=self.emit,
+            conditions=self.conditions,
             submit=self.command,
             get_config=lambda: self.config,
             check_target=self._move_targets.rejection,

@@ -22,6 +22,7 @@ from agent.core.protocol_version import CURRENT_VERSION
 from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
+from agent.system.conditions import Conditions
 
 Emit = Callable[[Kind, Severity, Text], None]
 
@@ -43,6 +44,7 @@ class ServiceContext:
     rpc: PeerRpc
     cluster: ClusterView
     emit: Emit  # adds a notice to this node's event log
+    conditions: Conditions  # the lasting faults of this node
     submit: Submit
     get_config: Callable[[], Config]
     # Returns the reason not to move a hierarchy to a node (None: its successor), or ""; see `move_targets`.

@@ -12,7 +12,7 @@ import functools
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.core.effects import Kind
+from agent.core.effects import Kind, Lasting, Severity
 
 AGENT = Path(__file__).parents[2] / "agent"
 
@@ -20,9 +20,11 @@ AGENT = Path(__file__).parents[2] / "agent"
 @functools.cache
 def alarm_kinds() -> frozenset[Kind]:
     """Return every notice kind that the agent can raise as an alarm."""
-    return frozenset(
-        kind for path in sorted(AGENT.rglob("*.py")) for kind in alarm_kinds_in(ast.parse(path.read_text()))
+    declared = (
+        kind for kind in Kind if isinstance(kind.course, Lasting) and kind.course.severity is Severity.ALARM
     )
+    modules = (ast.parse(path.read_text()) for path in sorted(AGENT.rglob("*.py")))
+    return frozenset(declared).union(*map(alarm_kinds_in, modules))
 
 
 def alarm_kinds_in(module: ast.AST) -> Iterator[Kind]:

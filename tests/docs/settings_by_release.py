@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from agent.config.additions import NEW_NOTICE_KINDS
+from agent.config.additions import FIRST_CHECKED_VERSION
 from agent.config.schema import health_check
 from agent.config.toml.reader import parameters_of
+from agent.core.effects import Kind
 from agent.core.protocol_version import KEY_ALIASES
 from packages.version import VERSION
 from tests.released.checkout import VERSIONS, recorded
@@ -45,7 +46,9 @@ def _settings() -> Iterator[tuple[int, str, str]]:
             for value, since in parameter.values_since:
                 yield since, _place(table), f'`{key} = "{value}"`'
     yield health_check.SINCE, _place("resource"), f"`{health_check.KEY}`"
-    yield from ((since, "A destination's `notices`", f"`{kind}`") for kind, since in NEW_NOTICE_KINDS.items())
+    for kind in Kind:
+        if kind.since >= FIRST_CHECKED_VERSION:
+            yield kind.since, "A destination's `notices`", f"`{kind.value}`"
     yield KEY_ALIASES, "Any table", 'The preferred spelling of each key that is "also spelled" in another way'
     yield 3, _place("pool.*"), "names of hosts in `members`"
     yield 3, _place("rule.*"), "wildcards in `hosts`"

@@ -69,4 +69,6 @@ def test_exactly_the_unreleased_notice_kinds_require_a_newer_agent(commit: str) 
     kinds, version = {kind.value for kind in Kind}, recorded(commit, "vocabulary.json")["vocabulary"]
     unreleased = kinds.difference(recorded(commit, "offered.json")["words"]["Kind"].values())
     guarded = {kind for kind in kinds if required_version("notify.*", {"notices": [kind]}) > version}
-    assert guarded == unreleased, "Correct NEW_NOTICE_KINDS in agent/config/additions.py."
+    assert guarded == unreleased, (
+        "Correct the version in the declaration of the Kind in agent/core/effects.py."
+    )

@@ -12,9 +12,10 @@ from agent.core.context import NodeContext
 from agent.core.ids import Instant, NodeId
 from agent.core.model import Cluster, Hierarchy
 from agent.executor.usage import UsageMeter
-from agent.runtime.context import ServiceContext
+from agent.runtime.context import Emit, ServiceContext
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
+from agent.system.conditions import Conditions
 from tests.simulated.world import World
 
 
@@ -47,6 +48,11 @@ def make_config(cluster: Cluster | None = None, **fields: Any) -> Config:
     return replace(config, **fields)
 
 
+def make_conditions(emit: Emit = lambda _kind, _severity, _text: None) -> Conditions:
+    """Return an empty table of conditions that passes its events to `emit`."""
+    return Conditions(lambda notice: emit(notice.kind, notice.severity, notice.phrase or notice.text))
+
+
 def make_context(me: str, config: Config | None = None, **fields: Any) -> ServiceContext:
     """Return a context that provides the system clock, `config` and `fields`, and nothing else."""
     active = config or make_config()
@@ -55,6 +61,7 @@ def make_context(me: str, config: Config | None = None, **fields: Any) -> Servic
         "clock": Clock(),
         "get_config": lambda: active,
     }
+    defaults["conditions"] = make_conditions(fields.get("emit", defaults["emit"]))
     return ServiceContext(me=NodeId(me), **(defaults | fields))
 
 
