@@ -9,10 +9,12 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
-from agent.core.effects import Notice
+from agent.core.effects import Kind, Notice
+from agent.core.phrases import message
 from agent.notify.cloudwatch import CloudWatch, NodeMetrics
 from agent.notify.contract import NotSentError
 from agent.notify.outbox import NoticeSource
+from agent.system.conditions import Conditions
 
 _log = logging.getLogger(__name__)
 
@@ -32,7 +34,9 @@ class MetricsPublisher:
         get_metrics: Callable[[], NodeMetrics],
         hierarchies: Sequence[str],
         interval_ms: int,
+        conditions: Conditions,
     ) -> None:
+        self._conditions = conditions
         self._name, self._cloudwatch, self._notice_filter, self._source = (
             name,
             cloudwatch,
@@ -61,8 +65,14 @@ class MetricsPublisher:
             except NotSentError as error:
                 if not self._failing:
                     _log.warning("cannot publish metrics to the destination %s: %s", self._name, error)
+                else:
+                    text = message("destination-fails", name=self._name, why=str(error))
+                    self._conditions.set(Kind.DESTINATION_FAILED, self._name, text)
                 self._failing = True
             else:
+                self._conditions.clear(
+                    Kind.DESTINATION_FAILED, self._name, message("destination-works", name=self._name)
+                )
                 self._failing = False
             await asyncio.sleep(self._interval_s)
 

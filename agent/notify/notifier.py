@@ -13,13 +13,15 @@ from pathlib import Path
 
 from agent.config.model import Config
 from agent.config.schema.notify import CloudWatchParameters, NotifySetup
+from agent.core.effects import Kind
 from agent.core.ids import NodeId
 from agent.notify.cloudwatch import CloudWatch, NodeMetrics
 from agent.notify.cursor import PositionFile, delete_positions_except
 from agent.notify.factory import RegionalSessions, open_destination
 from agent.notify.filters import NoticeFilter, hierarchies_by_tag
 from agent.notify.metrics_publisher import MetricsPublisher
-from agent.notify.outbox import EmitNotice, NoticeSource, Outbox
+from agent.notify.outbox import NoticeSource, Outbox
+from agent.system.conditions import Conditions
 
 _log = logging.getLogger(__name__)
 
@@ -47,10 +49,10 @@ class Notifier:
         *,
         directory: Path,
         get_metrics: Callable[[], NodeMetrics],
-        emit: EmitNotice,
+        conditions: Conditions,
     ) -> None:
         self._me, self._config, self._source, self._directory = me, config, source, directory
-        self._get_metrics, self._emit = get_metrics, emit
+        self._get_metrics, self._conditions = get_metrics, conditions
         self._group: asyncio.TaskGroup | None = None
         self._sessions: RegionalSessions | None = None
         self._running: dict[str, _RunningDestination] = {}
@@ -86,6 +88,7 @@ class Notifier:
         config = self._config
         wanted = {setup.name: setup for setup in config.notify}
         tag_hierarchies = hierarchies_by_tag(config)
+        self._conditions.retain(Kind.DESTINATION_FAILED, wanted)
         for name in list(self._running):
             if name not in wanted:
                 self._stop(name)
@@ -118,6 +121,7 @@ class Notifier:
                 get_metrics=self._get_metrics,
                 hierarchies=names,
                 interval_ms=interval_ms,
+                conditions=self._conditions,
             )
         position = PositionFile(self._directory, setup.name)
         return Outbox(
@@ -128,7 +132,7 @@ class Notifier:
             position=position,
             cluster=cluster.name,
             node=self._me,
-            emit=self._emit,
+            conditions=self._conditions,
             language=setup.table.language,
         )
 

@@ -24,6 +24,7 @@ from agent.core.phrases import Text, message
 from agent.notify.contract import Destination, NotSentError
 from agent.notify.cursor import CorruptPositionError, PositionFile
 from agent.notify.message import NoticeLogEntry, NoticeMessage, build_message, dropped_message
+from agent.system.conditions import Conditions
 
 MAX_RETRY_DELAY_S = 300.0
 REPORT_FAILURE_AFTER_S = (
@@ -60,7 +61,7 @@ class Outbox:
         position: PositionFile,
         cluster: str,
         node: str,
-        emit: EmitNotice,
+        conditions: Conditions,
         language: str = "en",
     ) -> None:
         self._language = language
@@ -70,7 +71,7 @@ class Outbox:
             notice_filter,
             source,
         )
-        self._position, self._cluster, self._node, self._emit = position, cluster, node, emit
+        self._position, self._cluster, self._node, self._conditions = position, cluster, node, conditions
         self._start_id = source.last_id  # A new destination starts after this ID.
         # The newest notice that the agent's previous run could have delivered.
         self._newest_id_at_start = max((entry.id for entry in source.all()), default=0)
@@ -79,7 +80,7 @@ class Outbox:
             0  # the last ID that was processed, and the last that was saved to disk
         )
         self._unknown_before = 0  # If not 0, it is unknown which notices with lower IDs were delivered.
-        self._save_failing = self._failure_reported = False
+        self._save_failing = False
         self._failing_since: float | None = None
 
     def wake(self) -> None:
@@ -93,6 +94,8 @@ class Outbox:
         while True:
             self._wake.clear()
             await self._retry_until_success(self._send_all)
+            # A changed filter can empty the backlog without a delivery.
+            self._conditions.clear(Kind.DESTINATION_FAILED, self._name)
             await self._wake.wait()
 
     async def _retry_until_success(self, work: Callable[[], Awaitable[bool]]) -> None:
@@ -182,16 +185,17 @@ class Outbox:
         if self._failing_since is None:
             self._failing_since = now
             _log.warning("cannot deliver notices to the destination %s, will retry: %s", self._name, reason)
-        elif not self._failure_reported and now - self._failing_since >= REPORT_FAILURE_AFTER_S:
-            self._failure_reported = True
-            self._emit(Kind.DESTINATION_FAILED, Severity.WARNING, f"{self._name}: {reason}")
+        elif now - self._failing_since >= REPORT_FAILURE_AFTER_S:
+            text = message("destination-fails", name=self._name, why=reason)
+            self._conditions.set(Kind.DESTINATION_FAILED, self._name, text)
 
     def _record_success(self) -> None:
         if self._failing_since is not None:
             _log.info("the destination %s accepts notices again", self._name)
-        if self._failure_reported:
-            self._emit(Kind.DESTINATION_MENDED, Severity.INFO, message("destination-works", name=self._name))
-        self._failing_since, self._failure_reported = None, False
+        self._conditions.clear(
+            Kind.DESTINATION_FAILED, self._name, message("destination-works", name=self._name)
+        )
+        self._failing_since = None
 
     async def _save_position(self) -> None:
         """Save the delivery position. If that fails, notices sent since the last save are repeated after a

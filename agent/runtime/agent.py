@@ -362,7 +362,7 @@ class Agent:
             self.notices,
             directory=self.state_dir / "notify",
             get_metrics=lambda: node_metrics(self.node),
-            emit=self.emit,
+            conditions=self.conditions,
         )
         try:
             await self._notifier.run()

@@ -36,6 +36,7 @@ from agent.storage.notice_log import NoticeLog
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.config.fakes import GOOD, KITS, SOURCE
 from tests.notify.messages import ME, make_message, notice
+from tests.support.services import make_conditions
 from tests.support.waiting import on_loop, until
 
 if TYPE_CHECKING:
@@ -221,6 +222,7 @@ async def test_notice_count_accumulates_until_metrics_are_published(
             log,
             get_metrics=lambda: METRICS,
             hierarchies=("garoon",),
+            conditions=make_conditions(),
             interval_ms=5,
         )
         aws_server.control.set_faults(

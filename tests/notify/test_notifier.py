@@ -12,15 +12,14 @@ from pathlib import Path
 import pytest
 
 from agent.config.model import Config
-from agent.core.effects import Kind, Severity, notify
-from agent.core.ids import Instant
-from agent.core.phrases import Text
+from agent.core.effects import Kind, Severity
 from agent.daemon import build_reloader
 from agent.notify.cloudwatch import NodeMetrics
 from agent.notify.notifier import Notifier
 from agent.runtime.agent import Agent
 from agent.runtime.gauges import node_metrics
 from agent.storage.notice_log import NoticeLog
+from agent.system.conditions import Conditions
 from tests.notify.destinations import HOOK, script
 from tests.notify.messages import ME, notice
 from tests.notify.servers import raw_tcp_server, web_server
@@ -41,11 +40,13 @@ async def running_notifier(home: Path, config: Config) -> AsyncIterator[tuple[No
     log = NoticeLog(home / "events.jsonl", ME)
     await log.load()
 
-    def emit(kind: Kind, severity: Severity, says: Text) -> None:
-        log.add(notify(Instant(1), kind, severity, says).notice)
-
     notifier = Notifier(
-        ME, config, log, directory=home / "notify", get_metrics=lambda: NodeMetrics(1, {}), emit=emit
+        ME,
+        config,
+        log,
+        directory=home / "notify",
+        get_metrics=lambda: NodeMetrics(1, {}),
+        conditions=Conditions(log.add),
     )
     log.on_add = notifier.wake
     task = asyncio.create_task(notifier.run())

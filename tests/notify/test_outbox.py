@@ -28,6 +28,7 @@ from agent.storage import notice_log
 from agent.storage.notice_log import NoticeLog
 from tests.notify.messages import ME, notice
 from tests.support.messages import english
+from tests.support.services import make_conditions
 from tests.support.waiting import on_loop, until
 
 
@@ -95,7 +96,7 @@ async def agent_run(
         position=PositionFile(home / "notify", "ops"),
         cluster="shop",
         node=ME,
-        emit=lambda kind, severity, text: told.append((kind, severity, text)),
+        conditions=make_conditions(lambda kind, severity, text: told.append((kind, severity, text))),
     )
     log.on_add = outbox.wake
     task = asyncio.create_task(outbox.run())
@@ -335,7 +336,11 @@ async def test_destination_failure_and_recovery_each_emit_one_notice(
         destination.fails = lambda _message: False
         await until(lambda: len(ops.emitted) == 2)
     assert ops.emitted == [
-        (Kind.DESTINATION_FAILED, Severity.WARNING, "ops: it is down"),
+        (
+            Kind.DESTINATION_FAILED,
+            Severity.WARNING,
+            message("destination-fails", name="ops", why="it is down"),
+        ),
         (Kind.DESTINATION_MENDED, Severity.INFO, message("destination-works", name="ops")),
     ]
     assert caplog.text.count("cannot deliver notices to the destination ops, will retry: it is down") == 1, (
