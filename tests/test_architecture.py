@@ -354,3 +354,29 @@ def test_import_of_specific_kit_by_config_is_detected(tree: Path) -> None:
     assert forbidden_kit_imports(imports(tree), {"recovery_kits.ip"}) == [
         "agent.config imports recovery_kits.ip"
     ]
+
+
+# The loops of `kage` that wait for something other than the end of an operation in the agents.
+OTHER_LOOPS = {
+    "guided/inviter.py": "a file lock, and hosts that have no agent yet",
+    "setup/invite.py": "a host that has no agent yet",
+    "operate/outage_probe.py": "the service's port, as a client",
+    "operate/snapshot_volumes.py": "the EC2 API",
+    "show/events.py": "new events, until Ctrl-C",
+    "show/status.py": "the next refresh, until Ctrl-C",
+}
+
+
+def sleeps_in_loop(source: str) -> bool:
+    loops = (node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.While | ast.For))
+    calls = (node for loop in loops for node in ast.walk(loop) if isinstance(node, ast.Call))
+    return any(ast.unparse(call.func).rpartition(".")[2] == "sleep" for call in calls)
+
+
+def test_commands_wait_for_agent_only_in_shared_loop() -> None:
+    root = ROOT / "agent/cli"
+    sources = {str(path.relative_to(root)): path.read_text() for path in root.rglob("*.py")}
+    found = {name for name, source in sources.items() if "sleep" in source and sleeps_in_loop(source)}
+    # The demo and the lab check drive whole hosts from outside.
+    commands = {name for name in found if not name.startswith(("demo/", "lab/"))}
+    assert commands == {"common/polling.py", *OTHER_LOOPS}, "Wait with agent.cli.common.polling.Waiter."

@@ -17,3 +17,16 @@ def is_negative_check(reason: str, target: str, *, is_http: bool) -> bool:
     """Return whether 0.3.0 reports a failed health check of `target`. An HTTP server must have responded."""
     prefix = f"the health check of {target} failed: "
     return reason.startswith(tuple(prefix + text for text in _WRONG_RESPONSES) if is_http else prefix)
+
+
+def failed_tag(why_not: str, tags: list[str]) -> str | None:
+    """Return the resource whose failure a release up to 0.3.0 gives as the cause of ineligibility."""
+    return next((tag for tag in tags if why_not.startswith(f"{tag} failed")), None)
+
+
+def change_notes(text: str, nodes: list[str]) -> list[str]:
+    """Return the lines of a pending configuration change of 0.3.0 that do not describe its progress."""
+    prefixes = tuple(node + separator for node in nodes for separator in (", ", ": "))
+    return [
+        line for line in text.splitlines() if not line.startswith(prefixes) and "kage config wait" not in line
+    ]

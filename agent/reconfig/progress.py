@@ -37,6 +37,7 @@ class ChangeResult(Result):
     change: str = ""  # the id of the change, or "" if it ended in the first phase
     states: Mapping[NodeId, State] = field(default_factory=dict)
     timeout_s: float = 0.0  # the longest time that the change can take without an operator's action
+    notes: Text = ""  # the part of the message that still applies when the change has ended
 
 
 def state_in(response: ConfigResponse, request: ConfigRequest) -> State:
@@ -78,7 +79,7 @@ def summarize(
         timeout_s = change_timeout_s(config) + _restart_timeout_s(config)
     elif status is Status.PENDING and State.REJECTED not in states.values():
         timeout_s = _restart_timeout_s(config)
-    return ChangeResult(status, text, change=change, states=states, timeout_s=timeout_s)
+    return ChangeResult(status, text, change=change, states=states, timeout_s=timeout_s, notes=notes)
 
 
 def _restart_timeout_s(config: Config) -> float:

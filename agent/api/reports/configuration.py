@@ -34,6 +34,8 @@ class ChangeReport(AnswerReport, frozen=True, kw_only=True):
     nodes: dict[str, str] = msgspec.field(default_factory=dict)
     # The time that a pending change may take in total. It is 0 if the change waits for an operator.
     timeout_ms: int = 0
+    # The lines of `text` that still apply when the change has ended. None from an agent up to 0.3.0.
+    notes: list[str] | None = None
 
 
 class VersionView(msgspec.Struct, frozen=True, kw_only=True):

@@ -129,6 +129,7 @@ class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
     shortfalls: list[str] = msgspec.field(default_factory=list)
     # The reason why this reachable standby would have no quorum if the owner failed, or "" if it would.
     lacks_quorum: str = ""
+    failed: str | None = None  # The tag of the resource whose failure makes the node ineligible.
 
 
 class Saying(msgspec.Struct, frozen=True, kw_only=True):

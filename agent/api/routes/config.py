@@ -222,4 +222,5 @@ def _change_report(result: ChangeResult, *, dry_run: bool = False) -> ChangeRepo
         change=result.change,
         nodes={node: state.value for node, state in result.states.items()},
         timeout_ms=round(1_000 * result.timeout_s),
+        notes=Result(result.status, result.notes, result.warnings).all_text.strip().splitlines(),
     )

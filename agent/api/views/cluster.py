@@ -114,6 +114,7 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
                 waits=wait_view(node, spec, name, report=report, at=at),
                 failed_until_time=(report.failed_until_s or None) if report and report.failed else None,
                 copies=copy_views(report),
+                failed=report.failed if report else None,
                 reach=_reach_view(report),
                 shortfalls=[]
                 if name == register.owner

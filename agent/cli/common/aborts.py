@@ -8,8 +8,9 @@ from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView
-from agent.cli.common.polling import Goal, Observation
-from agent.cli.ui.status import describe_failure
+from agent.cli.common.goals import Goal
+from agent.cli.common.polling import Observation
+from agent.cli.ui.status import describe_failure, is_making_progress
 
 QUERY_INTERVAL_S = 0.5  # A move that is faster than this causes no query.
 
@@ -40,6 +41,8 @@ class AbortWatcher:
             text = f"{cause.removesuffix('.')}. {hierarchy.name} is"
             if owner is not None and owner.phase == "running" and not failure:
                 return Observation(text=f"{text} in service on {hierarchy.owner} again", rolled_back=True)
+            if is_making_progress(hierarchy) and not failure:
+                return Observation(text=f"{text} not in service again yet")
             return Observation(
                 blocker=f"{text} not in service again yet" + (f": {failure}" if failure else "")
             )

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 
 from msgspec import structs
 
 from agent.api.client import AgentClient
-from agent.api.errors import AgentTimeoutError, Unreachable
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import ClassView, PoolMemberView, PoolReport, has_address
 from agent.cli import exits
 from agent.cli.common.drain import describe_drain
+from agent.cli.common.polling import Observation, Waiter
 from agent.cli.operate.pools import format_in_flight, format_weight
 from agent.cli.operate.pools import managed_pools_page as instances_page
 from agent.cli.ui.pool_warnings import fetch_managed_pools
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_response
+from agent.cli.ui.terminal import print_error, print_json, print_response
 from agent.pools.reports import PoolShown
 
 DRAIN_POLL_INTERVAL_S = 1.0  # The interval at which a load balancer advances its drains.
@@ -93,23 +92,15 @@ def drain(options: Namespace) -> int:
 
 def _wait_until_drained(client: AgentClient, options: Namespace) -> int:
     """Poll until the drain is done on every active load balancer. The pool's settings limit the time."""
-    with ProgressLine(enabled=not options.json, interrupt_hint="the drain continues") as progress:
-        while True:
-            pools = _poll_pools(client)
-            stages = {
-                backend.drain
-                for pool in pools
-                for node, details in pool.nodes.items()
-                for backend in details.members
-                if has_address(backend.name, options.member)
-                # While the active load balancer does not respond, the standbys' time limits apply.
-                and (node == pool.owner or pool.owner not in pool.nodes)
-            }
-            if stages == {"done"}:
-                return exits.OK
-            if "" in stages or not stages:
-                break
-            progress.update(describe_drain(max(stages)))
+    waiter = Waiter(
+        idle_s=AGENT_RESTART_TIMEOUT_S,
+        interval_s=DRAIN_POLL_INTERVAL_S,
+        shows_progress=not options.json,
+        interrupt_hint="the drain continues",
+    )
+    result, _ = waiter.until(client.pools, lambda pools: _observe_drain(pools, options.member))
+    if result.reached:
+        return exits.OK
     print_error(
         f"no load balancer reports the progress of the drain of {options.member}",
         "the drain has ended, or an agent is too old; `kage pools` shows the current state",
@@ -117,20 +108,21 @@ def _wait_until_drained(client: AgentClient, options: Namespace) -> int:
     return exits.REFUSED
 
 
-def _poll_pools(client: AgentClient) -> Sequence[PoolReport]:
-    """Fetch the pools after one polling interval. Retry while the agent restarts, which a drain survives."""
-    deadline = time.monotonic() + AGENT_RESTART_TIMEOUT_S
-    while True:
-        time.sleep(DRAIN_POLL_INTERVAL_S)
-        try:
-            pools = client.pools()
-        except (Unreachable, AgentTimeoutError):
-            if time.monotonic() >= deadline:
-                raise
-        else:
-            # An agent that has just started cannot query any load balancer yet.
-            if any(pool.nodes for pool in pools) or time.monotonic() >= deadline:
-                return pools
+def _observe_drain(pools: Sequence[PoolReport], member: str) -> Observation:
+    if not any(pool.nodes for pool in pools):  # An agent that has just started cannot query them yet.
+        return Observation(text="waiting for the load balancers")
+    stages = {
+        backend.drain
+        for pool in pools
+        for node, details in pool.nodes.items()
+        for backend in details.members
+        if has_address(backend.name, member)
+        # While the active load balancer does not respond, the standbys' time limits apply.
+        and (node == pool.owner or pool.owner not in pool.nodes)
+    }
+    if "" in stages or not stages:
+        return Observation(blocker="the backend is not being drained")
+    return Observation(reached=stages == {"done"}, text=describe_drain(max(stages)), active=True)
 
 
 def switch_rule(options: Namespace) -> int:

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from agent.api.analysis.drill_maintenance import maintenance_conflict
 from agent.api.analysis.event_filter import MAX_LIMIT, HistoryQuery
-from agent.api.analysis.lookup import find_hierarchy
 from agent.api.analysis.timeline import with_stop_steps
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
@@ -38,14 +37,19 @@ from agent.api.reports import (
 )
 from agent.api.reports.drills import DRILL_HOLD_MS
 from agent.cli import exits
-from agent.cli.common.aborts import AbortWatcher
-from agent.cli.common.polling import POLL_INTERVAL_S, Goal, Observation, in_service_on, moved_to, wait
+from agent.cli.common.goals import (
+    Goal,
+    await_hierarchy,
+    observe,
+)
+from agent.cli.common.moves import MoveWatcher
+from agent.cli.common.polling import Observation, Waiter
 from agent.cli.common.standby import best_standby
 from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, OutageProbe
 from agent.cli.operate.plan import plan_page
 from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, print_json
+from agent.cli.ui.terminal import confirm_by_typing, print_error, print_json
 
 # Query the history from this long before the drill, because the outage of a lost node is dated from its
 # last heartbeat.
@@ -80,13 +84,13 @@ def drill(options: Namespace) -> int:
     if not options.yes and not _confirm(client, plan):
         return exits.REFUSED
     before = client.status()
-    start_time, aborts = before.time, AbortWatcher(client)
+    start_time, goals = before.time, _goals(MoveWatcher(client, before), plan)
     with probe or nullcontext():
         response = client.drill(_drill_request(options, node))
         if not response.accepted:
             print_error(f"refused: {response.text}", "`kage status` shows the current state")
             return exits.REFUSED
-        results = _await_results(client, options, plan, before, aborts=aborts)
+        results = _await_results(client, options, plan, before, goals=goals)
         if probe is not None:
             probe.wait_until_reachable(options.timeout / 1_000)
     if options.back:
@@ -177,34 +181,24 @@ def _confirm(client: AgentClient, plan: PlanReport) -> bool:
     return False
 
 
-def _goal(event: str, planned: PlannedHierarchy, before: StatusReport) -> Goal:
-    """Return the goal of a drill for one hierarchy. Only a switchover can end in a rollback."""
-    hierarchy = find_hierarchy(before, planned.hierarchy)
-    if event == "in-service" and planned.after is not None and hierarchy is not None:
-        return moved_to(planned.after, hierarchy)
-    return in_service_on(planned.after)
+def _goals(moves: MoveWatcher, plan: PlanReport) -> dict[str, Goal]:
+    """Return the goal of each affected hierarchy. Only a switchover can end in a rollback."""
+    return {
+        planned.hierarchy: moves.arrival(
+            planned.hierarchy, planned.after, may_roll_back=plan.event == "in-service"
+        )
+        for planned in _affected_hierarchies(plan)
+    }
 
 
 def _await_results(
-    client: AgentClient, options: Namespace, plan: PlanReport, before: StatusReport, *, aborts: AbortWatcher
+    client: AgentClient, options: Namespace, plan: PlanReport, before: StatusReport, *, goals: dict[str, Goal]
 ) -> list[DrilledHierarchy]:
     """Wait until each hierarchy affected by a drill runs on its planned node, and return the results."""
     start_time = before.time
-    affected, timeout_s = _affected_hierarchies(plan), options.timeout / 1_000
-    with ProgressLine(
-        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
-    ) as progress:
-        path_error = _await_path_recovery(client, plan.name, timeout_s) if plan.event == "path-lost" else ""
-        results = [
-            wait(
-                client,
-                item.hierarchy,
-                aborts.guard(_goal(plan.event, item, before)),
-                timeout_s=timeout_s,
-                on_progress=progress.update,
-            )
-            for item in affected
-        ]
+    affected, waiter = _affected_hierarchies(plan), Waiter.from_options(options)
+    path_error = _await_path_recovery(waiter, client, plan.name) if plan.event == "path-lost" else ""
+    results = [await_hierarchy(waiter, client, name, goal) for name, goal in goals.items()]
     if plan.event == "resource-failed":
         client.recover(plan.name)  # Clear the injected failure, so that the node is eligible again.
     since = start_time - LOOKBACK_S
@@ -242,17 +236,21 @@ def _outage_ms(event: str, availability: AvailabilityView, start_time: float) ->
     return round(1_000 * sum(max(0, until - since) for since, until in spans))
 
 
-def _await_path_recovery(client: AgentClient, path: str, timeout_s: float) -> str:
+def _await_path_recovery(waiter: Waiter, client: AgentClient, path: str) -> str:
     """Wait until a comm path has gone down and come up again. Return "", or an error text on timeout."""
-    deadline, was_down = time.monotonic() + timeout_s, False
-    while time.monotonic() < deadline:
-        down = any(
-            view.name == path and view.state != "up" for node in client.status().nodes for view in node.paths
+    was_down = False
+
+    def has_recovered(status: StatusReport) -> Observation:
+        nonlocal was_down
+        is_down = any(
+            view.name == path and view.state != "up" for node in status.nodes for view in node.paths
         )
-        if was_down and not down:
-            return ""
-        was_down |= down
-        time.sleep(POLL_INTERVAL_S)
+        was_down |= is_down
+        return Observation(reached=was_down and not is_down, text=f"{path} is {'down' if is_down else 'up'}")
+
+    result, _ = waiter.until(client.status, has_recovered)
+    if result.reached:
+        return ""
     return (
         f"timed out waiting for comm path {path} to come back up after the drill"
         if was_down
@@ -273,23 +271,20 @@ def _switch_back(client: AgentClient, options: Namespace, drilled: DrilledHierar
         is_eligible = hierarchy.owner == node or hierarchy.nodes[node or ""].eligible
         return Observation(reached=is_eligible or hierarchy.maintenance is not None)
 
-    timeout_s = options.timeout / 1_000
-    with ProgressLine(
-        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
-    ) as progress:
-        eligibility = wait(client, name, can_take, timeout_s=timeout_s, on_progress=progress.update)
-        if not eligibility.reached:
-            return eligibility.text
-        if conflict := maintenance_conflict(client.status(), PlanWanted(event="in-service", name=name)):
-            return conflict
-        goal = AbortWatcher(client).guard(in_service_on(node))
-        try:
-            response = client.bring_in_service(name, node)
-        except ApiError as error:
-            return error.text
-        if not response.accepted:
-            return response.text
-        result = wait(client, name, goal, timeout_s=timeout_s, on_progress=progress.update)
+    waiter = Waiter.from_options(options)
+    eligibility, status = waiter.until(client.status, lambda status: observe(status, name, can_take))
+    if not eligibility.reached:
+        return eligibility.text
+    if conflict := maintenance_conflict(status, PlanWanted(event="in-service", name=name)):
+        return conflict
+    goal = MoveWatcher(client, status).arrival(name, node)
+    try:
+        response = client.bring_in_service(name, node)
+    except ApiError as error:
+        return error.text
+    if not response.accepted:
+        return response.text
+    result = await_hierarchy(waiter, client, name, goal)
     return "" if result.reached else result.text
 
 

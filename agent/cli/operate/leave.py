@@ -9,17 +9,22 @@ a hierarchy that no other node would take over.
 from __future__ import annotations
 
 import os
-import time
 from argparse import Namespace
-from collections.abc import Collection
+from collections.abc import Mapping
+from dataclasses import replace
 
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
-from agent.cli.common.polling import BLOCKED_GRACE_S, POLL_INTERVAL_S
+from agent.cli.common.goals import (
+    Goal,
+    observe,
+)
+from agent.cli.common.moves import MoveWatcher
+from agent.cli.common.polling import Observation, Waiter, WaitResult, all_of
 from agent.cli.ui.status import describe_actions, is_making_progress
-from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
+from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.system import sd_notify
 
 EXIT_MARGIN_S = 30  # systemd kills the command this long after its own timeout.
@@ -28,9 +33,13 @@ EXIT_MARGIN_S = 30  # systemd kills the command this long after its own timeout.
 def leave(options: Namespace) -> int:
     """Run `kage leave`: wait until this node has stopped its hierarchies and their new owners run them."""
     client = AgentClient(options.socket)
-    started_at = time.monotonic()
     before = client.status()
-    owned = [hierarchy.name for hierarchy in before.hierarchies if hierarchy.owner == before.node]
+    moves = MoveWatcher(client, before)
+    goals = {
+        view.name: moves.departure(view.name, before.node)
+        for view in before.hierarchies
+        if view.owner == before.node
+    }
     is_forced = options.force or _is_stop_command()
     response = client.depart(
         keep_quorum=True, check_targets=not is_forced, keep_services=options.require_handover
@@ -40,25 +49,17 @@ def leave(options: Namespace) -> int:
             return _report_refusal(response.text, json=options.json)
         print_error(f"warning: {response.text}")
         client.depart()
-    with ProgressLine(
-        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
-    ) as progress:
-        after, pending = _await_handover(client, owned, options.timeout / 1_000, progress)
-    elapsed_s = time.monotonic() - started_at
+    result, after = _await_handover(client, options, goals)
     text = "; ".join(map(_describe_outcome, after.hierarchies)) or "There are no hierarchies to hand over"
     if options.json:
-        print_json(
-            MoveReport(accepted=True, reached=not pending, text=text, took_ms=round(elapsed_s * 1_000))
-        )
-    elif pending:
-        print_error(
-            "timed out before all hierarchies were handed over: "
-            f"{'; '.join(map(_describe_progress, pending))}",
-            "`kage events` shows what happened",
-        )
+        print_json((replace(result, text=text) if result.reached else result).to_report())
+    elif result.reached:
+        print_line(f"{text} (took {result.took_s:.1f} s)")
     else:
-        print_line(f"{text} (took {elapsed_s:.1f} s)")
-    return exits.TIMED_OUT if pending else exits.OK
+        print_error(
+            f"not all hierarchies were handed over: {result.text}", "`kage events` shows what happened"
+        )
+    return result.exit_code
 
 
 def _is_stop_command() -> bool:
@@ -84,40 +85,42 @@ def _report_refusal(reason: str, *, json: bool) -> int:
 
 
 def _await_handover(
-    client: AgentClient, owned: Collection[str], timeout_s: float, progress: ProgressLine
-) -> tuple[StatusReport, list[HierarchyView]]:
-    """Poll until the handover is complete, and return the last status and the hierarchies that timed out.
+    client: AgentClient, options: Namespace, goals: Mapping[str, Goal]
+) -> tuple[WaitResult, StatusReport]:
+    """Wait until the handover is complete, and return the result and the last status.
 
-    A hierarchy that has stopped on this node and that no other node takes over is not waited for, and does
-    not count as timed out. During a host shutdown, the timeout starts when the local resources have stopped,
-    which their own `remove` timeouts limit.
+    A hierarchy that has stopped on this node and that no other node takes over is no failure. During a host
+    shutdown, the timeout starts when the local resources have stopped, which their own `remove` timeouts
+    limit, and systemd would not restart an agent that exits.
     """
-    deadline = time.monotonic() + timeout_s
-    unowned_since: float | None = None
-    while True:
-        status, now = client.status(), time.monotonic()
-        pending = _unfinished(status, owned)
-        if _is_stop_command() and any(_is_stopping_locally(status, hierarchy) for hierarchy in pending):
-            deadline = now + timeout_s
-            sd_notify.notify(f"EXTEND_TIMEOUT_USEC={round((timeout_s + EXIT_MARGIN_S) * 1_000_000)}")
-        all_unowned = all(
-            hierarchy.owner is None and _is_stopped_locally(status, hierarchy) for hierarchy in pending
-        )
-        unowned_since = (unowned_since or now) if all_unowned else None
-        given_up = unowned_since is not None and now - unowned_since >= BLOCKED_GRACE_S
-        if not pending or given_up or now >= deadline:
-            return status, [] if given_up else pending
-        progress.update(_describe_progress(pending[0]))
-        time.sleep(POLL_INTERVAL_S)
+    waiter, unmet = Waiter.from_options(options), list[HierarchyView]()
+    if _is_stop_command():
+        waiter = replace(waiter, timeout_s=None, idle_s=waiter.timeout_s, reconnects=False)
+
+    def evaluate(status: StatusReport) -> Observation:
+        observations = [_observe_handover(status, view, goals.get(view.name)) for view in status.hierarchies]
+        unmet[:] = [
+            view for view, seen in zip(status.hierarchies, observations, strict=True) if not seen.reached
+        ]
+        is_stopping = any(_is_stopping_locally(status, view) for view in unmet)
+        if is_stopping and _is_stop_command():
+            sd_notify.notify(f"EXTEND_TIMEOUT_USEC={options.timeout * 1_000 + EXIT_MARGIN_S * 1_000_000}")
+        return replace(all_of(observations), active=is_stopping)
+
+    result, status = waiter.until(client.status, evaluate)
+    return replace(result, reached=not result.timed_out and all(view.owner is None for view in unmet)), status
 
 
-def _unfinished(status: StatusReport, owned: Collection[str]) -> list[HierarchyView]:
-    """Return the hierarchies that have not stopped on this node or are still moving to another node."""
-    return [
-        hierarchy
-        for hierarchy in status.hierarchies
-        if not _is_stopped_locally(status, hierarchy) or _is_in_transit(status, hierarchy, owned)
-    ]
+def _observe_handover(status: StatusReport, hierarchy: HierarchyView, goal: Goal | None) -> Observation:
+    """Evaluate the handover of one hierarchy. `goal` is None if this node did not own it."""
+    if not _is_stopped_locally(status, hierarchy):
+        return Observation(text=_describe_progress(hierarchy))
+    if goal is None or hierarchy.owner == status.node or hierarchy.held:
+        return Observation(reached=True)
+    if hierarchy.owner is None:
+        return Observation(blocker=_describe_outcome(hierarchy))
+    # A new owner may wait for other hierarchies indefinitely. Those that are moving have goals of their own.
+    return Observation(reached=True) if hierarchy.awaited else observe(status, hierarchy.name, goal)
 
 
 def _is_stopped_locally(status: StatusReport, hierarchy: HierarchyView) -> bool:
@@ -132,16 +135,6 @@ def _is_stopping_locally(status: StatusReport, hierarchy: HierarchyView) -> bool
     if state.waits is not None and state.waits.reason == "stop_order":
         return True
     return state.phase == "stopping" and is_making_progress(hierarchy)
-
-
-def _is_in_transit(status: StatusReport, hierarchy: HierarchyView, owned: Collection[str]) -> bool:
-    """Return whether this node has released a hierarchy that is not yet in service on another node."""
-    if hierarchy.name not in owned or hierarchy.owner == status.node or hierarchy.held:
-        return False
-    if hierarchy.owner is None:
-        return True
-    # A new owner may wait for other hierarchies indefinitely. Those that are moving are in transit too.
-    return hierarchy.nodes[hierarchy.owner].phase != "running" and not hierarchy.awaited
 
 
 def _describe_outcome(hierarchy: HierarchyView) -> str:

@@ -5,17 +5,25 @@ The command waits until every reachable node has the change and any requested st
 
 from __future__ import annotations
 
-import time
 from argparse import Namespace
+from dataclasses import replace
+from functools import partial
 
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
-from agent.cli.common.aborts import AbortWatcher
 from agent.cli.common.drain import describe_pending_instances
-from agent.cli.common.polling import POLL_INTERVAL_S
-from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
+from agent.cli.common.goals import (
+    Goal,
+    observe,
+    phase_on,
+    stopped_everywhere,
+)
+from agent.cli.common.moves import MoveWatcher
+from agent.cli.common.polling import Observation, Waiter, WaitResult, all_of, pending
+from agent.cli.ui.terminal import print_error, print_json, print_line
+from agent.pools.reports import PoolShown
 
 
 def enable_maintenance(options: Namespace) -> int:
@@ -38,8 +46,8 @@ def _set_maintenance(
     if (options.name is None) is not options.all:
         print_error("specify either a node, a hierarchy or --all", "`kage status` lists the names")
         return exits.USAGE
-    client, started_at = AgentClient(options.socket), time.monotonic()
-    aborts = AbortWatcher(client)
+    client = AgentClient(options.socket)
+    evacuation = _Evacuation(client, options.name) if move else None
     response = client.maintain(options.name, for_ms=for_ms, why=reason, stop=stop, move=move)
     if not response.accepted:
         if options.json:
@@ -49,22 +57,15 @@ def _set_maintenance(
         return exits.REFUSED
     if not options.json:
         print_line(response.text)
-    pending, status = _wait(client, options, started_at, aborts=aborts)
-    aborted = _describe_aborts(status, options, aborts) if pending else ""
+    result, status = _wait(client, options, evacuation)
     if options.json:
-        took_ms = round((time.monotonic() - started_at) * 1_000)
-        print_json(
-            MoveReport(
-                accepted=True, reached=not pending, text=aborted or pending or response.text, took_ms=took_ms
-            )
-        )
-    elif aborted:
-        print_error(aborted, f"{options.name} stays in maintenance; `kage status` shows the current state")
-    elif pending:
-        print_error(f"timed out; current state: {pending}", "`kage status` shows the current state")
-    else:
+        print_json((replace(result, text=response.text) if result.reached else result).to_report())
+    elif result.reached:
         _print_exceptions(status, options)
-    return exits.REFUSED if aborted else exits.TIMED_OUT if pending else exits.OK
+    else:
+        stays = "" if result.timed_out else f"{options.name or 'every hierarchy'} stays in maintenance; "
+        print_error(result.text, f"{stays}`kage status` shows the current state")
+    return result.exit_code
 
 
 def _print_exceptions(status: StatusReport, options: Namespace) -> None:
@@ -80,71 +81,87 @@ def _print_exceptions(status: StatusReport, options: Namespace) -> None:
         )
 
 
+class _Evacuation:
+    """The moves with which a node in maintenance gives up its hierarchies."""
+
+    def __init__(self, client: AgentClient, node: str) -> None:
+        before = client.status()
+        self._node, self._moves, self._goals = node, MoveWatcher(client, before), dict[str, Goal]()
+        # A repeated command also waits for the starts that its first run may have caused.
+        is_repeated = any(
+            view.name == node and view.maintenance and view.maintenance.moves for view in before.nodes
+        )
+        for view in before.hierarchies:
+            is_starting = node in view.nodes and phase_on(view, view.owner or "") == "starting"
+            if view.owner == node or (is_repeated and is_starting):
+                self._goals[view.name] = self._moves.departure(view.name, node)
+
+    def evaluate(self, status: StatusReport) -> Observation:
+        """Evaluate the goal that every hierarchy that must leave the node is in service elsewhere."""
+        return all_of(
+            self._evaluate_move(status, view)
+            for view in status.hierarchies
+            if view.maintenance is None and not view.held
+        )
+
+    def has_left(self, status: StatusReport) -> bool:
+        """Return whether the node had hierarchies to move, and has released all of them."""
+        moved = [view for view in status.hierarchies if view.name in self._goals and view.maintenance is None]
+        return bool(moved) and all(view.owner != self._node for view in moved)
+
+    def _evaluate_move(self, status: StatusReport, view: HierarchyView) -> Observation:
+        name, is_here = view.name, view.owner == self._node
+        if name in status.pools:
+            text = f"waiting for the coordinator to replace and drain {name}; see `kage pools`"
+            return Observation(reached=not is_here, text=text)
+        if is_here and name not in self._goals:
+            self._goals[name] = self._moves.departure(name, self._node)
+        return observe(status, name, self._goals[name]) if name in self._goals else Observation(reached=True)
+
+
 def _wait(
-    client: AgentClient, options: Namespace, started_at: float, *, aborts: AbortWatcher
-) -> tuple[str, StatusReport]:
-    """Poll until the maintenance change is complete, a move is aborted or the timeout expires.
+    client: AgentClient, options: Namespace, evacuation: _Evacuation | None
+) -> tuple[WaitResult, StatusReport]:
+    """Wait until the change is complete, and return the result and the last status.
 
-    Return a description of what is still pending ("" if nothing is) and the last status report.
+    `--timeout` does not limit the starts on other nodes, because existing scripts allow no time for them.
     """
-    deadline = started_at + options.timeout / 1_000
-    with ProgressLine(
-        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
-    ) as progress:
-        while True:
-            status = client.status()
-            is_pooled = bool(status.workers) and options.name in {*status.pools, *status.workers}
-            pending = (
-                describe_pending_instances(
-                    client.run_pools() if options.stop or options.move else (), options.name
-                )
-                if is_pooled
-                else _describe_pending(status, options)
-            )
-            if not pending or time.monotonic() >= deadline or _describe_aborts(status, options, aborts):
-                return pending, status
-            progress.update(pending)
-            time.sleep(POLL_INTERVAL_S)
+    waiter, fetch = Waiter.from_options(options), partial(_fetch, client, options)
+    goal = partial(_evaluate, options=options, evacuation=evacuation)
+    result, (status, _) = waiter.until(fetch, goal)
+    if result.timed_out and evacuation is not None and evacuation.has_left(status):
+        rest, (status, _) = replace(waiter, timeout_s=None).until(fetch, goal)
+        result = replace(rest, took_s=result.took_s + rest.took_s)
+    return result, status
 
 
-def _describe_aborts(status: StatusReport, options: Namespace, aborts: AbortWatcher) -> str:
-    """Describe the moves that the node in maintenance has aborted, or return "" if there are none."""
-    names = [view.name for view in status.hierarchies if options.move and view.owner == options.name]
-    return "; ".join(f"{name}: {cause}" for name in names if (cause := aborts.cause(name)))
+def _fetch(client: AgentClient, options: Namespace) -> tuple[StatusReport, list[PoolShown] | None]:
+    """Fetch the status, and the pools to wait for if the command names a pool or a worker."""
+    status = client.status()
+    if not (status.workers and options.name in {*status.pools, *status.workers}):
+        return status, None
+    return status, client.run_pools() if options.stop or options.move else []
 
 
-def _describe_pending(status: StatusReport, options: Namespace) -> str:
-    """Describe the part of the maintenance change that is still pending, or return "" if it is complete."""
+def _evaluate(
+    reports: tuple[StatusReport, list[PoolShown] | None],
+    *,
+    options: Namespace,
+    evacuation: _Evacuation | None,
+) -> Observation:
+    """Evaluate the goal that the nodes have the change, and that its stops and moves are complete."""
+    status, pools = reports
+    if pools is not None:
+        return pending(describe_pending_instances(pools, options.name))
     node = next((view for view in status.nodes if view.name == options.name), None)
     named = find_hierarchy(status, options.name) if options.name is not None and node is None else None
     hierarchies = status.hierarchies if options.all else [named] if named is not None else []
     records = [view.maintenance for view in hierarchies] + [node.maintenance if node is not None else None]
     unacknowledged = {name for record in records if record is not None for name in record.unheard}
     if unacknowledged:
-        return (
+        return pending(
             f"waiting for {', '.join(sorted(unacknowledged))} to acknowledge the change of maintenance mode"
         )
-    if options.stop and (running := [view.name for view in hierarchies if not _is_down(view)]):
-        return f"stopping {', '.join(running)}"
-    unmoved = [view for view in status.hierarchies if view.owner == options.name and view.maintenance is None]
-    if options.move and (instances := [view.name for view in unmoved if view.name in status.pools]):
-        return f"waiting for the coordinator to replace and drain {', '.join(instances)}; see `kage pools`"
-    return "; ".join(_describe_pending_move(view, options.name) for view in unmoved) if options.move else ""
-
-
-def _is_down(hierarchy: HierarchyView) -> bool:
-    return hierarchy.owner is None and {state.phase for state in hierarchy.nodes.values()} <= {
-        "stopped",
-        "unknown",
-    }
-
-
-def _describe_pending_move(hierarchy: HierarchyView, node: str) -> str:
-    others = {name: state for name, state in hierarchy.nodes.items() if name != node}
-    if any(state.eligible for state in others.values()):
-        return f"{hierarchy.name} is being moved"
-    reasons = "; ".join(f"{name}: {state.why_not or 'not eligible'}" for name, state in others.items())
-    return (
-        f"{hierarchy.name} stays on {node} until a standby can take over "
-        f"({reasons or 'no standby is configured'})"
-    )
+    if options.stop:
+        return all_of(observe(status, view.name, stopped_everywhere) for view in hierarchies)
+    return Observation(reached=True) if evacuation is None else evacuation.evaluate(status)

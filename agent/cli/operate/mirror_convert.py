@@ -7,7 +7,6 @@ Invariants:
 
 from __future__ import annotations
 
-import time
 from argparse import Namespace
 from collections.abc import Mapping
 
@@ -22,9 +21,8 @@ from agent.cli.operate.mirror_destructive import (
     parse_node_list,
     prepare_disks,
 )
+from agent.cli.operate.mirror_jobs import await_job
 from agent.cli.ui.terminal import print_error, print_json, print_line
-
-POLL_INTERVAL_S = 0.3
 
 
 def convert(options: Namespace) -> int:
@@ -76,21 +74,8 @@ def _run_job(
     response = client.ask_mirror(options.tag, verb, {**body, "dry_run": dry_run})
     if not response.accepted:
         return response
-    job_verb = f"{verb}-dry-run" if dry_run else verb
-    deadline = time.monotonic() + options.timeout / 1_000
-    while time.monotonic() < deadline:
-        if (details := client.mirror(options.tag).nodes[options.node].details) is not None:
-            job = details.job
-            if job is None or job.verb != job_verb:
-                text = (
-                    f"{options.node} has no record of the job; its agent may "
-                    "have restarted. Run the command again."
-                )
-                return AnswerReport(accepted=False, text=text)
-            if job.state != "running":
-                return AnswerReport(accepted=job.state == "done", text=job.text)
-        time.sleep(POLL_INTERVAL_S)
-    return None
+    result = await_job(client, options, node=options.node, verb=f"{verb}-dry-run" if dry_run else verb)
+    return None if result.timed_out else AnswerReport(accepted=result.reached, text=result.text)
 
 
 def _report(options: Namespace, result: AnswerReport | None) -> int:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import shlex
 import sys
-import time
 import tomllib
 from argparse import Namespace
 from collections.abc import Iterator
@@ -19,16 +18,15 @@ from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, MoveReport
 from agent.api.reports.mirrors import JobDetails, MirrorReport
 from agent.cli import exits
-from agent.cli.common.polling import in_service_on
+from agent.cli.common.goals import (
+    in_service_on,
+)
 from agent.cli.operate.mirror import print_mirror_response
+from agent.cli.operate.mirror_jobs import await_job
 from agent.cli.operate.mirror_new_disks import NEW_VOLUME_NOTE, erase_unrecognised, unrecognised_disks
 from agent.cli.operate.service import await_result
-from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, print_json, print_line
+from agent.cli.ui.terminal import confirm_by_typing, print_error, print_json, print_line
 from agent.core.enums import Holds
-
-POLL_INTERVAL_S = 0.3
-# Assumed for a node that is too busy to report the state of its job.
-_ASSUMED_RUNNING = JobDetails(verb="create", state="running")
 
 
 def create(options: Namespace) -> int:
@@ -59,13 +57,12 @@ def create(options: Namespace) -> int:
         if not response.accepted:
             return print_mirror_response(options, response)
         _print_unless_json(options, response.text)
-    started_at = time.monotonic()
-    job = _await_creation(client, options, started_at)
-    if job is not None and job.state == "failed":
-        return print_mirror_response(options, AnswerReport(accepted=False, text=job.text))
-    if job is not None and job.state == "running":
+    result = await_job(client, options, node=options.node, verb="create", is_optional=True)
+    if result.timed_out:
         return _report_timeout(options)
-    options.timeout = max(0, options.timeout - round((time.monotonic() - started_at) * 1_000))
+    if not result.reached:
+        return print_mirror_response(options, AnswerReport(accepted=False, text=result.text))
+    options.timeout = max(0, options.timeout - round(result.took_s * 1_000))
     return activate_first_replica(client, options, lose_writes_of)
 
 
@@ -288,29 +285,6 @@ def _activate_replica(client: AgentClient, options: Namespace, verb: str, body: 
     response = client.ask_mirror(options.tag, verb, body)
     options.name = options.tag
     return await_result(client, options, response, in_service_on(options.node))
-
-
-def _await_creation(client: AgentClient, options: Namespace, started_at: float) -> JobDetails | None:
-    """Poll the mirror kit's creation job and return it once it has finished or the timeout has expired.
-
-    Return None if the node reports no creation job, which means that none is needed.
-    """
-    hint = "run the same command again to resume creating the mirror"
-    with ProgressLine(enabled=not options.json, interrupt_hint=hint) as progress:
-        while True:
-            mirror = client.mirror(options.tag)
-            job = (
-                _creation_job(mirror, options.node)
-                if mirror.nodes[options.node].details
-                else _ASSUMED_RUNNING
-            )
-            if job is None or job.state != "running":
-                return job
-            if time.monotonic() - started_at >= options.timeout / 1_000:
-                return job
-            percent = f", {job.percent:.0f} %" if job.percent is not None else ""
-            progress.update(f"creating the replica on {options.node}{percent}")
-            time.sleep(POLL_INTERVAL_S)
 
 
 def _creation_job(mirror: MirrorReport, node: str) -> JobDetails | None:

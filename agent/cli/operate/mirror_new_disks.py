@@ -10,7 +10,6 @@ Invariants:
 from __future__ import annotations
 
 import sys
-import time
 from argparse import Namespace
 from collections.abc import Collection, Mapping
 
@@ -19,12 +18,12 @@ from agent.api.reports import AnswerReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
 from agent.cli.operate.mirror import print_mirror_response
+from agent.cli.operate.mirror_jobs import await_job
 from agent.cli.ui.terminal import confirm_by_typing, print_error, print_line
 
 NEW_VOLUME_NOTE = (
     "Unrecognised content is normal on a new encrypted volume, but may also be raw or encrypted data."
 )
-POLL_INTERVAL_S = 0.3
 _CONFIRMATION = "erase"
 
 
@@ -85,12 +84,7 @@ def _erase(client: AgentClient, options: Namespace, node: str) -> str:
     response = client.ask_mirror(options.tag, "wipe", {"node": node, "only_unrecognised": True})
     if not response.accepted:
         return response.text
-    deadline = time.monotonic() + options.timeout / 1_000
-    while time.monotonic() < deadline:
-        details = client.mirror(options.tag).nodes[node].details
-        if details is not None and (details.job is None or details.job.verb != "wipe"):
-            return "cannot determine whether the disk was erased; run the command again"
-        if details is not None and details.job is not None and details.job.state != "running":
-            return "" if details.job.state == "done" else details.job.text or "erasing the disk failed"
-        time.sleep(POLL_INTERVAL_S)
-    return "timed out waiting for the disk to be erased; run the command again"
+    result = await_job(client, options, node=node, verb="wipe")
+    if result.timed_out:
+        return "timed out waiting for the disk to be erased; run the command again"
+    return "" if result.reached else result.text

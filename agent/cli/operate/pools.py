@@ -14,7 +14,7 @@ from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import PoolMemberView
 from agent.cli import exits
 from agent.cli.common.drain import describe_drain
-from agent.cli.common.polling import POLL_INTERVAL_S
+from agent.cli.common.polling import Observation, Waiter
 from agent.cli.ui.pool_warnings import NO_COORDINATOR
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import print_json, print_response
@@ -66,18 +66,16 @@ def _early_halt_reason(client: AgentClient, before: PoolShown) -> str:
 
     Return "" once its first step is taken, or if the change is still waiting after `ROLL_START_TIMEOUT_S`.
     """
-    placement, deadline = (
-        [instance.belongs for instance in before.instances],
-        time.monotonic() + ROLL_START_TIMEOUT_S,
-    )
-    while time.monotonic() < deadline:
-        pool = _find_pool(client, before.name)
-        if pool is not None and pool.halted:
-            return pool.rolling
-        if pool is None or not pool.left or [instance.belongs for instance in pool.instances] != placement:
-            break
-        time.sleep(POLL_INTERVAL_S)
-    return ""
+    placement = [instance.belongs for instance in before.instances]
+
+    def has_started(pool: PoolShown | None) -> Observation:
+        if pool is None or pool.halted or not pool.left:
+            return Observation(reached=True)
+        return Observation(reached=[instance.belongs for instance in pool.instances] != placement)
+
+    waiter = Waiter(timeout_s=ROLL_START_TIMEOUT_S, interrupt_hint="`kage pools` shows the progress")
+    _, pool = waiter.until(lambda: _find_pool(client, before.name), has_started)
+    return pool.rolling if pool is not None and pool.halted else ""
 
 
 def managed_pools_page(

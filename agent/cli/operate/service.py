@@ -23,20 +23,19 @@ from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
-from agent.cli.common.aborts import AbortWatcher
-from agent.cli.common.polling import (
+from agent.cli.common.goals import (
     Goal,
-    WaitResult,
+    await_hierarchy,
     in_service_on,
-    moved_to,
     out_of_service,
     recovered,
     resource_stopped,
-    wait,
 )
+from agent.cli.common.moves import MoveWatcher
+from agent.cli.common.polling import Waiter, WaitResult
 from agent.cli.common.standby import describe_unready, find_ready_standby, ranked_standbys
 from agent.cli.operate import service_all
-from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
+from agent.cli.ui.terminal import print_error, print_json, print_line
 
 # The options of `kage start` that apply only to a whole hierarchy.
 _START_OPTIONS = ("node", "owner_is_off", "ignore_order", "use_local_config", "force")
@@ -78,9 +77,7 @@ def switch_over(options: Namespace) -> int:
             reason = f"no standby is ready to take over {name}. {describe_unready(hierarchy, standbys)}"
             return refuse(options, reason, hint)
     send = partial(client.bring_in_service, name, node, force=options.force)
-    return run_steps(
-        client, options, [Step(name, send, AbortWatcher(client).guard(moved_to(node, hierarchy)))]
-    )
+    return run_steps(client, options, [Step(name, send, MoveWatcher(client, status).arrival(name, node))])
 
 
 def start(options: Namespace) -> int:
@@ -123,8 +120,9 @@ def bring_in_service(options: Namespace) -> int:
     if options.all or options.name is None:
         return _run_for_all(options, service_all.start)
     client = AgentClient(options.socket)
-    before = find_hierarchy(client.status(), options.name) if options.node and not options.no_wait else None
-    aborts = AbortWatcher(client)
+    goal = in_service_on(options.node)
+    if options.node and not options.no_wait:
+        goal = MoveWatcher(client, client.status()).arrival(options.name, options.node)
     response = client.bring_in_service(
         options.name,
         options.node,
@@ -133,7 +131,6 @@ def bring_in_service(options: Namespace) -> int:
         use_local_config=options.use_local_config,
         force=options.force,
     )
-    goal = in_service_on(options.node) if before is None else aborts.guard(moved_to(options.node, before))
     return await_result(client, options, response, goal)
 
 
@@ -260,8 +257,9 @@ def run_steps(
     response = step.send()
     if response.accepted and not options.json:
         print_line(response.text)
-    result = _wait(client, options, step) if response.accepted and not options.no_wait else None
-    if result is not None:
+    result = None
+    if response.accepted and not options.no_wait:
+        result = await_hierarchy(Waiter.from_options(options), client, step.name, step.goal)
         if undo is not None and not (result.reached or result.timed_out):
             result = undo(result)
         took_s += result.took_s
@@ -270,34 +268,14 @@ def run_steps(
     if succeeded and remaining:
         return run_steps(client, options, remaining, took_s)
     if options.json:
-        print_json(_move_report(response, result))
+        unawaited = MoveReport(accepted=response.accepted, reached=None, text=response.text, took_ms=0)
+        print_json(unawaited if result is None else result.to_report())
     elif not response.accepted:
         print_error(f"refused: {response.text}", "`kage status` shows the current state")
     elif result is not None and result.reached:
         print_line(f"{result.text} (took {result.took_s:.1f} s)")
     elif result is not None:
         print_error(result.text, "`kage events` shows what happened; `kage status` shows the current state")
-    if result is not None and result.timed_out:
-        return exits.TIMED_OUT
+    if result is not None:
+        return result.exit_code
     return exits.OK if succeeded else exits.REFUSED
-
-
-def _wait(client: AgentClient, options: Namespace, step: Step) -> WaitResult:
-    with ProgressLine(
-        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
-    ) as progress:
-        timeout_s = None if options.timeout is None else options.timeout / 1_000
-        return wait(client, step.name, step.goal, timeout_s=timeout_s, on_progress=progress.update)
-
-
-def _move_report(response: AnswerReport, result: WaitResult | None) -> MoveReport:
-    if result is None:
-        return MoveReport(accepted=response.accepted, reached=None, text=response.text, took_ms=0)
-    took_ms = round(result.took_s * 1_000)
-    return MoveReport(
-        accepted=True,
-        reached=result.reached,
-        text=result.text,
-        took_ms=took_ms,
-        rolled_back=result.rolled_back,
-    )

@@ -8,23 +8,18 @@ Invariants:
 
 from __future__ import annotations
 
-import time
 from argparse import Namespace
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from agent.api.client import AgentClient
-from agent.api.errors import Unreachable
 from agent.api.reports import AnswerReport, HierarchyView, MoveReport
 from agent.cli import exits
-from agent.cli.common.polling import (
-    BLOCKED_GRACE_S,
-    POLL_INTERVAL_S,
-    Observation,
-    has_timed_out,
+from agent.cli.common.goals import (
     in_service_on,
     out_of_service,
 )
+from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter, WaitTimer
 from agent.cli.ui.status import is_making_progress
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.pools.reports import PoolShown
@@ -39,9 +34,7 @@ class _Operation:
 
     item: Together
     waits_for: frozenset[str]
-    started_at: float | None = None  # When the operation started (monotonic clock); None until then.
-    last_activity_at: float = 0.0  # When an action was last seen running (monotonic clock).
-    blocked_since: float | None = None
+    timer: WaitTimer | None = None  # None until the operation has started.
     is_done: bool = False
     failure: str = ""  # Why the target state will not be reached; empty if it still can be.
     is_held: bool = False  # True if it is left stopped because an operator stopped it individually.
@@ -66,48 +59,40 @@ class _Sequencer:
 
     def run(self) -> int:
         """Poll and advance all operations until each has finished or failed, and return the exit code."""
-        started_at = last_response_at = time.monotonic()
+        # Each operation has its own timeout. This one applies to an agent that does not respond.
+        waiter = Waiter(idle_s=self._timeout_s or None, interrupt_hint="")
         try:
-            while any(operation.is_pending for operation in self._operations.values()):
-                try:
-                    views = self._fetch_views()
-                    last_response_at = time.monotonic()
-                except Unreachable:  # The agent may be restarting.
-                    if has_timed_out(self._timeout_s, last_response_at, last_response_at):
-                        self._report_unfinished("the agent is not responding")
-                        raise
-                    time.sleep(POLL_INTERVAL_S)
-                    continue
-                for operation in self._operations.values():
-                    if operation.is_pending:
-                        self._advance(operation, views.get(operation.item.name))
-                time.sleep(POLL_INTERVAL_S)
+            result, _ = waiter.until(self._fetch_views, self._advance_all)
+        except NO_RESPONSE:
+            self._report_unfinished("the agent is not responding")
+            raise
         except KeyboardInterrupt:
             self._report_unfinished("interrupted")
             raise
-        return self._report_result(round((time.monotonic() - started_at) * 1_000))
+        return self._report_result(round(result.took_s * 1_000))
+
+    def _advance_all(self, views: dict[str, StatusView]) -> Observation:
+        operations = self._operations.values()
+        for operation in operations:
+            if operation.is_pending:
+                self._advance(operation, views.get(operation.item.name))
+        return Observation(reached=not any(operation.is_pending for operation in operations), active=True)
 
     def _fetch_views(self) -> dict[str, StatusView]:
         views: list[StatusView] = [*self._client.status().hierarchies, *self._client.run_pools()]
         return {view.name: view for view in views}
 
     def _advance(self, operation: _Operation, view: StatusView | None) -> None:
-        name = operation.item.name
         if view is None:
             operation.is_done = True  # It was removed from the configuration.
-        elif operation.started_at is not None:
-            self._check_progress(operation, view, operation.started_at)
+        elif operation.timer is not None:
+            self._check_progress(operation, view, operation.timer)
         elif failed := [other for other in operation.waits_for if self._operations[other].failure]:
             self._fail(
                 operation, f"skipped, because the operation did not succeed for {', '.join(sorted(failed))}"
             )
         elif all(self._operations[other].is_done for other in operation.waits_for):
             self._start_operation(operation, view)
-        if operation.is_done and operation.started_at is not None:
-            self._print(
-                f"{name} is {'in' if self._up else 'out of'} service (took "
-                f"{_format_elapsed(operation.started_at)})"
-            )
 
     def _start_operation(self, operation: _Operation, view: StatusView) -> None:
         """Send the start or stop command for a hierarchy or pool, unless that state was already requested."""
@@ -133,7 +118,7 @@ class _Sequencer:
             if not response.accepted:
                 self._fail(operation, response.text)
                 return
-        operation.started_at = operation.last_activity_at = time.monotonic()
+        operation.timer = WaitTimer(self._timeout_s)
         waiting = sorted(other.item.name for other in self._operations.values() if name in other.waits_for)
         suffix = f" (before {', '.join(waiting)})" if waiting else ""
         self._print(f"{'Starting' if self._up else 'Stopping'} {name}{suffix}.")
@@ -146,18 +131,18 @@ class _Sequencer:
             return self._client.bring_in_service(item.name)
         return self._client.take_out_of_service(item.name, with_all=True)
 
-    def _check_progress(self, operation: _Operation, view: StatusView, started_at: float) -> None:
-        observation, now = self._evaluate(view), time.monotonic()
-        if _is_changing(view) if isinstance(view, PoolShown) else is_making_progress(view):
-            operation.last_activity_at = time.monotonic()
-        operation.blocked_since = (operation.blocked_since or now) if observation.blocker else None
-        if observation.reached:
+    def _check_progress(self, operation: _Operation, view: StatusView, timer: WaitTimer) -> None:
+        is_active = _is_changing(view) if isinstance(view, PoolShown) else is_making_progress(view)
+        if (result := timer.conclude(replace(self._evaluate(view), active=is_active))) is None:
+            return
+        if result.reached:
             operation.is_done = True
-        elif operation.blocked_since is not None and now - operation.blocked_since >= BLOCKED_GRACE_S:
-            self._fail(operation, observation.blocker)
-        elif has_timed_out(self._timeout_s, started_at, operation.last_activity_at):
-            self._timed_out = True
-            self._fail(operation, f"timed out{observation.text and '; current state: '}{observation.text}")
+            self._print(
+                f"{view.name} is {'in' if self._up else 'out of'} service (took {result.took_s:.1f} s)"
+            )
+        else:
+            self._timed_out |= result.timed_out
+            self._fail(operation, result.text)
 
     def _evaluate(self, view: StatusView) -> Observation:
         if isinstance(view, PoolShown):
@@ -175,12 +160,8 @@ class _Sequencer:
 
     def _report_unfinished(self, reason: str) -> None:
         """Print which operations are still running and which were not started, and how to resume."""
-        running = [
-            op.item.name for op in self._operations.values() if op.is_pending and op.started_at is not None
-        ]
-        pending = [
-            op.item.name for op in self._operations.values() if not op.is_done and op.started_at is None
-        ]
+        running = [op.item.name for op in self._operations.values() if op.is_pending and op.timer is not None]
+        pending = [op.item.name for op in self._operations.values() if not op.is_done and op.timer is None]
         details = [
             *([f"still in progress on the cluster: {', '.join(running)}"] if running else []),
             *([f"not yet processed: {', '.join(pending)}"] if pending else []),
@@ -262,7 +243,3 @@ def _describe_pending(pool: PoolShown, target_states: Iterable[str]) -> str:
         for instance in instances
         if instance.state not in target_states
     )
-
-
-def _format_elapsed(started_at: float) -> str:
-    return f"{time.monotonic() - started_at:.1f} s"

@@ -23,7 +23,13 @@ from agent.api.analysis.lookup import (
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, StatusReport
-from agent.cli.common.polling import WaitResult, in_service_on, out_of_service, resource_stopped, wait
+from agent.cli.common.goals import (
+    in_service_on,
+    out_of_service,
+    resource_stopped,
+    wait,
+)
+from agent.cli.common.polling import WaitResult
 from agent.cli.operate.service import Step, not_running_hint, note_shared_name, refuse, run_steps, start_steps
 from agent.cli.ui.terminal import print_line
 

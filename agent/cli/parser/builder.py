@@ -71,26 +71,21 @@ def add_hierarchy_or_all(parser: ArgumentParser, all_help: str) -> None:
     parser.add_argument("--all", action="store_true", help=all_help)
 
 
-def add_timeout(parser: ArgumentParser, default: str) -> None:
+def add_timeout(parser: ArgumentParser, default: str | None = None) -> None:
     """Add `--timeout`, which limits how long the subcommand waits for its operation to complete."""
+    described = default or "until no resource action has run for 60s, not counting retries"
     parser.add_argument(
         "--timeout",
         type=duration_ms,
         default=default,
         metavar="TIME",
-        help=f"how long to wait for the operation to complete (default: {default})",
+        help=f"how long to wait for the operation to complete (default: {described})",
     )
 
 
 def add_wait_options(parser: ArgumentParser) -> None:
     """Add `--timeout` and `--no-wait` to a subcommand that waits for its operation to complete by default."""
-    parser.add_argument(
-        "--timeout",
-        type=duration_ms,
-        metavar="TIME",
-        help="how long to wait for the operation to complete (default: until no resource action has "
-        "run for 60s, not counting retries)",
-    )
+    add_timeout(parser)
     parser.add_argument(
         "--no-wait", action="store_true", help="return as soon as the agent has started the operation"
     )

@@ -19,7 +19,9 @@ from agent.api.errors import AgentTimeoutError, Unreachable
 from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
+from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
+from agent.core import legacy_text
 from agent.system.text import sanitize
 
 POLL_INTERVAL_S = 0.5
@@ -75,27 +77,36 @@ def follow_change(options: Namespace, first: ChangeReport, started_at: float) ->
 
     Without `--timeout`, the agent derives the timeout from the configuration.
     """
-    client, report = AgentClient(options.socket), first
-    timeout_ms, change = first.timeout_ms, first.change  # A change has no id during its first phase.
-    interrupt_hint = f"`kage config wait {change}` follows the change" if change else _FOLLOW_HINT
-    with ProgressLine(enabled=not options.json, interrupt_hint=interrupt_hint) as progress:
-        while report.outcome == "pending" and (report.timeout_ms or options.timeout is not None):
-            timeout_ms = max(timeout_ms, report.timeout_ms) if options.timeout is None else options.timeout
-            if 1_000 * (time.monotonic() - started_at) >= timeout_ms:
-                break
-            states = ", ".join(f"{node}: {state}" for node, state in report.nodes.items())
-            progress.update(f"waiting for the change ({states})" if states else "waiting for the change")
-            time.sleep(POLL_INTERVAL_S)
-            with suppress(Unreachable, AgentTimeoutError):  # The change may restart this node's agent.
-                report = client.config_change(change or "latest")
-                change = change or report.change
+    client, report, change = AgentClient(options.socket), first, first.change
+    used_s, is_derived = time.monotonic() - started_at, options.timeout is None
+
+    def evaluate(latest: ChangeReport) -> Observation:
+        nonlocal report, change
+        report, change = latest, change or latest.change  # A change has no id during its first phase.
+        states = ", ".join(f"{node}: {state}" for node, state in report.nodes.items())
+        return Observation(
+            reached=report.outcome != "pending" or (is_derived and not report.timeout_ms),
+            text=f"waiting for the change ({states})" if states else "waiting for the change",
+            allowed_s=report.timeout_ms / 1_000 - used_s if is_derived else 0.0,
+        )
+
+    timeout_s = (first.timeout_ms if is_derived else options.timeout) / 1_000 - used_s
+    hint = f"`kage config wait {change}` follows the change" if change else _FOLLOW_HINT
+    waiter = Waiter(
+        timeout_s=timeout_s, interval_s=POLL_INTERVAL_S, shows_progress=not options.json, interrupt_hint=hint
+    )
+    if timeout_s > 0 and first.outcome == "pending":
+        with suppress(*NO_RESPONSE):  # The change stays pending if this node's agent is still restarting.
+            waiter.until(lambda: client.config_change(change or "latest"), evaluate)
     if report.outcome == "rejected":
         return report
     # A restarted agent no longer has the warnings and notes of the first response.
-    node_lines = re.compile(rf"(?:(?:{'|'.join(map(re.escape, first.nodes))})(?:, |: ))|.*kage config wait")
+    earlier = legacy_text.change_notes(first.text, list(first.nodes)) if first.notes is None else first.notes
     lines = report.text.splitlines()
-    notes = [line for line in first.text.splitlines() if line not in lines and not node_lines.match(line)]
-    return msgspec.structs.replace(report, text="\n".join([*lines, *notes]))
+    notes = [line for line in earlier if line not in lines]
+    return msgspec.structs.replace(
+        report, text="\n".join([*lines, *notes]), notes=[*(report.notes or ()), *notes]
+    )
 
 
 def apply(options: Namespace) -> int:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import sys
-import time
 from argparse import Namespace
-from contextlib import suppress
 
 from agent.api.client import AgentClient
-from agent.api.errors import Unreachable
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
-from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, print_line, print_response
+from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
+from agent.cli.ui.terminal import confirm_by_typing, print_error, print_line, print_response
 from agent.system.text import sanitize
 
 POLL_INTERVAL_S = 0.3
@@ -63,12 +61,12 @@ def _confirm(risk: str, nodes: list[str], *, yes: bool) -> int:
 
 def _wait_for_restart(client: AgentClient, old_digest: str, options: Namespace) -> bool:
     """Wait until the local agent runs with another configuration. Return False on timeout."""
-    deadline, hint = time.monotonic() + options.timeout / 1_000, "`kage status` shows the result"
-    with ProgressLine(enabled=not options.json, interrupt_hint=hint) as progress:
-        while time.monotonic() < deadline:
-            progress.update("waiting for the agent to restart with the new voters")
-            with suppress(Unreachable):
-                if client.config().digest != old_digest:
-                    return True
-            time.sleep(POLL_INTERVAL_S)
-    return False
+    waiter = Waiter.from_options(options, "`kage status` shows the result", interval_s=POLL_INTERVAL_S)
+    text = "waiting for the agent to restart with the new voters"
+    try:
+        result, _ = waiter.until(
+            client.config, lambda config: Observation(reached=config.digest != old_digest, text=text)
+        )
+    except NO_RESPONSE:
+        return False
+    return result.reached

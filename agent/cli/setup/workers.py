@@ -21,11 +21,11 @@ from agent.api.reports import ChangeReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.common.drain import describe_pending_instances
-from agent.cli.common.polling import POLL_INTERVAL_S
+from agent.cli.common.polling import Waiter, pending
 from agent.cli.common.workers import pools_of, worker_view
 from agent.cli.setup.config import apply_config_text, follow_change, print_diff
 from agent.cli.ui.pool_warnings import fetch_managed_pools
-from agent.cli.ui.terminal import ProgressLine, print_error, print_line, print_response
+from agent.cli.ui.terminal import print_error, print_line, print_response
 
 DRAIN_TIMEOUT_MS = 3_600_000  # Applies without --timeout. The pools' own limits normally end a drain earlier.
 
@@ -225,16 +225,12 @@ def _drain(options: Namespace) -> int:
         return print_response(response, f"{node} was not removed", json=options.json)
     _report(options, f"Draining the instances on {node}.")
     hint = f"repeat this command to continue, or cancel the removal with `kage maintenance off {node}`"
-    deadline = time.monotonic() + (options.timeout or DRAIN_TIMEOUT_MS) / 1_000
-    with ProgressLine(enabled=not options.json, interrupt_hint=hint) as progress:
-        while pending := _describe_drain(client, node):
-            if time.monotonic() >= deadline:
-                break
-            progress.update(pending)
-            time.sleep(POLL_INTERVAL_S)
-    if pending:
-        print_error(f"timed out while draining {node}: {pending}", hint)
-    return exits.TIMED_OUT if pending else exits.OK
+    timeout_s = (options.timeout or DRAIN_TIMEOUT_MS) / 1_000
+    waiter = Waiter(timeout_s=timeout_s, shows_progress=not options.json, interrupt_hint=hint)
+    result, remaining = waiter.until(lambda: _describe_drain(client, node), pending)
+    if not result.reached:
+        print_error(f"timed out while draining {node}: {remaining}", hint)
+    return result.exit_code
 
 
 def _describe_drain(client: AgentClient, node: str) -> str:

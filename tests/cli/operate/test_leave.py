@@ -11,7 +11,7 @@ from msgspec import structs
 
 from agent.api.reports import MaintenanceView, ResourceOnNode, WaitView
 from agent.api.views.quorum import VoteForecast
-from agent.cli.operate import leave
+from agent.cli.common import polling
 from tests.api.example_reports import TAGS, hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
@@ -28,8 +28,8 @@ WAITING = hierarchy("db-01", ("stopped", "stopped"), tree=resources("OSU", "OSU"
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the poll interval and remove the grace period for a blocked handover."""
-    monkeypatch.setattr(leave, "POLL_INTERVAL_S", 0.001)
-    monkeypatch.setattr(leave, "BLOCKED_GRACE_S", 0.0)
+    monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(polling, "BLOCKED_GRACE_S", 0.0)
 
 
 def set_statuses(agent: FakeAgent, *views: object) -> None:
@@ -81,7 +81,7 @@ def test_leave_timeout_exits_4_and_names_pending_hierarchies(
 ) -> None:
     set_statuses(agent, ON_DB_01, STOPPING)
     assert kage("leave", "--timeout", "50ms") == 4
-    assert "timed out before all hierarchies were handed over: groupware" in capsys.readouterr().err
+    assert "were handed over: timed out; current state: groupware" in capsys.readouterr().err
 
 
 def test_leave_json_reports_completed_handover(

@@ -9,7 +9,7 @@ import pytest
 
 from agent.api.reports import AnswerReport, StatusReport
 from agent.cli.common import polling
-from agent.cli.operate import mirror_convert
+from agent.cli.operate import mirror_jobs
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import DISK, HELD, TAG, kit_details, lost_peer, mirrored, replica_view
@@ -33,7 +33,7 @@ class FakeKits:
         )
         monkeypatch.setattr(agent, "_kit_details", self._details)
         monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
-        monkeypatch.setattr(mirror_convert, "POLL_INTERVAL_S", 0.001)
+        monkeypatch.setattr(mirror_jobs, "POLL_INTERVAL_S", 0.001)
         monkeypatch.setattr("sys.stdin", io.StringIO())
 
     def jobs(self, node: str | None = None) -> list[str]:

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from agent.api.reports import AnswerReport, StatusReport
 from agent.cli.common import polling
-from agent.cli.operate import mirror_destructive
+from agent.cli.operate import mirror_jobs
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService
 from tests.api.fake_agent import FakeAgent
@@ -45,7 +45,7 @@ class FakeCreation:
         self._agent, self._jobs = agent, list(jobs)
         monkeypatch.setattr(agent, "status", self._status)
         monkeypatch.setattr(agent, "_kit_details", self._details)
-        monkeypatch.setattr(mirror_destructive, "POLL_INTERVAL_S", 0.001)
+        monkeypatch.setattr(mirror_jobs, "POLL_INTERVAL_S", 0.001)
         monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
 
     def _status(self) -> StatusReport:

@@ -6,14 +6,17 @@ from __future__ import annotations
 
 import json
 import re
+from pathlib import Path
 
 import pytest
 from msgspec import structs
 
-from agent.api.reports import AnswerReport, HierarchyView, PlannedHierarchy, ResourceOnNode, WaitView
+from agent.api.client import AgentClient
+from agent.api.reports import AnswerReport, HierarchyView, ResourceOnNode, WaitView
 from agent.cli.common import polling
-from agent.cli.common.polling import Goal, Observation, in_service_on, out_of_service, recovered
-from agent.cli.operate import drill
+from agent.cli.common.goals import Goal, in_service_on, out_of_service, recovered
+from agent.cli.common.moves import MoveWatcher, moved_to
+from agent.cli.common.polling import Observation
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
 from tests.api.example_reports import hierarchy, resources, status
@@ -315,7 +318,7 @@ def test_failed_switchover_waits_for_rollback_and_reports_it() -> None:
     def later(view: HierarchyView, terms: int) -> HierarchyView:
         return structs.replace(view, term=ON_DB_01.term + terms)
 
-    goal, why_not = polling.moved_to("db-02", ON_DB_01), ("", "cyde_5_0 failed")
+    goal, why_not = moved_to("db-02", ON_DB_01), ("", "cyde_5_0 failed")
     returning = hierarchy("db-01", ("starting", "stopped"), why_not=why_not, tree=resources(RESTORING, OSF))
     assert goal(ON_DB_01) == goal(later(returning, 2)) == Observation()
     assert goal(later(ON_DB_02, 1)).reached
@@ -329,8 +332,14 @@ def test_failed_switchover_waits_for_rollback_and_reports_it() -> None:
     failed_twice = hierarchy("db-01", ("starting", "stopped"), why_not=why_not, tree=resources(OSF, OSF))
     blocker = goal(later(failed_twice, 2)).blocker
     assert "and so did the rollback to db-01; groupware is down. Causes: cyde_5_0 failed; " in blocker
-    planned = PlannedHierarchy(hierarchy="groupware", before="db-01", after="db-02", out_ms=1)
-    assert drill._goal("in-service", planned, status(ON_DB_01))(later(failed_there, 2)).rolled_back
+    moves = MoveWatcher(AgentClient(Path("unused")), status(ON_DB_01))
+    assert moves.arrival("groupware", "db-02")(later(failed_there, 2)).rolled_back
+    assert not moves.arrival("groupware", "db-02", may_roll_back=False)(later(failed_there, 2)).rolled_back
+    reworded = structs.replace(
+        ON_DB_01.nodes["db-02"], eligible=False, why_not="other words", failed="ip-vip"
+    )
+    returned = structs.replace(ON_DB_01, nodes={**ON_DB_01.nodes, "db-02": reworded})
+    assert goal(later(returned, 2)).text.endswith("kage recover ip-vip")
 
 
 def test_timeout_of_stalled_switchover_gives_cause_outage_and_rollback(
@@ -339,7 +348,7 @@ def test_timeout_of_stalled_switchover_gives_cause_outage_and_rollback(
     retrying = ResourceOnNode(state="unknown", action="restore", why="ConnectTimeoutError")
     stalled = hierarchy("db-02", ("stopped", "starting"), tree=resources("OSU", {"cyde_5_0": retrying}))
     agent.statuses = [status(ON_DB_01), status(structs.replace(stalled, term=ON_DB_01.term + 1))]
-    goal = polling.moved_to("db-02", ON_DB_01)
+    goal = moved_to("db-02", ON_DB_01)
     assert "groupware is down" in goal(agent.statuses[1].hierarchies[0]).text
     agent.statuses[:1] *= 2
     assert kage("in-service", "groupware", "--node", "db-02", "--timeout", "500ms") == 4

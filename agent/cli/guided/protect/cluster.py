@@ -17,11 +17,15 @@ from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
-from agent.cli.common.polling import Goal, Observation, recovered, wait
+from agent.cli.common.goals import (
+    Goal,
+    await_hierarchy,
+    recovered,
+)
+from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided.protect import tables
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.setup.config import follow_change
-from agent.cli.ui.terminal import ProgressLine
 from agent.config.errors import ConfigError
 from agent.config.load import digest_of, parse
 from agent.core.ids import NodeId, Tag
@@ -31,7 +35,6 @@ from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
 Table = dict[str, Any]
-PAUSE_FACTOR, MAX_PAUSE_S = 5, 5.0  # The pause after a poll, relative to its duration and at most.
 _SOURCE = "the new configuration"
 _TRIAL = "protect-trial"
 
@@ -156,20 +159,12 @@ class Cluster:
 
     def await_goal(self, name: str, goal: Goal) -> None:
         """Wait until a hierarchy reaches a goal. Raise StepError if it cannot."""
-        hint, polled_at_s = "`kage status` shows its progress", time.monotonic()
-
-        def pause(text: str) -> None:
-            """Poll less often on a busy host, where the agent has priority over the starting service."""
-            nonlocal polled_at_s
-            progress.update(text)
-            time.sleep(min(PAUSE_FACTOR * (time.monotonic() - polled_at_s), MAX_PAUSE_S))
-            polled_at_s = time.monotonic()
-
-        with ProgressLine(enabled=not self.options.json, interrupt_hint=hint) as progress:
-            result = wait(self.client, name, goal, timeout_s=None, on_progress=pause)
+        # On a busy host, the agent has priority over the starting service, so frequent polls delay it.
+        waiter = Waiter(backs_off=True, shows_progress=not self.options.json)
+        result = await_hierarchy(waiter, self.client, name, goal)
         if not result.reached:
             hint = "`kage events` shows what happened; fix the cause, and run the same command again"
-            raise StepError(result.text, hint, exits.TIMED_OUT if result.timed_out else exits.REFUSED)
+            raise StepError(result.text, hint, result.exit_code)
 
     def await_in_service(self, name: str) -> None:
         """Wait until every resource of a hierarchy is in service."""

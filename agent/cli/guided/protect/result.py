@@ -10,10 +10,11 @@ from msgspec.structs import replace
 
 from agent.api.reports import ShortfallView, StandbyView
 from agent.cli import exits
+from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided.protect.address import configured_addresses
 from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.steps import StepError
-from agent.cli.ui.terminal import ProgressLine, print_error, print_json_line, print_line
+from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.model import Address
 from agent.core.phrases import message
 from agent.i18n import in_english
@@ -74,21 +75,31 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
 
 def _await_standbys(cluster: Cluster, name: str, *, is_repeated: bool) -> tuple[list[StandbyView], str]:
     """Poll the standbys until they are ready or waiting cannot help. Also describe an unfinished resync."""
-    deadline_s = time.monotonic() + cluster.options.timeout / 1_000
-    settled_at_s = time.monotonic() + SETTLE_S
-    hint = f"`kage ready {name}` shows when the standbys can take over"
-    with ProgressLine(enabled=not cluster.options.json, interrupt_hint=hint) as progress:
-        while True:
-            if resync := _describe_resync(cluster, name):
-                settled_at_s = time.monotonic() + SETTLE_S
-            is_late = time.monotonic() >= min(deadline_s, settled_at_s)
-            if is_late or not resync:
-                views = [view for view in cluster.client.ready() if view.hierarchy == name]
-                standbys = [_with_strays(cluster, name, item) for view in views for item in view.standbys]
-                if is_late or not any(_may_become_ready(item, is_repeated=is_repeated) for item in standbys):
-                    return standbys, resync
-            progress.update(resync or "waiting until the standbys are ready")
-            time.sleep(POLL_INTERVAL_S)
+
+    def fetch_standbys() -> list[StandbyView]:
+        views = [view for view in cluster.client.ready() if view.hierarchy == name]
+        return [_with_strays(cluster, name, item) for view in views for item in view.standbys]
+
+    def fetch() -> tuple[list[StandbyView], str]:
+        resync = _describe_resync(cluster, name)
+        return [] if resync else fetch_standbys(), resync
+
+    def evaluate(report: tuple[list[StandbyView], str]) -> Observation:
+        standbys, resync = report
+        if resync:
+            return Observation(text=resync, active=True)
+        is_final = not any(_may_become_ready(item, is_repeated=is_repeated) for item in standbys)
+        return Observation(reached=is_final, text="waiting until the standbys are ready")
+
+    waiter = Waiter(
+        timeout_s=cluster.options.timeout / 1_000,
+        idle_s=SETTLE_S,
+        interval_s=POLL_INTERVAL_S,
+        shows_progress=not cluster.options.json,
+        interrupt_hint=f"`kage ready {name}` shows when the standbys can take over",
+    )
+    _, (standbys, resync) = waiter.until(fetch, evaluate)
+    return fetch_standbys() if resync else standbys, resync
 
 
 def _with_strays(cluster: Cluster, name: str, standby: StandbyView) -> StandbyView:

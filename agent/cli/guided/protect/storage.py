@@ -11,16 +11,19 @@ import asyncio
 import os
 import re
 import sys
-import time
 import uuid
 from argparse import Namespace
 from contextlib import redirect_stdout
 from itertools import count
 from pathlib import Path
 
-from agent.api.reports.mirrors import DiskDetails
+from agent.api.reports.mirrors import DiskDetails, MirrorReport
 from agent.cli import exits
-from agent.cli.common.polling import in_service_on
+from agent.cli.common.goals import (
+    in_service_on,
+)
+from agent.cli.common.moves import MoveWatcher
+from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided import host
 from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster
@@ -148,11 +151,13 @@ class Storage:
     def mount_here(self) -> None:
         """Bring the filesystem in service on this node, where it may no longer be after an interruption."""
         cluster, view = self._cluster, self._cluster.view(self.name)
+        goal = in_service_on(cluster.me)
         if view is not None and view.owner != cluster.me:
+            goal = MoveWatcher(cluster.client, cluster.client.status()).arrival(self.name, cluster.me)
             response = cluster.client.bring_in_service(self.name, cluster.me)
             if not response.accepted:
                 raise StepError(f"cannot move {self.name} to {cluster.me}: {response.text}")
-        cluster.await_goal(self.name, in_service_on(cluster.me))
+        cluster.await_goal(self.name, goal)
         if not mount_point(self.name).is_mount():
             raise StepError(f"{mount_point(self.name)} is not mounted on {cluster.me}")
 
@@ -224,21 +229,24 @@ class Storage:
 
     def _inspect_disks(self) -> dict[str, DiskDetails]:
         """Wait until every node's agent has inspected its disk, and return the results."""
-        deadline_s = time.monotonic() + INSPECTION_TIMEOUT_S
-        while True:
-            nodes = self._cluster.client.mirror(self._tag).nodes
-            disks = {
-                node: replica.details.disk
-                for node, replica in nodes.items()
-                if replica.details is not None
-                if replica.details.disk.state
-            }
-            if len(disks) == len(nodes):
-                return disks
-            if time.monotonic() >= deadline_s:
-                missing = ", ".join(node for node in nodes if node not in disks)
-                raise StepError(f"the content of the disk on {missing} is unknown", code=exits.TIMED_OUT)
-            time.sleep(POLL_INTERVAL_S)
+        waiter = Waiter(timeout_s=INSPECTION_TIMEOUT_S, interval_s=POLL_INTERVAL_S, interrupt_hint="")
+        result, mirror = waiter.until(
+            lambda: self._cluster.client.mirror(self._tag),
+            lambda mirror: Observation(reached=len(_inspected_disks(mirror)) == len(mirror.nodes)),
+        )
+        disks = _inspected_disks(mirror)
+        if not result.reached:
+            missing = ", ".join(node for node in mirror.nodes if node not in disks)
+            raise StepError(f"the content of the disk on {missing} is unknown", code=result.exit_code)
+        return disks
+
+
+def _inspected_disks(mirror: MirrorReport) -> dict[str, DiskDetails]:
+    return {
+        node: replica.details.disk
+        for node, replica in mirror.nodes.items()
+        if replica.details is not None and replica.details.disk.state
+    }
 
 
 def _configure_mdadm() -> None:

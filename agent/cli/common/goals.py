@@ -1,0 +1,156 @@
+"""The states of a hierarchy for which a command can wait, such as in service on a given node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from agent.api.analysis.lookup import find_hierarchy
+from agent.api.analysis.verdict import (
+    reason_text,
+    recommended_steps,
+    verdict_headline,
+    verdict_sentence,
+)
+from agent.api.client import AgentClient
+from agent.api.reports import HierarchyView, StatusReport
+from agent.cli.common.polling import Observation, Waiter, WaitResult
+from agent.cli.ui.status import ACTION_LABELS, describe_actions, describe_failure, is_making_progress
+
+Goal = Callable[[HierarchyView], Observation]
+
+
+def in_service_on(node: str | None) -> Goal:
+    """Return the goal that a hierarchy is in service on `node`, or on any node if `node` is None."""
+
+    def evaluate(hierarchy: HierarchyView) -> Observation:
+        owner = hierarchy.owner
+        failure_text = describe_failure(hierarchy)
+        if (
+            owner is not None
+            and node in {None, owner}
+            and phase_on(hierarchy, owner) == "running"
+            and not failure_text
+        ):
+            return Observation(reached=True)
+        return Observation(
+            blocker=describe_stop_failure(hierarchy) or failure_text or _ineligibility(hierarchy, node)
+        )
+
+    return evaluate
+
+
+def out_of_service(hierarchy: HierarchyView) -> Observation:
+    """Evaluate the goal that a hierarchy is held out of service and stopped on every reachable node."""
+    observation = stopped_everywhere(hierarchy)
+    return replace(observation, reached=observation.reached and hierarchy.held)
+
+
+def stopped_everywhere(hierarchy: HierarchyView) -> Observation:
+    """Evaluate the goal that a hierarchy has no owner and is stopped on every reachable node."""
+    phases = {state.phase for state in hierarchy.nodes.values()}
+    if hierarchy.owner is None and phases <= {"stopped", "unknown"}:
+        return Observation(reached=True)
+    return Observation(blocker=describe_stop_failure(hierarchy))
+
+
+def recovered(tag: str) -> Goal:
+    """Return the goal that the resource `tag` is in service and its hierarchy is running.
+
+    A hierarchy that an operator holds out of service meets the goal at once, because recovering it only
+    clears the recorded failures.
+    """
+
+    def evaluate(hierarchy: HierarchyView) -> Observation:
+        owner = hierarchy.owner
+        if owner is None:
+            return Observation(reached=hierarchy.held, blocker=_ineligibility(hierarchy, None))
+        state = next(
+            (resource.nodes.get(owner) for resource in hierarchy.resources if resource.tag == tag), None
+        )
+        is_stable = state is not None and state.state in {"ISP", "ISU"} and state.action not in ACTION_LABELS
+        if is_stable and phase_on(hierarchy, owner) == "running":
+            return Observation(reached=True)
+        return Observation(blocker=describe_stop_failure(hierarchy) or describe_failure(hierarchy))
+
+    return evaluate
+
+
+def resource_stopped(tag: str) -> Goal:
+    """Return the goal that the resource `tag` is out of service on the node that still runs its hierarchy."""
+
+    def evaluate(hierarchy: HierarchyView) -> Observation:
+        resource = next(view for view in hierarchy.resources if view.tag == tag)
+        state = resource.nodes.get(hierarchy.owner or "")
+        if state is None or state.action in ACTION_LABELS:
+            return Observation()
+        if state.state != "OSU" and is_making_progress(hierarchy):
+            return Observation()  # The resources above it are still being stopped.
+        return (
+            Observation(reached=True, text=f"{tag} is out of service on {hierarchy.owner}")
+            if state.state == "OSU"
+            else Observation(blocker=f"{tag} failed to stop and is still running")
+        )
+
+    return evaluate
+
+
+def observe(status: StatusReport, name: str, goal: Goal) -> Observation:
+    """Evaluate the goal of the hierarchy `name`, and add the hierarchy's current activity."""
+    hierarchy = find_hierarchy(status, name)
+    if hierarchy is None:
+        return Observation(failed=True, text=f"{name} is no longer configured")
+    observation = goal(hierarchy)
+    if observation.reached:
+        return replace(
+            observation, text=observation.text or f"{hierarchy.name} is {verdict_headline(hierarchy)}"
+        )
+    progress = describe_actions(hierarchy) or observation.text or _describe_delay(hierarchy, status.node)
+    return replace(observation, progress=progress, active=observation.active or is_making_progress(hierarchy))
+
+
+def await_hierarchy(waiter: Waiter, client: AgentClient, name: str, goal: Goal) -> WaitResult:
+    """Wait until the hierarchy `name` reaches `goal`."""
+    result, _ = waiter.until(client.status, lambda status: observe(status, name, goal))
+    return result
+
+
+def wait(
+    client: AgentClient, name: str, goal: Goal, *, timeout_s: float | None, on_progress: Callable[[str], None]
+) -> WaitResult:
+    """Call `await_hierarchy` with the arguments of releases up to 0.3.0."""
+    return await_hierarchy(
+        Waiter(timeout_s=timeout_s, interrupt_hint="", on_progress=on_progress), client, name, goal
+    )
+
+
+def _describe_delay(hierarchy: HierarchyView, seen_from: str) -> str:
+    """Describe a hierarchy's state, what it is waiting for, and the steps that an operator can take."""
+    *sentences, last = f"{verdict_sentence(hierarchy)}.", *recommended_steps(hierarchy, seen_from)
+    # A step may end with a command. The last one gets no full stop, so that it can be copied.
+    return " ".join([*(f"{sentence.removesuffix('.')}." for sentence in sentences), last])
+
+
+def phase_on(hierarchy: HierarchyView, node: str) -> str:
+    """Return the phase of a hierarchy on a node, which need not be one of its nodes."""
+    return hierarchy.nodes[node].phase if node in hierarchy.nodes else "unknown"
+
+
+def describe_stop_failure(hierarchy: HierarchyView) -> str:
+    """Describe the resource that has failed to stop on some node, or return "" if there is none."""
+    stuck = [name for name, state in hierarchy.nodes.items() if state.phase == "stuck"]
+    text, cause = (
+        f"a resource of the hierarchy failed to stop on {', '.join(stuck)}",
+        describe_failure(hierarchy),
+    )
+    return (f"{text}: {cause}" if cause else text) if stuck else ""
+
+
+def _ineligibility(hierarchy: HierarchyView, node: str | None) -> str:
+    """Return why the hierarchy cannot start on `node` (None: on any node), or "" if it still may."""
+    candidates = {name: state for name, state in hierarchy.nodes.items() if node in {None, name}}
+    if any(state.eligible or state.phase not in {"stopped", "unknown"} for state in candidates.values()):
+        return ""
+    return "; ".join(
+        reason_text("unfit", node=name, why=state.why_not or "?") for name, state in candidates.items()
+    )

@@ -1,0 +1,122 @@
+"""The goal of every command that moves a hierarchy: the hierarchy is in service on another node."""
+
+from __future__ import annotations
+
+from agent.api.analysis.lookup import find_hierarchy
+from agent.api.analysis.verdict import (
+    failed_on,
+)
+from agent.api.client import AgentClient
+from agent.api.reports import HierarchyView, StatusReport
+from agent.cli.common.aborts import AbortWatcher
+from agent.cli.common.goals import Goal, describe_stop_failure, in_service_on, phase_on
+from agent.cli.common.polling import Observation
+from agent.cli.ui.status import describe_failure, is_making_progress
+from agent.core import legacy_text
+
+
+class MoveWatcher:
+    """The source of the goals of one command's moves. Create it before the command is sent."""
+
+    def __init__(self, client: AgentClient, before: StatusReport) -> None:
+        self._before, self._aborts = before, AbortWatcher(client)
+
+    def arrival(self, name: str, node: str | None, *, may_roll_back: bool = True) -> Goal:
+        """Return the goal that the hierarchy `name` is in service on `node` (None: on any node)."""
+        before = find_hierarchy(self._before, name)
+        if before is None or node is None or not may_roll_back:
+            return self._verify(in_service_on(node))
+        return self._verify(moved_to(node, before))
+
+    def departure(self, name: str, origin: str) -> Goal:
+        """Return the goal that the hierarchy `name` is in service on any node other than `origin`."""
+
+        def evaluate(hierarchy: HierarchyView) -> Observation:
+            owner = hierarchy.owner
+            if owner == origin:
+                return Observation(
+                    blocker=describe_stop_failure(hierarchy), text=_describe_stay(hierarchy, origin)
+                )
+            observation = in_service_on(None)(hierarchy)
+            if not observation.blocker:
+                return observation
+            if phase_on(hierarchy, owner or "") == "stopping":
+                return Observation()  # The target has failed, and hands the hierarchy to the next node.
+            advice = _recovery(hierarchy, owner) if owner in hierarchy.nodes else ""
+            return Observation(
+                blocker=f"{name} has left {origin}, but is not in service: {observation.blocker}{advice}"
+            )
+
+        return self._verify(evaluate)
+
+    def _verify(self, goal: Goal) -> Goal:
+        """Add the conditions that apply to every move."""
+        return self._aborts.guard(goal)
+
+
+def moved_to(node: str, before: HierarchyView) -> Goal:
+    """Return the goal that a hierarchy, whose state was `before`, is switched over to `node`.
+
+    If the switchover fails, the wait continues while the previous owner takes the hierarchy back.
+    """
+    origin, in_service = before.owner, in_service_on(node)
+    if origin is None or origin == node or phase_on(before, origin) != "running":
+        return in_service
+
+    def evaluate(hierarchy: HierarchyView) -> Observation:
+        observation = in_service(hierarchy)
+        if observation.reached or hierarchy.term <= before.term or node not in hierarchy.nodes:
+            return observation
+        failed, phase = f"the switchover to {node} failed", phase_on(hierarchy, origin)
+        cause = hierarchy.nodes[node].why_not or f"{node} did not take over"
+        if hierarchy.owner == origin and phase == "running":
+            text = f"{failed} and was rolled back; {hierarchy.name} is in service on {origin} again"
+            return Observation(text=f"{text}. Cause: {cause}{_recovery(hierarchy, node)}", rolled_back=True)
+        is_returning = phase == "starting" or phase_on(hierarchy, node) == "stopping"
+        if not observation.blocker or (is_returning and is_making_progress(hierarchy)):
+            return Observation(text=_describe_stall(hierarchy, node, origin))
+        if hierarchy.owner == origin and describe_failure(hierarchy):
+            text = f"{failed}, and so did the rollback to {origin}; {hierarchy.name} is down"
+            causes = f"{cause}; {observation.blocker}"
+            return Observation(blocker=f"{text}. Causes: {causes}{_recovery(hierarchy, origin)}")
+        return Observation(blocker=f"{failed}: {observation.blocker}")
+
+    return evaluate
+
+
+def _describe_stay(hierarchy: HierarchyView, origin: str) -> str:
+    """Describe a hierarchy that has no standby to move to. Return "" if it has one."""
+    others = {name: state for name, state in hierarchy.nodes.items() if name != origin}
+    if any(state.eligible for state in others.values()):
+        return ""
+    reasons = "; ".join(f"{name}: {state.why_not or 'not eligible'}" for name, state in others.items())
+    return (
+        f"{hierarchy.name} stays on {origin} until a standby can take over "
+        f"({reasons or 'no standby is configured'})"
+    )
+
+
+def _describe_stall(hierarchy: HierarchyView, node: str, origin: str) -> str:
+    """Describe a switchover whose target is retrying a start, and its rollback. Return "" if it is not."""
+    if hierarchy.owner != node or phase_on(hierarchy, node) != "starting":
+        return ""
+    for resource in reversed(hierarchy.resources):
+        state = resource.nodes.get(node)
+        if state is None or not state.why or state.state not in {"OSU", "unknown"}:
+            continue
+        text = f"{hierarchy.name} is down, and {node} is retrying the start of {resource.tag}: {state.why}."
+        if hierarchy.maintenance is not None or not hierarchy.nodes[origin].eligible:
+            return f"{text} The switchover cannot be rolled back to {origin} at present"
+        return (
+            f"{text} The switchover is rolled back to {origin} when the restore timeout of {resource.tag} "
+            f"has passed (5 minutes by default), unless {origin} has no access to AWS either"
+        )
+    return ""
+
+
+def _recovery(hierarchy: HierarchyView, node: str) -> str:
+    """Return a sentence to append that tells how to clear a failure on `node`, or "" if there is none."""
+    # A start that was abandoned without a result leaves no failed resource, only the node's failure record.
+    state, tags = hierarchy.nodes[node], [resource.tag for resource in hierarchy.resources]
+    tag = next(iter(failed_on(hierarchy, node)), state.failed) or legacy_text.failed_tag(state.why_not, tags)
+    return f". After you fix the problem, run: kage recover {tag}" if tag else ""
