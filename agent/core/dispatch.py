@@ -60,7 +60,8 @@ from agent.core.policy import (
     shutdown,
     tracking,
 )
-from agent.core.policy.reconcile import recheck_changed_resources, restart_in_place
+from agent.core.policy.failover import recheck_changed_resources
+from agent.core.policy.reconcile import restart_in_place
 from agent.core.resources import standby_probes
 from agent.core.resources.action_results import apply_result
 from agent.core.state import Goal

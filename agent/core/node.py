@@ -48,7 +48,8 @@ from agent.core.policy import (
     stop_failure,
     strays,
 )
-from agent.core.policy.reconcile import clear_failures, reconcile, reconcile_stopping, review_failures
+from agent.core.policy.failover import clear_failures, review_failures
+from agent.core.policy.reconcile import reconcile, reconcile_stopping
 from agent.core.policy.shutdown import clear_initial_deadline, may_say_goodbye, warn_of_awaited_owners
 from agent.core.protocol_version import CURRENT_VERSION, downgrade, downgrade_message
 from agent.core.reporting import build_report

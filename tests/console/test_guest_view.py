@@ -40,6 +40,7 @@ REPORT_TYPES = (
 )
 # The string fields and verdict placeholders that cannot quote a program.
 PUBLIC = """
+failed ranking readiness takeover_ranking
 about action address addresses after all asked at avoid awaited backends before candidate cause
 closing_rules cluster comm command compared_with config_digest confirms depends_on drain event failed file
 filesystem hierarchies hierarchy holds id in_sync instance keys kind kit lack lacks_quorum least local lost

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.core.enums import Phase, ResourceState
-from agent.core.policy import reconcile
+from agent.core.policy import failover
 from tests.runtime.test_health_checks import (
     WEB,
     calls,
@@ -37,7 +37,7 @@ async def test_errors_on_every_node_leave_hierarchy_running_on_first_owner(tmp_p
 
 @on_loop
 async def test_resource_without_recovery_and_failover_is_only_reported(tmp_path, monkeypatch):
-    monkeypatch.setattr(reconcile, "INITIAL_RETRY_MS", 50)
+    monkeypatch.setattr(failover, "INITIAL_RETRY_MS", 50)
     async with health_server() as server:
         text = web_config(
             tmp_path, settings=health_check(server) + "local_recovery = false\nfailover = false\n"

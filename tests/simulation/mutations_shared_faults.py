@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.policy import reconcile, shared_faults
+from agent.core.policy import failover, shared_faults
 from agent.core.resources.machine import HierarchyMachine
 from tests.simulation.mutations import Patch, mutant
 
@@ -10,13 +10,13 @@ from tests.simulation.mutations import Patch, mutant
 @mutant
 def stopped_resource_backs_off() -> list[Patch]:
     """Retry a resource that is down as rarely as one that is still running."""
-    retry = reconcile._retry_automatically
+    retry = failover._retry_automatically
 
     def retry_after_backoff(machine: HierarchyMachine, *, including_running: bool) -> None:
         if including_running:
             retry(machine, including_running=True)
 
-    return [(reconcile, "_retry_automatically", retry_after_backoff)]
+    return [(failover, "_retry_automatically", retry_after_backoff)]
 
 
 @mutant

@@ -12,7 +12,7 @@ from agent.core.authority import arbiter_vote, persistence
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 from agent.core.model import Cluster, CommPath, Confirmation, Heartbeat, Hierarchy, Limits, Resource
-from agent.core.policy import preconditions, reachability, reconcile, shared_faults, shutdown, stop_failure
+from agent.core.policy import failover, preconditions, reachability, shared_faults, shutdown, stop_failure
 from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
 from agent.core.resources import action_results
 from tests.simulated.setting import Setting
@@ -34,7 +34,7 @@ _TIMES = (
     (reachability, ("STABLE_LEAD_MS",)),
     (shared_faults, ("STABLE_MS",)),
     (stop_failure, ("RETRY_MS",)),
-    (reconcile, ("INITIAL_RETRY_MS", "MAX_RETRY_MS")),
+    (failover, ("INITIAL_RETRY_MS", "MAX_RETRY_MS")),
 )
 
 

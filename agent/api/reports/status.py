@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 from agent.api.reports.commands import TaskView
@@ -130,6 +132,12 @@ class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
     # The reason why this reachable standby would have no quorum if the owner failed, or "" if it would.
     lacks_quorum: str = ""
     failed: str | None = None  # The tag of the resource whose failure makes the node ineligible.
+    # The result of a standby's last readiness check: "ready" | "not-ready" | "unknown". It is empty on the
+    # owner, and if an agent before 0.4.0 reports no problem.
+    readiness: str = ""
+    # The translatable forms of `why_not` and of each entry of `shortfalls`, where they have one.
+    why_not_phrase: dict[str, Any] | None = None
+    shortfall_phrases: list[dict[str, Any] | None] = msgspec.field(default_factory=list)
 
 
 class Saying(msgspec.Struct, frozen=True, kw_only=True):
@@ -242,6 +250,9 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     avoid: list[str] = msgspec.field(
         default_factory=list
     )  # The hierarchies that it prefers to run apart from.
+    # The eligible standbys, best first, for a move that the owner or an operator starts. None before 0.4.0.
+    ranking: list[str] | None = None
+    takeover_ranking: list[str] | None = None  # The order in which they would replace a lost owner.
     # The addresses and DNS names at which clients reach the service, as far as its resources define them.
     addresses: list[str] = msgspec.field(default_factory=list)
     # The paths to the resources that are in service and have a known port. The owner's come first.

@@ -41,8 +41,9 @@ from agent.core.policy import (
     stop_failure,
 )
 from agent.core.policy.eligibility import ineligibility_reason, placement_candidates, replica_trust
+from agent.core.policy.failover import clear_failures, record_failure, retry_failed_resources
 from agent.core.policy.placement import UNREPORTED, describe_unreachable
-from agent.core.policy.reconcile import clear_failures, record_failure, retry_failed_resources, start_move
+from agent.core.policy.reconcile import start_move
 from agent.core.policy.replica_rules import DESYNC_SUBCOMMANDS
 from agent.core.protocol_version import MAINTENANCE_VERSION
 from agent.core.resources import manual_stop
