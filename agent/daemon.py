@@ -238,6 +238,7 @@ def build_backend(agent: Agent, services: Services) -> Backend:
         notices=agent.notices,
         history=agent.history,
         readiness=agent.readiness,
+        client_paths=agent.client_paths,
         get_config=lambda: agent.config,
         progress_of=agent.progress_of,
         missing_protections=lambda: agent.self_fence_timers.problems,

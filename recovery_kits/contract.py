@@ -25,6 +25,7 @@ from typing import Any, ClassVar, Generic, Literal, TypeVar
 from agent.core.enums import Health, Holds
 from agent.core.ids import FOREVER
 from agent.core.model import Limits, Thing
+from recovery_kits.sdk.client_ports import ServesClients
 from recovery_kits.sdk.object_names import address_in_vpc, address_on_node, device_itself, device_on_node
 from recovery_kits.sdk.replicas import NOT_REPLICATED, NotAgreed, Replicas
 from recovery_kits.sdk.results import (
@@ -78,6 +79,7 @@ __all__ = [  # Kit authors import all of these names from this module.
     "Replicas",
     "Run",
     "Same",
+    "ServesClients",
     "Service",
     "Site",
     "Storage",

@@ -192,6 +192,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         console=draft.console,
         health=draft.health,
         compare=hierarchies.files_to_compare(draft.hierarchies),
+        client_probes=hierarchies.client_probes(draft.hierarchies),
         unverified_paths=hierarchies.unverified_paths(draft.hierarchies),
         after=start_order.order_of(draft.hierarchies),
         notes=(

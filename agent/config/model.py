@@ -152,6 +152,8 @@ class Config:
     compare: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict)
     # For each hierarchy, the paths whose data need not be on storage that follows the service.
     unverified_paths: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict, kw_only=True)
+    # For each hierarchy that restricts the probes of its virtual addresses, "owner" or "off".
+    client_probes: Mapping[HierarchyId, str] = field(default_factory=dict, kw_only=True)
     # For each hierarchy, the hierarchies that start before it. See `agent.config.resolve.start_order`.
     after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()  # Warnings about settings that are valid but risky.

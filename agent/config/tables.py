@@ -325,6 +325,14 @@ class HierarchyTable:
             extra={"since": 4, "safe": True},
         ),
     ] = ()
+    client_probes: Annotated[
+        Literal["all", "owner", "off"],
+        Meta(
+            description="The nodes that test whether the service answers at its virtual addresses. `all` "
+            "selects the owner and one standby. Use `owner` if standbys are not meant to reach the service.",
+            extra={"since": 4},
+        ),
+    ] = "all"
     compare: Annotated[
         tuple[Path, ...],
         Meta(

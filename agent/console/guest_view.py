@@ -32,6 +32,7 @@ _PUBLIC_PLACEHOLDERS = frozenset(
     {"id", "node", "nodes", "peer", "owner", "lost", "to", "voter", "voters", "where", "start", "stop"}
     | {"hierarchy", "hierarchies", "tag", "tags", "pool", "pools", "name", "names", "policy", "task", "what"}
     | {"action", "outcome", "before", "event", "code", "command", "mode", "user", "missing", "counts"}
+    | {"address"}
     | {"path", "source", "port", "digest", "mine", "its", "version", "keys", "number", "term", "size"}
     | {"when", "since", "until", "seconds", "minutes", "ms", "duration", "out", "planned", "percent"}
 )

@@ -16,6 +16,7 @@ from agent.core.events import (
     ActionFinished,
     AddressChecked,
     ArbiterAnswered,
+    ClientPathsProbed,
     ClockRead,
     CommandGiven,
     ConfigLoaded,
@@ -114,6 +115,8 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
             return tracking.handle_result(context, event)
         case Suspected():
             _handle_suspected(context, event)
+        case ClientPathsProbed():
+            context.state.client_paths = event.paths
         case Responding():
             for machine in context.machines.values():
                 machine.mark_responding(event.tag)

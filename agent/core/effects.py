@@ -274,6 +274,10 @@ class Kind(Enum):
     RESOURCE_FAILED = "resource-failed", 1, Derived()
     RESOURCE_RECOVERED = "resource-recovered", 1, MOMENTARY
     RESOURCE_UNKNOWN = "resource-unknown", 1, Derived()
+    # The hierarchy's verdict shows these two, so they add no health problem of their own.
+    CLIENT_PATH_FAILED = "client-path-failed", 4, Lasting(health="healthy", ends_with="client-path-ok")
+    CLIENT_PATH_UNKNOWN = "client-path-unknown", 4, Lasting(health="healthy")
+    CLIENT_PATH_OK = "client-path-ok", 4, MOMENTARY
     STOP_FORCED = "stop-forced", 3, MOMENTARY
     STRAY_RESOURCE = "stray-resource", 3, Lasting()
     START_DELAYED = "start-delayed", 3, Derived()

@@ -8,6 +8,7 @@ from agent.core.enums import ArbiterOutcome, Fault, Outcome
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
 from agent.core.messages import (
     ArbiterRecord,
+    ClientPathReport,
     Command,
     Message,
     ReachabilityReport,
@@ -88,6 +89,14 @@ class ActionFinished:
     responds: bool = False
     runs: bool = False  # For a failed check: whether the application's processes are still running.
     lingers: bool = False  # Whether part of an action of this resource could not be killed, and still runs.
+
+
+@dataclass(frozen=True)
+class ClientPathsProbed:
+    """The results of this node's probes of virtual addresses have changed. The core only publishes them."""
+
+    at: Instant
+    paths: tuple[ClientPathReport, ...]
 
 
 @dataclass(frozen=True)
@@ -350,6 +359,7 @@ Event = (
     | ReachFound
     | Suspected
     | Responding
+    | ClientPathsProbed
     | Tracked
     | SwitchbackCleared
     | RollbackAssessed

@@ -183,6 +183,18 @@ class HierarchyReport:
 
 
 @dataclass(frozen=True, kw_only=True)
+class ClientPathReport:
+    """The result of the reporting node's probes of a resource at a virtual address. No decision uses it."""
+
+    tag: Tag
+    host: str
+    port: int
+    owner: NodeId  # the node that ran the resource during the probes
+    result: str  # see `agent.runtime.client_paths.monitor`
+    why: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Report:
     """A node's complete status, sent with its heartbeats.
 
@@ -200,6 +212,7 @@ class Report:
     departing: bool = False  # the host is shutting down, or `kage leave` has run on it
     store_failed: bool = False  # the node cannot write its state to disk
     dismissed: tuple[NodeId, ...] = ()  # stopping peers that the node can spare; see `policy.departure`
+    client_paths: tuple[ClientPathReport, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -58,6 +58,7 @@ FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`aut
 OVERRIDE_SYNC_VERSION = 3  # the first version with the RPC `balancer-overrides` (`pools.override_sync`)
 POOL_MAINTENANCE_VERSION = 3  # the first version that stores the maintenance of a pool (`agent.pools.state`)
 OBSTACLES_VERSION = 4  # the first version with the RPC `stop-obstacles` (`agent.runtime.stop_obstacles`)
+CLIENT_PATH_VERSION = 4  # the first version that probes virtual addresses (`agent.runtime.client_paths`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
 START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)
 
@@ -118,6 +119,7 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (Report, "voter_list"): FIRST_VERSION,  # The list changes at run time only if all nodes support it.
     (Report, "lacks_arbiter"): FIRST_VERSION,
     (Report, "dismissed"): FIRST_VERSION,
+    (Report, "client_paths"): FIRST_VERSION,
     (Report, "stopping"): FIRST_VERSION,
     (Report, "departing"): FIRST_VERSION,
     (Report, "store_failed"): FIRST_VERSION,

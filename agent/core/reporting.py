@@ -25,6 +25,7 @@ def build_report(context: NodeContext, at: Instant) -> Report:
         voter_list=_voter_list(context),
         dismissed=context.state.dismissed,
         lacks_arbiter=bool(arbiter_errors(context.state)),
+        client_paths=context.state.client_paths,
         stopping=context.state.stopping,
         departing=context.state.departing,
         store_failed=bool(context.state.ownership.store_failed),

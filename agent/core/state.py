@@ -16,6 +16,7 @@ from agent.core.enums import Action, Fault, PathState, PeerStanding, Reason, Tru
 from agent.core.ids import NEVER, ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
 from agent.core.messages import (
     AskKit,
+    ClientPathReport,
     HierarchyReport,
     Maintenance,
     ReachabilityReport,
@@ -488,3 +489,4 @@ class NodeState:
     stopped_at: Instant = NEVER  # when the agent was asked to exit, or has since finished a move
     said_goodbye: bool = False
     dismissed: tuple[NodeId, ...] = ()  # the stopping peers that this node no longer needs
+    client_paths: tuple[ClientPathReport, ...] = ()  # only published

@@ -23,6 +23,7 @@ from typing import Any
 from agent.config.model import Config
 from agent.config.schema.health_check import KEY, TRACK_KIT, HealthCheckTable
 from agent.config.toml.durations import format_duration
+from agent.config.toml.host_port import HostPort
 from agent.core.enums import Health
 from agent.core.ids import NodeId, Tag
 from agent.executor.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
@@ -63,12 +64,14 @@ class Probe:
         *,
         tracked: bool = False,
         has_start_timeouts: bool = False,
+        through: HostPort | None = None,
     ) -> None:
+        """Create the probe. With `through`, it sends the same request there, and accepts any certificate."""
         self.settings, self._tools = settings, tools
         self.tracked = tracked  # Whether the check belongs to a `track` resource.
         self.has_start_timeouts = has_start_timeouts  # See `ResourceSetup`.
         self.symptom = Symptom.OTHER  # The symptom of the most recent failure.
-        self._endpoint = settings.endpoint
+        self._endpoint, self._verifies = through or settings.endpoint, through is None
         self._request = _http_request(settings) if settings.kind in {"http", "https"} else b""
         self._disk = BlockingRunner("the disk", timeout_s=_DISK_TIMEOUT_S)
         self._tls: ssl.SSLContext | None = None
@@ -83,7 +86,7 @@ class Probe:
 
     async def run(self) -> Check:
         """Run the check once, and return its result with a reason that names the check's target."""
-        result = await self._run()
+        result = await self.attempt()
         if result.health is Health.OK:
             return result
         return replace(result, why=_reason_prefix(self.settings, result.health) + result.why)
@@ -101,7 +104,8 @@ class Probe:
             ]
         return []
 
-    async def _run(self) -> Check:
+    async def attempt(self) -> Check:
+        """Run the check once, and return its result with a reason that does not name the target."""
         settings = self.settings
         if settings.uses_tls and self._tls is None and (problem := await self._load_tls()):
             return Check.unknown(problem)
@@ -159,7 +163,7 @@ class Probe:
     async def _load_tls(self) -> str:
         """Create the TLS context in a worker thread. Return the reason if that fails, and otherwise ""."""
         try:
-            self._tls = await self._disk.run(lambda: _tls_context(self.settings))
+            self._tls = await self._disk.run(lambda: _tls_context(self.settings, verifies=self._verifies))
         except OSError as error:
             return (
                 f"cannot load {self.settings.tls_authority or 'the TLS library'}: {error.strerror or error}"
@@ -254,10 +258,10 @@ async def _read_response(reader: asyncio.StreamReader) -> Response:
             return response
 
 
-def _tls_context(settings: HealthCheckTable) -> ssl.SSLContext:
+def _tls_context(settings: HealthCheckTable, *, verifies: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = settings.tls_name is not None
-    if settings.tls_authority is None:
+    context.check_hostname = verifies and settings.tls_name is not None
+    if not verifies or settings.tls_authority is None:
         context.verify_mode = ssl.CERT_NONE
     else:
         with openssl_path(settings.tls_authority) as path:

@@ -60,6 +60,7 @@ from agent.executor.usage import UsageMeter
 from agent.fencing.factory import ec2_checks
 from agent.notify.notifier import Notifier
 from agent.runtime import downtime
+from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.context import ServiceContext
 from agent.runtime.driver import CoreDriver, PendingCommands, wait_for_goodbye
 from agent.runtime.external import ExternalRequests
@@ -220,6 +221,9 @@ class Agent:
             redact=self.redact,
         )
         self.context = self._make_context()
+        self.client_paths = ClientPathMonitor(
+            self.context, self.node, lambda: self.kits, feed=self.feed, redact=self.redact
+        )
 
     def _make_context(self) -> ServiceContext:
         return ServiceContext(
@@ -347,6 +351,7 @@ class Agent:
             restartable("shortfalls", self.readiness.known.run),
             restartable("switchback", self._move_targets.run),
             restartable("paths", self.path_monitor.run),
+            restartable("client paths", self.client_paths.run),
             restartable("aws", self._kits.keep_warm),
             restartable("arbiter", self.external.warm_up),
         )
@@ -497,6 +502,7 @@ class Agent:
         self._update_deadlines(node_context)
         self._executor.after_step(node_context)
         self._agreements.after_step(node_context)
+        self.client_paths.after_step(node_context)
         for effect in effects:
             self._perform(effect)
 

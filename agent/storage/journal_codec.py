@@ -51,6 +51,7 @@ _CLASSES: dict[str, type[Any]] = {
     "CopyFound": events.CopyFound,
     "ReachFound": events.ReachFound,
     "Suspected": events.Suspected,
+    "ClientPathsProbed": events.ClientPathsProbed,
     "Responding": events.Responding,
     "Tracked": events.Tracked,
     "SwitchbackCleared": events.SwitchbackCleared,

@@ -25,7 +25,17 @@ from msgspec import Meta
 
 from agent.core.model import Thing
 from agent.system.text import shell_word
-from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, Same, Tools, WorksInPart
+from recovery_kits.contract import (
+    Check,
+    CommandFailed,
+    Finding,
+    Health,
+    Kit,
+    Same,
+    ServesClients,
+    Tools,
+    WorksInPart,
+)
 from recovery_kits.databases.listeners import Address, tcp_listeners
 from recovery_kits.databases.server import DatabaseServer, waits_for_disk, work_done
 from recovery_kits.linux.processes import Process
@@ -121,7 +131,7 @@ class Installation:
 Installed = TypeVar("Installed", bound=Installation)
 
 
-class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
+class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
     """Base class for kits that run one database server whose data directory moves with the hierarchy."""
 
     brings, looks_at = (), ("files",)
@@ -140,6 +150,7 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
             self.names, parameters.data, logs / f"kagemusha-{tools.tag}.log", parameters.user, self.title
         )
         self._verified_listener: Process | None = None  # The main process that listens as configured.
+        self._detected_port: int | None = None
 
     @abstractmethod
     def _find_installation(self) -> Installed:
@@ -181,6 +192,15 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
     def touches(cls, parameters: DatabaseParameters) -> tuple[Thing, ...]:
         """Return the data directory as the object that this resource manages on each node."""
         return (Thing(f"{cls.program} data {parameters.data}", local=True),)
+
+    @classmethod
+    def client_ports(cls, parameters: DatabaseParameters, address: Address) -> Sequence[int] | None:  # noqa: ARG003
+        """Return `port`, or None if the server's own configuration determines the port."""
+        return (parameters.port,) if parameters.port else None
+
+    def detected_port(self) -> int | None:
+        """Return the server's lowest port. MySQL has further ones for other protocols."""
+        return self._detected_port
 
     async def restore(self) -> None:
         """Start the server, and wait until it answers the check query.
@@ -294,6 +314,7 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         main = min(self.server.main_processes(), key=lambda process: (process.since, process.pid))
         listeners = await asyncio.to_thread(tcp_listeners, main)
         port, ports = self.parameters.port, sorted({port for _, port in listeners})
+        self._detected_port = min(ports, default=None)
         if port and ports and port not in ports:
             return Check.failed(f"{self.program} listens on port {ports[0]}, but `port` is {port}")
         check = await self._check_addresses(installed, {address for address, _ in listeners})

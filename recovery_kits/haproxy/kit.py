@@ -28,6 +28,7 @@ from recovery_kits.contract import (
     KitError,
     Permission,
     Same,
+    ServesClients,
     Tools,
     WorksInPart,
 )
@@ -41,6 +42,7 @@ from recovery_kits.haproxy.raw_lines import rejected_entry
 from recovery_kits.haproxy.runtime_state import VERBS, ServedPools
 from recovery_kits.haproxy.setup import referenced_files, write_trial_config
 from recovery_kits.haproxy.updates.updater import ProxyUpdater
+from recovery_kits.linux.connections import Address
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
 POLL_INTERVAL_S = 1.0  # The interval between polls of the backends' states and of the operator's files.
@@ -51,7 +53,7 @@ RESPONSE_TIMEOUT_S = 2.0
 _ALERT = re.compile(r"^\[ALERT\]\s+\(\d+\) : (?:config : )?(?:parsing \[.*?\] ?: )?(.*)$", re.MULTILINE)
 
 
-class HaproxyKit(Kit[HaproxyParameters]):
+class HaproxyKit(Kit[HaproxyParameters], ServesClients):
     """Runs HAProxy as the load balancer for one pool and for the pools to which rules route requests."""
 
     kind = "haproxy"
@@ -108,6 +110,12 @@ class HaproxyKit(Kit[HaproxyParameters]):
                     "application's cookie, and set affinity_cookie to the new name."
                 )
         return tuple(notes)
+
+    @classmethod
+    def client_ports(cls, parameters: HaproxyParameters, address: Address) -> Sequence[int]:
+        """Return the ports in `listen` that belong to `address` or to the wildcard of its IP version."""
+        hosts = (address, type(address)(0))
+        return [endpoint.port for endpoint in parameters.listen if ip_address(endpoint.host) in hosts]
 
     async def restore(self) -> None:
         """Open the load balancer's ports, after starting or reloading HAProxy if necessary.

@@ -11,22 +11,17 @@ Invariants:
 from __future__ import annotations
 
 import socket
-import struct
 from collections.abc import Iterable
 from contextlib import suppress
 
 from agent.system.addresses import require_local
-from recovery_kits.linux.checksum import internet_checksum
 from recovery_kits.linux.connections import Address, Connection
+from recovery_kits.linux.tcp_segments import ACK, SYN, build_segment
 
-_ACK, _SYN = 0x10, 0x02
 # Each tickle consists of two segments. Connection tracking on this node's side starts to track the flow with
 # the ACK. Linux connection tracking on the client's side, for example the NAT of a container, discards the
 # ACK because of its sequence number, but lets the SYN-ACK pass.
-_SEGMENTS = (_ACK, _SYN | _ACK)
-# Ports, sequence and acknowledgment numbers (both 0), data offset, flags, window, checksum, urgent pointer.
-_TCP_HEADER = struct.Struct("!HH8xBBHH2x")
-_DATA_OFFSET, _WINDOW = 5 << 4, 1_024
+_SEGMENTS = (ACK, SYN | ACK)
 # Segments for a neighbor that is down stay in the send buffer, where they must not crowd out the others.
 _SO_SNDBUFFORCE, _SEND_BUFFER_BYTES = 32, 8 << 20
 
@@ -46,19 +41,16 @@ def send_tickles(source: Address, connections: Iterable[Connection]) -> None:
             raw.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _SEND_BUFFER_BYTES)
         for connection in connections:
             destination = (socket.inet_ntop(family, connection.remote), 0)
+            local, remote = (
+                (source.packed, connection.local_port),
+                (connection.remote, connection.remote_port),
+            )
             for flags in _SEGMENTS:
                 try:
-                    raw.sendto(_build_segment(source.packed, connection, flags), destination)
+                    raw.sendto(build_segment(local, remote, flags), destination)
                 except OSError as error:
                     failure = error
                 else:
                     sent_any = True
     if failure is not None and not sent_any:
         raise failure
-
-
-def _build_segment(source: bytes, connection: Connection, flags: int) -> bytes:
-    fields = (connection.local_port, connection.remote_port, _DATA_OFFSET, flags, _WINDOW)
-    # The pseudo-headers of IPv4 and IPv6 differ in order and padding, which do not affect the sum.
-    pseudo_header = source + connection.remote + struct.pack("!HH", socket.IPPROTO_TCP, _TCP_HEADER.size)
-    return _TCP_HEADER.pack(*fields, internet_checksum(pseudo_header + _TCP_HEADER.pack(*fields, 0)))

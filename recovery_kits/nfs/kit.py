@@ -17,7 +17,8 @@ from contextlib import suppress
 from typing import Any, ClassVar
 
 from agent.core.model import Thing
-from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, Tools
+from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, ServesClients, Tools
+from recovery_kits.linux.connections import Address
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.nfs.call import PORT, null_call
 from recovery_kits.nfs.parameters import NfsParameters
@@ -30,7 +31,7 @@ _MAX_START_ATTEMPTS = (
 _LOOPBACK = "127.0.0.1"
 
 
-class NfsKit(Kit[NfsParameters]):
+class NfsKit(Kit[NfsParameters], ServesClients):
     """Exports directories of a protected filesystem over NFS, such as /mnt/DIR1/share to 10.0.0.0/16."""
 
     kind = "nfs"
@@ -43,6 +44,11 @@ class NfsKit(Kit[NfsParameters]):
     def touches(cls, parameters: NfsParameters) -> tuple[Thing, ...]:  # noqa: ARG003
         """Return the kernel's NFS server as the managed object. Each node has only one such server."""
         return (Thing("the NFS server", local=True),)
+
+    @classmethod
+    def client_ports(cls, parameters: NfsParameters, address: Address) -> tuple[int]:  # noqa: ARG003
+        """Return the NFS port, on which the server listens at every address."""
+        return (PORT,)
 
     def __init__(self, parameters: NfsParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)

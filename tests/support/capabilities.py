@@ -14,6 +14,7 @@ import os
 import shutil
 import socket
 import subprocess
+import sys
 from collections.abc import Callable
 from functools import cache, cached_property
 from pathlib import Path
@@ -186,6 +187,10 @@ NAMESPACES = Requirement(
     *map(program, ("unshare", "nsenter", "ip", "nft", "kill", "perl", "hostname")),
 )
 USER_NAMESPACES = Requirement("unprivileged user namespaces", _probe_user_namespaces)
+RAW_SOCKETS = Requirement(
+    "raw sockets",
+    lambda: _attempt(sys.executable, "-c", "from socket import *; socket(AF_INET, SOCK_RAW, IPPROTO_TCP)"),
+)
 LOOP_DEVICES = Requirement("loop devices", lambda: _attempt("losetup", "--find"), MOUNTS)
 CGROUPS = Requirement("a writable cgroup v2 hierarchy", _probe_cgroups, ROOT)
 PROCESS_EVENTS = Requirement(

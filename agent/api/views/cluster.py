@@ -6,6 +6,7 @@ import time
 
 from agent.api.analysis.replicas import copy_views
 from agent.api.reports import (
+    ClientPathView,
     HierarchyOnNode,
     HierarchyView,
     MaintenanceView,
@@ -19,6 +20,7 @@ from agent.api.reports import (
 from agent.api.views.quorum import authority_view, takeover_quorum_problem, wait_view
 from agent.api.views.source import ReportSource
 from agent.config.model import Config
+from agent.config.toml.host_port import HostPort
 from agent.core import reporting
 from agent.core.enums import PathState, PeerStanding, Phase
 from agent.core.ids import NodeId, Tag
@@ -149,6 +151,16 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         awaited=list(ordering.not_running(node.context, spec.name)),
         avoid=list(spec.avoid),
         addresses=service_addresses(agent.config, spec, register.owner),
+        client_paths=[
+            ClientPathView(
+                tag=path.tag,
+                address=str(HostPort(path.host, path.port)),
+                node=prober,
+                state=path.result,
+                why=path.why,
+            )
+            for prober, path in agent.client_paths.results(spec)
+        ],
     )
 
 

@@ -10,6 +10,7 @@ from agent.config.model import Config
 from agent.core.ids import NodeId, Tag
 from agent.core.node import Node
 from agent.core.phrases import Phrase
+from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.readiness import Readiness
 from agent.storage.notice_log import NoticeLog
@@ -29,6 +30,7 @@ class ReportSource:
     notices: NoticeLog
     history: NoticeReplicator
     readiness: Readiness
+    client_paths: ClientPathMonitor
     get_config: Callable[[], Config]
     progress_of: Callable[[Tag], str]  # Returns the progress of a resource's running action.
     missing_protections: Callable[[], list[str]]  # Returns the self-fence timers that are unavailable.

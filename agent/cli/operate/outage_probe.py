@@ -1,13 +1,15 @@
-"""Measures the outage that clients see during a drill, by opening TCP connections repeatedly."""
+"""Measures the outage that clients see during a drill, by probing a TCP port repeatedly."""
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import time
 from itertools import pairwise
 from threading import Event, Thread
 
 from agent.config.toml.host_port import HostPort
+from recovery_kits.linux.syn_probe import RawSocketError, probe_port
 
 PROBE_INTERVAL_S, CONNECT_TIMEOUT_S = 0.02, 0.1
 
@@ -22,12 +24,12 @@ class OutageProbe:
         self._thread = Thread(target=self._run, name="client", daemon=True)
 
     def can_connect(self) -> bool:
-        """Return whether a TCP connection to the service succeeds within `CONNECT_TIMEOUT_S`."""
+        """Return whether the service's port answers within `CONNECT_TIMEOUT_S`."""
         try:
-            socket.create_connection(self._address, CONNECT_TIMEOUT_S).close()
+            found = socket.getaddrinfo(*self._address, type=socket.SOCK_STREAM)
         except OSError:
             return False
-        return True
+        return any(_answers(str(entry[4][0]), self._address[1]) for entry in found)
 
     def wait_until_reachable(self, timeout_s: float) -> None:
         """Block until the service accepts a connection or `timeout_s` has passed."""
@@ -55,3 +57,20 @@ class OutageProbe:
             attempted_at = time.monotonic()
             if self.can_connect():
                 self._success_times.append(attempted_at)
+
+
+async def _send_syn(host: str, port: int) -> None:
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        await probe_port(host, port)
+
+
+def _answers(host: str, port: int) -> bool:
+    """Return whether a port answers a SYN. A user without raw sockets has to complete the connection."""
+    try:
+        try:
+            asyncio.run(_send_syn(host, port))
+        except RawSocketError:
+            socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
+    except OSError:
+        return False
+    return True

@@ -149,6 +149,15 @@ def files_to_compare(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tupl
     }
 
 
+def client_probes(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, str]:
+    """Return the value of `client_probes` for each hierarchy that does not use the default."""
+    return {
+        HierarchyId(draft.name): draft.settings.client_probes
+        for draft in drafts
+        if draft.settings and draft.settings.client_probes != "all"
+    }
+
+
 def unverified_paths(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tuple[Path, ...]]:
     """Return the paths that are exempt from the check of data placement, for each hierarchy that has any."""
     return {

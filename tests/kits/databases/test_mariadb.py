@@ -12,9 +12,11 @@ import pytest
 from agent.core.enums import Health
 from agent.core.model import Limits
 from recovery_kits.contract import KitError, WorksInPart
+from recovery_kits.linux.syn_probe import probe_port
 from recovery_kits.mariadb.validation import findings
 from tests.kits.databases.conftest import DatabaseFactory
 from tests.kits.databases.servers import Database, Mariadb
+from tests.support.capabilities import RAW_SOCKETS, needs
 from tests.support.waiting import until
 
 
@@ -61,6 +63,17 @@ def test_locked_account_makes_check_unknown_and_shutdown_stays_clean(mariadb: Da
     )
     mariadb.remove()
     assert "Shutdown complete" in mariadb.kit().server.log.read_text()
+
+
+@needs(RAW_SOCKETS)
+def test_probes_of_detected_port_are_not_counted_as_aborted_connections(mariadb: Database) -> None:
+    port, kit = mariadb.listen("127.0.0.1"), mariadb.kit()
+    asyncio.run(kit.restore())
+    assert kit.detected_port() == port
+    before = mariadb.query("SHOW GLOBAL STATUS LIKE 'Aborted_connects'")
+    for _ in range(150):  # MariaDB blocks a host after 100 errors.
+        asyncio.run(probe_port("127.0.0.1", port))
+    assert mariadb.query("SHOW GLOBAL STATUS LIKE 'Aborted_connects'") == before
 
 
 def test_validate_reports_non_durable_setting(mariadb: Database) -> None:

@@ -22,6 +22,7 @@ from agent.reconfig import apply, forced_quorum
 from agent.reconfig.active import SavedConfig
 from agent.reconfig.history import PendingVersion, Version
 from agent.runtime import known_shortfalls, notice_replication, readiness, result, stop_obstacles
+from agent.runtime.client_paths.verified import PathKey
 from agent.services import (
     approvals,
     drill_cleanup,
@@ -87,6 +88,7 @@ FORMATS: dict[str, Any] = {
     "task-answer request": approvals.Decision,
     "task-answer response": result._WireResult,
     "tasks response": list[approvals.Task],
+    "client-paths.json": list[PathKey],
     "sign-outs.json": sign_outs._Entries,
     "drill undo records": list[drill_cleanup.Undo],
     "standby record": standby_records._Record,

@@ -1,0 +1,300 @@
+"""Schedules this node's probes of virtual addresses, and combines the results of all nodes.
+
+The owner of a hierarchy probes each target, and so does its first reachable standby. The results travel in
+the nodes' reports, from which every node learns which paths have worked.
+
+Invariants:
+- No result restarts or moves a resource.
+- Only a path that has worked can fail. It keeps that record when the hierarchy moves or an agent restarts.
+- A result counts only while the resource and the hierarchy's addresses stay in service on the same owner.
+- A standby's failed probe counts only while the owner's heartbeats arrive. A lost node has its own alarm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+from agent.config.toml.host_port import HostPort
+from agent.core.context import NodeContext
+from agent.core.effects import Kind
+from agent.core.enums import RUNS, Action, Health, PeerStanding, Phase
+from agent.core.events import ClientPathsProbed
+from agent.core.ids import HierarchyId, Instant, NodeId, Tag
+from agent.core.messages import ClientPathReport, Report, shorten_reason
+from agent.core.model import Hierarchy
+from agent.core.node import Node
+from agent.core.phrases import message
+from agent.core.policy import maintenance
+from agent.core.protocol_version import CLIENT_PATH_VERSION
+from agent.runtime.client_paths.probes import build_probe
+from agent.runtime.client_paths.targets import Target, find_targets
+from agent.runtime.client_paths.verified import PathKey, VerifiedPaths
+from agent.runtime.context import ServiceContext
+from recovery_kits.contract import Check, Kit, ServesClients
+
+OK, FAILED, UNKNOWN, UNVERIFIED, PENDING = "ok", "failed", "unknown", "unverified", "pending"
+INTERVAL_S, RETRY_S, UNVERIFIED_INTERVAL_S = 10.0, 2.0, 60.0
+CONFIRMATIONS = 5  # The consecutive failures after which a path has failed.
+# A standby tolerates more failures before its first result, because a new route takes effect with a delay.
+INITIAL_CONFIRMATIONS = 10
+BATCH_S = 0.1  # The shortest interval between two updates, which each examine every hierarchy.
+
+
+class _Path(NamedTuple):
+    """A target that is in service, and the node that must probe it."""
+
+    hierarchy: HierarchyId
+    target: Target
+    owner: NodeId
+    prober: NodeId
+
+    @property
+    def key(self) -> PathKey:
+        """Return the key under which the path is remembered."""
+        return _key(self.target.tag, self.target.endpoint, remote=self.prober != self.owner)
+
+    @property
+    def subject(self) -> str:
+        """Return the subject of the path's condition."""
+        return f"{self.target.tag} {self.target.endpoint}"
+
+    def report(self, result: str, why: str = "") -> ClientPathReport:
+        """Return a report about this path."""
+        tag, endpoint, _ = self.target
+        return ClientPathReport(
+            tag=tag, host=endpoint.host, port=endpoint.port, owner=self.owner, result=result, why=why
+        )
+
+
+class ClientPathMonitor:
+    """Runs one task for each path that this node must probe, and publishes the results."""
+
+    def __init__(
+        self,
+        context: ServiceContext,
+        node: Node,
+        get_kits: Callable[[], Mapping[Tag, Kit[Any]]],
+        *,
+        feed: Callable[[ClientPathsProbed], None],
+        redact: Callable[[str], str],
+    ) -> None:
+        self._context, self._node, self._get_kits = context, node, get_kits
+        self._feed, self._redact = feed, redact
+        self._verified = VerifiedPaths(context.state_dir)
+        self._results = dict[_Path, ClientPathReport]()
+        self._changed, self._start_lock = asyncio.Event(), asyncio.Lock()
+        self._inputs: object = None
+
+    def after_step(self, node_context: NodeContext) -> None:
+        """Schedule an update if the configuration, a node's report or a peer's liveness has changed."""
+        state = node_context.state
+        peers = [(peer.standing, peer.report) for peer in state.peers.values()]
+        if (inputs := (self._context.config.digest, state.published, peers)) != self._inputs:
+            self._changed.set()
+        self._inputs = inputs
+
+    def results(self, spec: Hierarchy) -> list[tuple[NodeId, ClientPathReport]]:
+        """Return each current result for a hierarchy together with its prober, the owner's first."""
+        if self._context.me not in spec.nodes:  # Without the hierarchy's kits, its targets are not known.
+            owner, tags = self._context.cluster.owner_of(spec.name), self._serving(spec)
+            return [
+                (node, report)
+                for node in sorted(spec.nodes, key=lambda node: node != owner)
+                for report in self._reported_by(node)
+                if report.tag in tags and report.owner == owner
+            ]
+        return [
+            (path.prober, found or path.report(PENDING))
+            for path in self._paths(spec)
+            if (found := self._reported(path)) or path.key in self._verified.keys
+        ]
+
+    async def run(self) -> None:
+        """Start and stop the probes to match the cluster's state, until cancelled."""
+        await self._verified.load()
+        tasks = dict[_Path, asyncio.Task[None]]()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._verified.run())
+            while True:
+                self._changed.clear()
+                me = self._context.me
+                specs = [spec for spec in self._node.state.cluster.hierarchies if me in spec.nodes]
+                wanted = {path for spec in specs for path in self._paths(spec) if path.prober == me}
+                for path in tasks.keys() - wanted:
+                    tasks.pop(path).cancel()
+                for path in wanted - tasks.keys():
+                    tasks[path] = group.create_task(self._probe(path), name=f"client path {path.subject}")
+                self._results = {path: result for path, result in self._results.items() if path in wanted}
+                self._publish()
+                self._remember(specs)
+                await asyncio.sleep(BATCH_S)
+                await self._changed.wait()
+
+    def _publish(self) -> None:
+        for kind in (Kind.CLIENT_PATH_FAILED, Kind.CLIENT_PATH_UNKNOWN):
+            self._context.conditions.retain(kind, {path.subject for path in self._results})
+        if (results := tuple(self._results.values())) != self._node.state.client_paths:
+            self._feed(ClientPathsProbed(self._context.clock.boottime_ms(), results))
+
+    def _remember(self, specs: Iterable[Hierarchy]) -> None:
+        """Add the paths that any node knows to have worked, and forget those that are not configured."""
+        known = self._verified.keys | {
+            PathKey(report.tag, report.host, report.port, remote=node != report.owner)
+            for node in self._node.state.cluster.nodes
+            for report in self._reported_by(node)
+            if report.result != UNVERIFIED
+        }
+        configured = (
+            _key(target.tag, target.endpoint, remote=remote)
+            for spec in (specs if known else ())
+            for owner in spec.nodes
+            for target in self._targets(spec, owner)
+            for remote in (False, self._probes_remotely(spec))
+        )
+        self._verified.replace(known.intersection(configured))
+
+    def _paths(self, spec: Hierarchy) -> Iterator[_Path]:
+        """Yield the paths of a hierarchy that any node must probe now."""
+        if (owner := self._context.cluster.owner_of(spec.name)) is None or not (tags := self._serving(spec)):
+            return
+        local = [
+            _Path(spec.name, target, owner, owner)
+            for target in self._targets(spec, owner)
+            if target.tag in tags
+        ]
+        yield from local
+        standby = next((node for node in spec.nodes if node != owner and self._is_prober(node)), None)
+        if standby is not None and self._probes_remotely(spec):
+            for path in local:  # A failure on the owner needs no second alarm.
+                if (report := self._reported(path)) is None or report.result != FAILED:
+                    yield path._replace(prober=standby)
+
+    def _probes_remotely(self, spec: Hierarchy) -> bool:
+        return spec.name not in self._context.config.client_probes
+
+    def _is_prober(self, standby: NodeId) -> bool:
+        """Return whether a standby can probe, and no planned work may be disturbing its network."""
+        report = self._report_of(standby)
+        return not (report is None or report.departing or maintenance.node_record(self._node.state, standby))
+
+    def _serving(self, spec: Hierarchy) -> set[Tag]:
+        """Return the resources of a hierarchy that should answer clients, according to the owner."""
+        core, owner = self._node.context, self._context.cluster.owner_of(spec.name)
+        addresses = {resource.tag for resource in spec.resources if resource.is_address}
+        if not addresses or owner is None or self._report_of(owner) is None:
+            return set()
+        phase = self._context.cluster.phase_on(owner, spec.name)
+        if phase is not Phase.RUNNING or maintenance.hierarchy_record(core.state, spec.name):
+            return set()
+        of_peer = core.peer_report(owner, spec.name) if owner != self._context.me else None
+        tags = {
+            resource.tag
+            for resource in (of_peer.resources if of_peer else core.machines[spec.name].reports())
+            if resource.state in RUNS and resource.action in {None, Action.CHECK, Action.REASSERT}
+        }
+        return tags if addresses <= tags else set()
+
+    def _targets(self, spec: Hierarchy, owner: NodeId) -> Iterable[Target]:
+        config = self._context.config
+        if config.client_probes.get(spec.name) == "off":
+            return ()
+        return find_targets(
+            config, self._get_kits(), spec, owner, observed_ports=partial(self._observed_ports, owner)
+        )
+
+    def _observed_ports(self, owner: NodeId, tag: Tag) -> list[int]:
+        """Return the port of a resource that has none configured.
+
+        The port that has worked takes precedence, because clients still use it if a new owner has another.
+        """
+        worked, kit = {key.port for key in self._verified.keys if key.tag == tag}, self._get_kits()[tag]
+        if owner != self._context.me:
+            reports = (report for report in self._reported_by(owner) if report.owner == owner)
+            return sorted({report.port for report in reports if report.tag == tag} or worked)
+        detected = kit.detected_port() if isinstance(kit, ServesClients) else None
+        return [detected] if detected and (detected in worked or not worked) else sorted(worked)
+
+    def _report_of(self, node: NodeId) -> Report | None:
+        """Return the report of a node that is reachable and supports these probes, or None."""
+        state = self._node.state
+        if (peer := state.peers.get(node)) is None:
+            return state.published if node == state.me else None
+        return (
+            peer.report
+            if peer.standing is PeerStanding.ALIVE and peer.vocabulary >= CLIENT_PATH_VERSION
+            else None
+        )
+
+    def _reported_by(self, node: NodeId) -> tuple[ClientPathReport, ...]:
+        return report.client_paths if (report := self._report_of(node)) else ()
+
+    def _reported(self, path: _Path) -> ClientPathReport | None:
+        for report in self._reported_by(path.prober):
+            if report.tag == path.target.tag and report == path.report(report.result, report.why):
+                return report
+        return None
+
+    async def _probe(self, path: _Path) -> None:
+        """Probe one path until cancelled."""
+        tag, _, settings = path.target
+        if (kit := self._get_kits().get(tag)) is None:
+            return  # The resource has just been deleted.
+        probe, clock, failures = build_probe(path.target, kit.tools), self._context.clock, 0
+        # The resource's own health check must find a failure of the application first.
+        confirmations = max(CONFIRMATIONS, settings.fall + 2 if settings else 0)
+        interval_s = max(INTERVAL_S, settings.interval_ms / 1_000 if settings else 0)
+        while True:
+            async with self._start_lock:  # The event loop serves heartbeats between any two probes.
+                await asyncio.sleep(0)
+            started_at, check = clock.boottime_ms(), await probe()
+            if check.health is Health.OK:
+                failures = 0
+                self._record(path, OK, check)
+                await asyncio.sleep(interval_s)
+                continue
+            await asyncio.sleep(max(RETRY_S - (clock.boottime_ms() - started_at) / 1_000, 0))
+            if not self._has_heard(path.owner, since=started_at):
+                continue
+            failures += 1
+            if path.key not in self._verified.keys:
+                self._record(path, UNVERIFIED, check)
+                await asyncio.sleep(UNVERIFIED_INTERVAL_S if failures >= INITIAL_CONFIRMATIONS else 0)
+            elif failures >= (
+                INITIAL_CONFIRMATIONS if path.key.remote and path not in self._results else confirmations
+            ):
+                self._record(path, FAILED if check.health is Health.FAILED else UNKNOWN, check)
+
+    def _has_heard(self, node: NodeId, *, since: Instant) -> bool:
+        peer = self._node.state.peers.get(node)
+        return peer is None or any(path.heard_at >= since for path in peer.paths.values())
+
+    def _record(self, path: _Path, result: str, check: Check) -> None:
+        """Store a changed result, and raise or end the alarm."""
+        report = path.report(result, shorten_reason(self._redact(check.why)))
+        if self._results.get(path) == report:
+            return
+        self._results[path] = report
+        self._changed.set()
+        conditions, kind, tag = self._context.conditions, Kind.CLIENT_PATH_FAILED, path.target.tag
+        address, node = str(path.target.endpoint), path.prober
+        if result == OK:
+            conditions.clear(
+                kind, path.subject, message("client-path-ok", tag=tag, address=address, node=node)
+            )
+        elif result == FAILED:
+            text = message(
+                "client-path-failed", tag=tag, address=address, node=node, owner=path.owner, why=report.why
+            )
+            conditions.set(kind, path.subject, text, hierarchy=path.hierarchy, tag=tag)
+        if result == UNKNOWN:
+            text = message("client-path-unknown", tag=tag, address=address, node=node, why=report.why)
+            conditions.set(Kind.CLIENT_PATH_UNKNOWN, path.subject, text, hierarchy=path.hierarchy, tag=tag)
+        else:
+            conditions.clear(Kind.CLIENT_PATH_UNKNOWN, path.subject)
+
+
+def _key(tag: Tag, endpoint: HostPort, *, remote: bool) -> PathKey:
+    return PathKey(tag, endpoint.host, endpoint.port, remote)

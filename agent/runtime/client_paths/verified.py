@@ -1,0 +1,70 @@
+"""The client paths that have worked, which a node remembers across restarts.
+
+They are not part of the core's durable state, because a node that cannot write that state stops voting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from agent.core.ids import Tag
+from agent.decoding import decode_json
+from agent.system.atomic_file import replace_file
+from agent.system.blocking import DiskRunner
+
+FILE = "client-paths.json"  # Relative to the state directory.
+DISK_TIMEOUT_S, SAVE_RETRY_S = 10.0, 60.0
+
+_log = logging.getLogger(__name__)
+
+
+class PathKey(msgspec.Struct, frozen=True, order=True):
+    """The identity of a client path. It names no node, so that it outlasts a move of the hierarchy."""
+
+    tag: Tag
+    host: str
+    port: int
+    remote: bool  # Whether the path starts at a standby instead of the owner.
+
+
+class VerifiedPaths:
+    """A set of client paths that is saved in the background."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._path, self._disk = state_dir / FILE, DiskRunner(DISK_TIMEOUT_S)
+        self._changed = asyncio.Event()
+        self.keys = frozenset[PathKey]()
+
+    def replace(self, keys: frozenset[PathKey]) -> None:
+        """Replace the set, and have `run` save it if it has changed."""
+        if keys != self.keys:
+            self.keys = keys
+            self._changed.set()
+
+    async def load(self) -> None:
+        """Add the saved paths. A node that cannot read them learns them again from its peers and probes."""
+        try:
+            self.keys |= set(decode_json(await self._disk.run(self._path.read_bytes), type=list[PathKey]))
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            _log.warning("Cannot read the verified client paths in %s: %s", self._path, error)
+
+    async def run(self) -> None:
+        """Save the set after each change, until cancelled."""
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            try:
+                await self._disk.run(
+                    partial(replace_file, self._path, msgspec.json.encode(sorted(self.keys)))
+                )
+            except OSError as error:
+                _log.warning("Cannot save the verified client paths in %s: %s", self._path, error)
+                self._changed.set()
+                await asyncio.sleep(SAVE_RETRY_S)

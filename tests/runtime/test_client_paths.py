@@ -1,0 +1,136 @@
+"""Tests of running agents that probe a virtual address, for which a second loopback address stands in."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from ipaddress import ip_address
+
+import pytest
+
+from agent.api.analysis.service_state import INTERRUPTED, SERVING, service_state
+from agent.config.toml.host_port import HostPort
+from agent.core.messages import BringInService, TakeOutOfService
+from agent.runtime.client_paths import monitor, verified
+from recovery_kits.contract import ServesClients
+from recovery_kits.generic import GenericKit
+from recovery_kits.haproxy.kit import HaproxyKit
+from tests.runtime.test_health_checks import calls, health_check, texts, web_config
+from tests.support.capabilities import RAW_SOCKETS, needs
+from tests.support.health_server import HealthServer, health_server
+from tests.support.in_process_agent import ME, NAME, PEER, make_backend, read_config
+from tests.support.in_process_pair import running_node, running_pair, until_b_stands_by
+from tests.support.waiting import on_loop, until
+
+VIP = "127.92.9.9"
+
+
+@pytest.fixture(autouse=True)
+def fast_probes_of_top_resource(monkeypatch):
+    addresses = classmethod(lambda _, parameters: [ip_address(VIP)] if parameters.id == "top" else [])
+    monkeypatch.setattr(GenericKit, "answers_on", addresses)
+    for name in ("INTERVAL_S", "RETRY_S", "UNVERIFIED_INTERVAL_S", "BATCH_S"):
+        monkeypatch.setattr(monitor, name, 0.02)
+
+
+@asynccontextmanager
+async def listening_at_vip(port):
+    state = HealthServer()
+    server = await asyncio.start_server(state.serve, VIP, port)
+    try:
+        yield state
+    finally:
+        server.close()
+
+
+async def until_paths(node, **expected):
+    spec = node.agent.config.cluster.hierarchies[0]
+    await until(lambda: {by: path.result for by, path in node.agent.client_paths.results(spec)} == expected)
+
+
+def state_seen_by(node):
+    status = make_backend(node.agent).reports.status()
+    return service_state(status, status.hierarchies[0])
+
+
+@on_loop
+async def test_path_fails_only_after_it_has_worked_and_nothing_is_restarted(tmp_path):
+    async with (
+        health_server() as local,
+        running_pair(tmp_path, web_config(tmp_path, settings=health_check(local))) as (a, b),
+    ):
+        await until_paths(b, a="unverified", b="unverified")
+        assert (state_seen_by(b), texts(a.agent, "client-path-failed")) == (SERVING, [])
+        async with listening_at_vip(local.port) as public:
+            await until_paths(b, a="ok", b="ok")
+            assert public.requests[0] == local.requests[0]
+        await until_paths(b, a="failed")
+        assert state_seen_by(a) == state_seen_by(b) == INTERRUPTED
+        (alarm,) = texts(a.agent, "client-path-failed")
+        assert f"{VIP}:{local.port}" in alarm
+        async with listening_at_vip(local.port):
+            await until_paths(b, a="ok", b="ok")
+            assert len(texts(a.agent, "client-path-ok")) == 1
+        assert (calls(tmp_path), calls(tmp_path, "b")) == (["restore"], [])
+
+
+@on_loop
+async def test_new_owner_knows_that_path_has_worked_and_stop_ends_alarm(tmp_path):
+    async with (
+        health_server() as local,
+        running_pair(tmp_path, web_config(tmp_path, settings=health_check(local))) as (a, b),
+    ):
+        async with listening_at_vip(local.port):
+            await until_b_stands_by(a)
+            await until_paths(b, a="ok", b="ok")
+        await a.agent.command(BringInService(hierarchy=NAME, node=PEER))
+        await until(lambda: b.agent.context.cluster.owner_of(NAME) == PEER)
+        await until_paths(b, b="failed")
+        await b.agent.command(TakeOutOfService(hierarchy=NAME))
+        await until_paths(a)
+        await until(lambda: not any("client-path" in item.kind.value for item in b.agent.conditions.active()))
+
+
+@on_loop
+async def test_worked_path_is_remembered_across_restart_until_probes_are_off(tmp_path):
+    async with health_server() as local:
+        text, saved = web_config(tmp_path, settings=health_check(local)), tmp_path / "a/state" / verified.FILE
+        saved.parent.mkdir(parents=True)
+        saved.write_text("[{damaged")
+        async with listening_at_vip(local.port), running_node(tmp_path / "a", ME, text):
+            await until(lambda: VIP in saved.read_text())
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await until_paths(a, a="failed")
+            a.file.write_text(text.replace("[hierarchy.app]", '[hierarchy.app]\nclient_probes = "off"'))
+            a.agent.activate_config(read_config(a.file))
+            await until(lambda: saved.read_text() == "[]")
+            assert state_seen_by(a) == SERVING
+
+
+@needs(RAW_SOCKETS)
+@on_loop
+async def test_detected_port_is_still_probed_when_new_owner_uses_another(tmp_path, monkeypatch):
+    for module in ("monitor", "targets"):
+        monkeypatch.setattr(f"agent.runtime.client_paths.{module}.{ServesClients.__name__}", GenericKit)
+    async with health_server() as first, health_server() as second, listening_at_vip(second.port):
+        ports = {("web", "a"): first.port, ("web", "b"): second.port}
+        monkeypatch.setattr(GenericKit, "client_ports", lambda *_: None, raising=False)
+        monkeypatch.setattr(
+            GenericKit, "detected_port", lambda kit: ports.get((kit.tools.tag, kit.tools.node)), raising=False
+        )
+        async with running_pair(tmp_path, web_config(tmp_path)) as (a, b):
+            async with listening_at_vip(first.port) as public:
+                await until_b_stands_by(a)
+                await until_paths(b, a="ok", b="ok")
+                assert not public.requests
+            await a.agent.command(BringInService(hierarchy=NAME, node=PEER))
+            await until(lambda: b.agent.context.cluster.owner_of(NAME) == PEER)
+            await until_paths(b, b="failed")
+
+
+def test_load_balancer_is_probed_only_where_it_listens():
+    class Parameters:
+        listen = (HostPort("0.0.0.0", 80), HostPort(VIP, 443), HostPort("::", 81), HostPort("127.0.0.1", 82))
+
+    assert HaproxyKit.client_ports(Parameters, ip_address(VIP)) == [80, 443]
+    assert HaproxyKit.client_ports(Parameters, ip_address("fd00::1")) == [81]
