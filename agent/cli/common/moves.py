@@ -51,7 +51,31 @@ class MoveWatcher:
 
     def _verify(self, goal: Goal) -> Goal:
         """Add the conditions that apply to every move."""
-        return self._aborts.guard(goal)
+
+        def evaluate(hierarchy: HierarchyView) -> Observation:
+            observation = goal(hierarchy)
+            return (_unmet_client_path(hierarchy) or observation) if observation.reached else observation
+
+        return self._aborts.guard(evaluate)
+
+
+def _unmet_client_path(hierarchy: HierarchyView) -> Observation | None:
+    """Describe a virtual address that has answered before and does not yet answer again, or return None."""
+    place = f"{hierarchy.name} runs on {hierarchy.owner}"
+    for path in hierarchy.client_paths:
+        if path.state == "failed":
+            text = (
+                f"{place}, but {path.tag} does not answer {path.node} at {path.address} as it did before: "
+                f"{path.why}. Repair that, or move the service again with: kage switchover {hierarchy.name}"
+            )
+            return Observation(failed=True, text=text)
+        if path.state == "unknown":
+            return Observation(
+                failed=True, text=f"{place}, but {path.node} cannot test {path.address}: {path.why}"
+            )
+    if addresses := [path.address for path in hierarchy.client_paths if path.state == "pending"]:
+        return Observation(text=f"{place}; waiting for an answer at {addresses[0]}")
+    return None
 
 
 def moved_to(node: str, before: HierarchyView) -> Goal:

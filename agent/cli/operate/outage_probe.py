@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import time
 from itertools import pairwise
 from threading import Event, Thread
 
+from agent.cli.common.ports import require_open_port
 from agent.config.toml.host_port import HostPort
-from recovery_kits.linux.syn_probe import RawSocketError, probe_port
 
 PROBE_INTERVAL_S, CONNECT_TIMEOUT_S = 0.02, 0.1
 
@@ -59,18 +58,9 @@ class OutageProbe:
                 self._success_times.append(attempted_at)
 
 
-async def _send_syn(host: str, port: int) -> None:
-    async with asyncio.timeout(CONNECT_TIMEOUT_S):
-        await probe_port(host, port)
-
-
 def _answers(host: str, port: int) -> bool:
-    """Return whether a port answers a SYN. A user without raw sockets has to complete the connection."""
     try:
-        try:
-            asyncio.run(_send_syn(host, port))
-        except RawSocketError:
-            socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
+        require_open_port(host, port, CONNECT_TIMEOUT_S)
     except OSError:
         return False
     return True

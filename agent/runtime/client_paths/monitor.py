@@ -98,14 +98,6 @@ class ClientPathMonitor:
 
     def results(self, spec: Hierarchy) -> list[tuple[NodeId, ClientPathReport]]:
         """Return each current result for a hierarchy together with its prober, the owner's first."""
-        if self._context.me not in spec.nodes:  # Without the hierarchy's kits, its targets are not known.
-            owner, tags = self._context.cluster.owner_of(spec.name), self._serving(spec)
-            return [
-                (node, report)
-                for node in sorted(spec.nodes, key=lambda node: node != owner)
-                for report in self._reported_by(node)
-                if report.tag in tags and report.owner == owner
-            ]
         return [
             (path.prober, found or path.report(PENDING))
             for path in self._paths(spec)
@@ -120,8 +112,7 @@ class ClientPathMonitor:
             group.create_task(self._verified.run())
             while True:
                 self._changed.clear()
-                me = self._context.me
-                specs = [spec for spec in self._node.state.cluster.hierarchies if me in spec.nodes]
+                me, specs = self._context.me, self._node.state.cluster.hierarchies
                 wanted = {path for spec in specs for path in self._paths(spec) if path.prober == me}
                 for path in tasks.keys() - wanted:
                     tasks.pop(path).cancel()
@@ -201,16 +192,14 @@ class ClientPathMonitor:
         config = self._context.config
         if config.client_probes.get(spec.name) == "off":
             return ()
-        return find_targets(
-            config, self._get_kits(), spec, owner, observed_ports=partial(self._observed_ports, owner)
-        )
+        return find_targets(config, spec, owner, observed_ports=partial(self._observed_ports, owner))
 
     def _observed_ports(self, owner: NodeId, tag: Tag) -> list[int]:
         """Return the port of a resource that has none configured.
 
         The port that has worked takes precedence, because clients still use it if a new owner has another.
         """
-        worked, kit = {key.port for key in self._verified.keys if key.tag == tag}, self._get_kits()[tag]
+        worked, kit = {key.port for key in self._verified.keys if key.tag == tag}, self._get_kits().get(tag)
         if owner != self._context.me:
             reports = (report for report in self._reported_by(owner) if report.owner == owner)
             return sorted({report.port for report in reports if report.tag == tag} or worked)

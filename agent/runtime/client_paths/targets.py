@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import NamedTuple
 
 from agent.config.model import Address, Config
 from agent.config.schema.health_check import HealthCheckTable
 from agent.config.toml.host_port import HostPort
 from agent.core.ids import NodeId, Tag
 from agent.core.model import Hierarchy
-from recovery_kits.contract import Kit, ServesClients
+from recovery_kits import registry
+from recovery_kits.contract import ServesClients
 
 
 class Target(NamedTuple):
@@ -23,7 +24,6 @@ class Target(NamedTuple):
 
 def find_targets(
     config: Config,
-    kits: Mapping[Tag, Kit[Any]],
     spec: Hierarchy,
     owner: NodeId,
     *,
@@ -33,21 +33,16 @@ def find_targets(
 
     `observed_ports` returns the ports of a resource whose parameters leave them to the application.
     """
-    setups = [
-        setup
-        for resource in spec.resources
-        if resource.tag in kits
-        and (setup := config.resources.get(resource.tag))
-        and owner in setup.parameters
-    ]
+    kits, configured = registry.kits(), (config.resources.get(resource.tag) for resource in spec.resources)
+    setups = [setup for setup in configured if setup is not None and owner in setup.parameters]
     addresses = [
-        address for setup in setups for address in kits[setup.tag].answers_on(setup.parameters[owner])
+        address for setup in setups for address in kits[setup.kit].answers_on(setup.parameters[owner])
     ]
     node_addresses = [path.addresses.get(owner) for path in config.paths]
     for address in addresses:
         for setup in setups:
-            kit, checks = kits[setup.tag], dict[int, HealthCheckTable | None]()
-            if isinstance(kit, ServesClients):
+            kit, checks = kits[setup.kit], dict[int, HealthCheckTable | None]()
+            if issubclass(kit, ServesClients):
                 ports = kit.client_ports(setup.parameters[owner], address)
                 checks = dict.fromkeys(observed_ports(setup.tag) if ports is None else ports)
             if (check := setup.health_checks.get(owner)) and _connects_to(check, [address, *node_addresses]):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Iterator, Sequence
 
@@ -11,6 +10,7 @@ from msgspec.structs import replace
 from agent.api.reports import ShortfallView, StandbyView
 from agent.cli import exits
 from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.ports import require_open_port
 from agent.cli.guided.protect.address import configured_addresses
 from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.steps import StepError
@@ -157,7 +157,7 @@ def _describe_standbys(standbys: Sequence[StandbyView]) -> Iterator[str]:
 
 def _connection_faults(address: Address, port: int) -> list[str]:
     try:
-        socket.create_connection((str(address), port), CONNECT_TIMEOUT_S).close()
+        require_open_port(str(address), port, CONNECT_TIMEOUT_S)
     except OSError as error:
         remedy = "configure the service on every node to listen on all addresses, and restart it"
         return [f"cannot connect to port {port} of {address}: {error.strerror or error} ({remedy})"]
