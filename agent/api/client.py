@@ -282,6 +282,12 @@ class AgentClient:
         body = msgspec.json.encode(flags) if any(flags.values()) else None
         return self._command(f"/v1/hierarchies/{_path_segment(name)}/out-of-service", body)
 
+    def restart(self, name: str, tag: str | None = None) -> AnswerReport:
+        """Restart a hierarchy on its owner, or only the resource `tag` and those that depend on it."""
+        return self._command(
+            f"/v1/hierarchies/{_path_segment(name)}/restart", msgspec.json.encode({"tag": tag})
+        )
+
     def recover(self, tag: str) -> AnswerReport:
         """Recover a resource and clear the recorded failures of its hierarchy."""
         return self._command(f"/v1/resources/{_path_segment(tag)}/recover")

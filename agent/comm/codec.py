@@ -33,6 +33,7 @@ from agent.core.messages import (
     Recover,
     Reply,
     Report,
+    Restart,
     RpcMessage,
     RpcRequest,
     RpcResponse,
@@ -130,6 +131,7 @@ _COMMANDS: dict[str, type[Command]] = {
     "trust-replica": TrustReplica,
     "ask-kit": AskKit,
     "maintain": Maintain,
+    "restart": Restart,
 }
 TcpMessage = Report | Message | RpcMessage  # Everything that is sent over TCP.
 _COMMAND_KINDS = {command_type: kind for kind, command_type in _COMMANDS.items()}

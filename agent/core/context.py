@@ -242,6 +242,12 @@ class NodeContext:
                 for name, hierarchy in active
                 if hierarchy.leaving is not None and hierarchy.leaving.held
             ),
+            restarting=tuple(
+                tag
+                for hierarchy in self.state.hierarchies.values()
+                for tag, record in hierarchy.resources.items()
+                if record.restarting
+            ),
             left_failed=tuple(
                 tag
                 for _, hierarchy in active

@@ -94,6 +94,7 @@ class DurableState:
     stopped: tuple[Tag, ...] = ()  # resources that an operator stopped individually
     # The hierarchies that this node is stopping for an operator, each with the term of that command.
     pending_holds: tuple[tuple[HierarchyId, int], ...] = ()
+    restarting: tuple[Tag, ...] = ()  # resources that an operator's restart may have stopped
     left_failed: tuple[Tag, ...] = ()  # failed resources that are only reported, and not restarted
     voter_list: VoterList = FIRST_VOTERS
     forced: tuple[NodeId, ...] = ()  # the entries of `cluster.forced` that the registers already reflect

@@ -15,6 +15,7 @@ from agent.core.liveness import initial_peers
 from agent.core.messages import Register, VoteRecord
 from agent.core.model import Cluster, Hierarchy, VoterList
 from agent.core.protocol_version import CURRENT_VERSION
+from agent.core.resources import restart
 from agent.core.state import (
     Activity,
     Goal,
@@ -141,6 +142,7 @@ def _mark_possibly_running(
     for tag, record in hierarchy.resources.items():
         record.started, record.added, record.stopped = None, tag in durable.added, tag in durable.stopped
         record.left_failed = tag in durable.left_failed
+    restart.resume(hierarchy, durable.restarting)
     if register.owner == me and (register.hierarchy, register.term) in durable.pending_holds:
         hierarchy.leaving = PendingRelease(held=True, planned=True)
     hierarchy.past = RunHistory(

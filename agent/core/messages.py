@@ -152,6 +152,15 @@ class ReachabilityReport:
 
 
 @dataclass(frozen=True, kw_only=True)
+class RestartReport:
+    """The progress of an operator's restart. See `agent.core.resources.restart`."""
+
+    number: int  # differs between consecutive restarts
+    pending: bool = True
+    why: str = ""  # why it was aborted, or ""
+
+
+@dataclass(frozen=True, kw_only=True)
 class HierarchyReport:
     """The state of one hierarchy on the reporting node."""
 
@@ -178,6 +187,7 @@ class HierarchyReport:
     planned: bool = False  # whether this owner stops or starts it as planned work
     moves_to: NodeId | None = None  # the node for which this owner stops it
     failed_until_s: int = 0  # the Unix time at which the record of `failed` expires; 0 if unknown
+    restart: RestartReport | None = None  # the latest restart that an operator requested from this owner
     degraded_on: NodeId | None = None  # see `agent.core.policy.shared_faults`
     responded: bool = False  # whether the node is ineligible only because a resource responded with errors
 
@@ -231,6 +241,14 @@ class TakeOutOfService:
     """An operator's command to stop the hierarchy and keep it stopped on every node."""
 
     hierarchy: HierarchyId
+
+
+@dataclass(frozen=True, kw_only=True)
+class Restart:
+    """An operator's command to stop a hierarchy or a resource, and to start it again on the same node."""
+
+    hierarchy: HierarchyId
+    tag: Tag | None = None  # the resource to restart with its dependents; None for the whole hierarchy
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -292,7 +310,7 @@ class Maintain:
         return self.word.hierarchy
 
 
-Command = BringInService | TakeOutOfService | Recover | Confirm | TrustReplica | AskKit | Maintain
+Command = BringInService | TakeOutOfService | Restart | Recover | Confirm | TrustReplica | AskKit | Maintain
 
 
 @dataclass(frozen=True, kw_only=True)

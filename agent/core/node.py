@@ -53,6 +53,7 @@ from agent.core.policy.reconcile import reconcile, reconcile_stopping
 from agent.core.policy.shutdown import clear_initial_deadline, may_say_goodbye, warn_of_awaited_owners
 from agent.core.protocol_version import CURRENT_VERSION, downgrade, downgrade_message
 from agent.core.reporting import build_report
+from agent.core.resources import restart
 from agent.core.resources.standby_probes import is_routine_probe
 from agent.core.state import NodeState
 
@@ -185,11 +186,18 @@ class Node:
                 manual_fence.expire(self._context, name)
                 effects += definitions.advance(self._context, name, at)
                 effects += review_failures(self._context, name, at)
+                effects += self._advance_restart(name)
                 was_delayed = strays.prepare(self._context, name, at)
                 effects += reconcile(self._context, name, at)
                 effects += strays.advance(self._context, name, at, was_delayed=was_delayed)
         self.state.dismissed = departure.dismissed_peers(self._context, at)
         return effects
+
+    def _advance_restart(self, name: HierarchyId) -> list[Effect]:
+        """Advance an operator's restart, and persist its end."""
+        machine, authority = self._context.machines[name], self._context.authority
+        has_ended = restart.advance(machine, me=self.state.me, owner=authority.register(name).owner)
+        return [authority.persist()] if has_ended else []
 
     def _update_startup_grace(self, name: HierarchyId, at: Instant) -> None:
         """End a hierarchy's startup grace period once it expires or every peer has reported or is gone.

@@ -36,6 +36,7 @@ from agent.core.messages import (
     Message,
     Register,
     Report,
+    Restart,
     RpcRequest,
     RpcResponse,
     TrustReplica,
@@ -60,6 +61,7 @@ POOL_MAINTENANCE_VERSION = 3  # the first version that stores the maintenance of
 OBSTACLES_VERSION = 4  # the first version with the RPC `stop-obstacles` (`agent.runtime.stop_obstacles`)
 CLIENT_PATH_VERSION = 4  # the first version that probes virtual addresses (`agent.runtime.client_paths`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
+RESTART_VERSION = 4  # the first version with the command `Restart`
 START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)
 
 _T = TypeVar("_T")
@@ -91,6 +93,7 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (HierarchyReport, "copies"): FIRST_VERSION,
     (HierarchyReport, "failed"): FIRST_VERSION,
     (HierarchyReport, "reach"): FIRST_VERSION,
+    (HierarchyReport, "restart"): FIRST_VERSION,
     (HierarchyReport, "yielded"): FIRST_VERSION,
     # An older standby reports no strays, and an older owner does not wait for them to stop.
     (HierarchyReport, "strays"): FIRST_VERSION,
@@ -129,6 +132,7 @@ NEW_MESSAGE_TYPES: dict[type, int] = {
     RpcRequest: 2,
     RpcResponse: 2,
     Maintain: MAINTENANCE_VERSION,
+    Restart: RESTART_VERSION,
 }
 
 # The replacement for an unknown enum value in a received report, by field name. Senders avoid such values,

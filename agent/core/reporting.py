@@ -61,6 +61,7 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         copies=tuple(replicas[tag] for tag in machine.spec.replicated if tag in replicas),
         failed=failed.tag if ineligible_reason and failed is not None else None,
         reach=machine.state.reach,
+        restart=machine.state.restart,
         yielded=reachability.has_yielded(context, name, context.state.me),
         strays=strays.to_report(context, machine),
         unswept=strays.is_unswept(machine),

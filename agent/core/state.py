@@ -23,6 +23,7 @@ from agent.core.messages import (
     Register,
     ReplicaReport,
     Report,
+    RestartReport,
     VoteRecord,
 )
 from agent.core.model import Cluster, TrackResult
@@ -123,6 +124,8 @@ class ResourceRecord:
     added: bool = False  # added or changed by a reload, and not seen to work yet
     retiring: bool = False  # being stopped because a pending configuration changes or removes it
     stopped: bool = False  # stopped by an operator while the rest of the hierarchy keeps running
+    restarting: bool = False  # part of an operator's restart that has not ended
+    stops_for_restart: bool = False  # being stopped for such a restart, while its hierarchy keeps running
     # Whether it has failed beyond local recovery and is still checked, so that its repair is noticed.
     watched: bool = False
     left_failed: bool = False  # whether it has failed and is not restarted, because it is `notify_only`
@@ -155,7 +158,7 @@ class ResourceRecord:
     @property
     def is_excluded(self) -> bool:
         """Return whether the resource must be stopped even though its hierarchy is in service."""
-        return self.retiring or self.stopped
+        return self.retiring or self.stopped or self.stops_for_restart
 
 
 class Goal(Enum):
@@ -336,6 +339,7 @@ class HierarchyState:
     retried: list[Tag] = field(default_factory=list)  # the resources whose failure has had its alarm
     backoff_until: Instant = NEVER  # until when retries raise no alarm, and restart nothing that is running
     leaving: PendingRelease | None = None
+    restart: RestartReport | None = None  # the latest restart that an operator requested from this owner
     begun: Instant = NEVER  # when this agent started to manage the hierarchy
     settled_at: Instant | None = None  # when every peer had reported on it, or the startup grace period ended
     told_at: Instant = NEVER  # when a peer last sent a newer register
@@ -368,6 +372,11 @@ class HierarchyState:
     def settled(self) -> bool:
         """Return whether the node has stopped waiting for its peers' first reports on this hierarchy."""
         return self.settled_at is not None
+
+    @property
+    def is_restarting(self) -> bool:
+        """Return whether an operator's restart of the hierarchy, or of some resources, is in progress."""
+        return self.restart is not None and self.restart.pending
 
     @property
     def stuck(self) -> bool:

@@ -75,6 +75,7 @@ _CLASSES: dict[str, type[Any]] = {
     "TrustReplica": messages.TrustReplica,
     "AskKit": messages.AskKit,
     "Maintain": messages.Maintain,
+    "Restart": messages.Restart,
 }
 _TAGS = {cls: tag for tag, cls in _CLASSES.items()}
 _HINTS: dict[str, dict[str, Any]] = {tag: get_type_hints(cls) for tag, cls in _CLASSES.items()}

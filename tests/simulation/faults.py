@@ -19,6 +19,7 @@ from agent.core.messages import (
     Maintain,
     Maintenance,
     Recover,
+    Restart,
     TakeOutOfService,
 )
 from tests.simulated.network import Impairment, Link
@@ -338,7 +339,7 @@ class FaultInjector:
     # Operator actions
 
     def command(self, fault: ScheduledFault) -> None:
-        """Send a random operator command: in-service, out-of-service, recover, or a failover confirmation."""
+        """Send a random operator command: in-service, out-of-service, recover, confirm or restart."""
         hierarchies = self._world.cluster.hierarchies
         spec = hierarchies[int(fault.roll * 100) % len(hierarchies)]
         name: HierarchyId = spec.name
@@ -350,6 +351,11 @@ class FaultInjector:
             Confirm(hierarchy=name, take=fault.roll < 0.9),
         )
         self._world.command(fault.node, commands[(0, 0, 0, 1, 2, 3, 4)[int(fault.roll * 7)]])
+        if (roll := int(fault.roll * 100_000)) % 3 == 0:
+            # The restart follows the other command, and sometimes overlaps with it.
+            tags = (None, *(resource.tag for resource in spec.resources))
+            restart, world = Restart(hierarchy=name, tag=tags[roll // 3 % len(tags)]), self._world
+            world.at(world.now + roll % 7 * self._grant_ms // 2, world.command, fault.node, restart)
 
     def maintain(self, fault: ScheduledFault) -> None:
         """Put a hierarchy or a node into maintenance for a while, possibly stopping or moving its

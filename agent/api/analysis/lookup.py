@@ -120,3 +120,18 @@ def is_left_running(hierarchy: HierarchyView) -> bool:
     """Return whether the owner's agent was stopped with the hierarchy left running, and is still down."""
     owner = hierarchy.nodes.get(hierarchy.owner or "")
     return hierarchy.unattended and owner is not None and owner.phase == "unknown"
+
+
+def restarted_tags(hierarchy: HierarchyView, tag: str | None) -> list[str]:
+    """Return `tag` and its direct and indirect dependents that are not stopped, or all tags for None."""
+    if tag is None:
+        return [resource.tag for resource in hierarchy.resources]
+    tags = [tag]
+    for dependency in tags:  # The list grows during the iteration.
+        tags.extend(
+            resource.tag
+            for resource in hierarchy.resources
+            if dependency in resource.depends_on and resource.tag not in tags
+        )
+    stopped = stopped_resources(hierarchy)
+    return [found for found in tags if found not in stopped]

@@ -228,6 +228,14 @@ class MoveView(msgspec.Struct, frozen=True, kw_only=True):
     to: str | None = None  # The node that is to run the hierarchy. None for a stop, or if it is not chosen.
 
 
+class RestartView(msgspec.Struct, frozen=True, kw_only=True):
+    """The latest restart that an operator requested from a hierarchy's owner."""
+
+    number: int | None = None  # Differs between consecutive restarts. None if the owner knows of none.
+    pending: bool = False
+    why: str = ""  # The reason why the restart was aborted, if it was.
+
+
 class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster-wide status of one hierarchy (a group of resources that fail over together)."""
 
@@ -244,6 +252,7 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     in_sync: list[str] = msgspec.field(default_factory=list)
     move: MoveView | None = None  # None if none is known. An owner before 0.4.0 reports none.
     verdict: Verdict | None = None  # None in a report from an older agent.
+    restart: RestartView | None = None  # None unless the owner is reachable and has the restart command.
     maintenance: MaintenanceView | None = None  # None if the hierarchy is not in maintenance.
     # The hierarchies in its `waits_for` that are not in service. A start, also on a standby, waits for them.
     awaited: list[str] = msgspec.field(default_factory=list)

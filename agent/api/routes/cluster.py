@@ -17,7 +17,12 @@ from starlette.responses import Response
 
 from agent.api.analysis.event_filter import MAX_LIMIT
 from agent.api.analysis.health import Evidence, with_health
-from agent.api.analysis.lookup import find_hierarchy, hierarchy_of_resource, unknown_name_message
+from agent.api.analysis.lookup import (
+    find_hierarchy,
+    hierarchy_of_resource,
+    restarted_tags,
+    unknown_name_message,
+)
 from agent.api.analysis.prometheus import render_metrics
 from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import (
@@ -50,7 +55,7 @@ from agent.api.transport.responses import (
     to_json,
 )
 from agent.core.ids import HierarchyId, NodeId, Tag
-from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
+from agent.core.messages import AskKit, BringInService, Confirm, Recover, Restart, TakeOutOfService
 from agent.core.resources.manual_stop import START, STOP
 from agent.decoding import decode_json
 from agent.pools.reports import Order
@@ -114,6 +119,12 @@ class AloneBody(msgspec.Struct, forbid_unknown_fields=True):
     """The request body to stop a single resource while the rest of its hierarchy keeps running."""
 
     above: bool = False  # Also stop the resources that depend on this resource.
+
+
+class RestartBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The optional request body to restart only one resource of a hierarchy, with its dependents."""
+
+    tag: str | None = None
 
 
 class ConfirmationBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -196,6 +207,7 @@ class ClusterEndpoints:
             console_post(
                 f"{hierarchy}/confirm", self.confirm, "Confirm or decline a failover", body=ConfirmationBody
             ),
+            post(f"{hierarchy}/restart", self.restart, "Restart a hierarchy or a resource", body=RestartBody),
             console_post(f"{resource}/recover", self.recover, "Recover a resource"),
             post(f"{resource}/stop", with_timeout(self.stop), "Stop a single resource", body=AloneBody),
             post(f"{resource}/start", with_timeout(self.start), "Start a stopped resource"),
@@ -315,6 +327,24 @@ class ClusterEndpoints:
                 hint = f"to stop only this hierarchy, run: kage stop {hierarchy.name} --hierarchy"
                 return command_response(replace(recorded, text=f"{recorded.text}; {hint}"))
         command = TakeOutOfService(hierarchy=HierarchyId(hierarchy.name))
+        return command_response(await self._await_with_timeout(self._core.command(command)))
+
+    async def restart(self, request: Request) -> Response:
+        body = await self._await_with_timeout(read_body(request))
+        tag = decode(body, RestartBody, 'send {"tag": "TAG"} or no body').tag
+        hierarchy = self._require_hierarchy(request.path_params["name"])
+        name, tags = HierarchyId(hierarchy.name), [resource.tag for resource in hierarchy.resources]
+        if tag is not None and tag not in tags:
+            raise HttpError(
+                404,
+                f'{name} has no resource with the tag "{tag}"',
+                "run `kage status` to list the resource tags",
+            )
+        if len(restarted_tags(hierarchy, tag)) == len(tags):
+            self._require_movable_hierarchy(name)
+            if reason := await self._await_with_timeout(self._core.check_stop(name)):
+                return command_response(AnswerReport(accepted=False, text=f"{reason}. Nothing was stopped"))
+        command = Restart(hierarchy=name, tag=None if tag is None else Tag(tag))
         return command_response(await self._await_with_timeout(self._core.command(command)))
 
     async def confirm(self, request: Request) -> Response:

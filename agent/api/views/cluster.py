@@ -17,6 +17,7 @@ from agent.api.reports import (
     ResourceOnNode,
     ResourceView,
 )
+from agent.api.reports.status import RestartView
 from agent.api.views.quorum import authority_view, takeover_quorum_problem, wait_view
 from agent.api.views.source import ReportSource
 from agent.config.model import Config
@@ -30,6 +31,7 @@ from agent.core.node import Node
 from agent.core.policy import maintenance, maintenance_timers, ordering, planned_work
 from agent.core.policy.placement import UNREACHABLE_REASONS, UNREPORTED
 from agent.core.policy.vote_count import arbiter_errors
+from agent.core.protocol_version import RESTART_VERSION
 from agent.core.state import NodeState, PeerState
 from agent.executor.probe import is_negative_result
 from agent.system.clock import boottime_ms
@@ -104,6 +106,9 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         owner=register.owner,
         term=register.term,
         held=register.held,
+        restart=None
+        if register.owner is None
+        else _restart_view(node, register.owner, reports.get(register.owner)),
         switchback=spec.switchback.value,
         nodes={
             name: HierarchyOnNode(
@@ -198,6 +203,15 @@ def _move_view(node: Node, spec: Hierarchy, of_owner: HierarchyReport | None) ->
     else:
         planned, to = of_owner.planned, of_owner.moves_to
     return MoveView(planned=planned, to=to) if (planned or to) and not register.held else None
+
+
+def _restart_view(node: Node, owner: NodeId, report: HierarchyReport | None) -> RestartView | None:
+    peer = node.state.peers.get(owner)
+    if report is None or (peer is not None and peer.vocabulary < RESTART_VERSION):
+        return None
+    if (restart := report.restart) is None:
+        return RestartView()
+    return RestartView(number=restart.number, pending=restart.pending, why=restart.why)
 
 
 def _reach_view(report: HierarchyReport | None) -> ReachView | None:

@@ -1,37 +1,34 @@
 """`kage restart`: stop a hierarchy or a resource, and start it again on the same node.
 
-Invariants:
-- Nothing is stopped if it is already known that the node would not start it again.
-- A resource is started again only if this command stopped it.
-- If the stop fails, the resources that did stop are started again.
+The owner executes the whole restart (`agent.core.resources.restart`), and this command only follows it.
 """
 
 from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 
-from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.analysis.lookup import (
-    hierarchy_command,
+    RUNNING_STATES,
     hierarchy_of_resource,
     require_hierarchy,
+    restarted_tags,
     stopped_resources,
 )
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, StatusReport
 from agent.cli.common.goals import (
+    Goal,
+    describe_stop_failure,
     in_service_on,
-    out_of_service,
-    resource_stopped,
-    wait,
+    phase_on,
 )
-from agent.cli.common.polling import WaitResult
-from agent.cli.operate.service import Step, not_running_hint, note_shared_name, refuse, run_steps, start_steps
-from agent.cli.ui.terminal import print_line
+from agent.cli.common.polling import Observation
+from agent.cli.operate.legacy_restart import restart_in_two_steps
+from agent.cli.operate.service import Step, not_running_hint, note_shared_name, refuse, run_steps
+from agent.cli.ui.status import describe_failure
 
 
 def restart(options: Namespace) -> int:
@@ -40,74 +37,63 @@ def restart(options: Namespace) -> int:
     status, name = client.status(), options.name
     containing = None if options.hierarchy else hierarchy_of_resource(status, name)
     hierarchy = containing or require_hierarchy(status, name)
-    tags = [] if containing is None else _with_dependents(hierarchy, name)
+    tag = None if containing is None else name
+    tags = restarted_tags(hierarchy, tag)
     if containing is not None:
         note_shared_name(status, "restart", name)
     if name in stopped_resources(hierarchy) and containing is not None:
         return refuse(options, f"{name} is stopped", f"to start it, run: kage start {name}")
-    # The agent does not stop all resources of a hierarchy individually.
-    is_whole = len(tags) in {0, len(hierarchy.resources)}
-    if obstacle := _obstacle(status, hierarchy, is_whole=is_whole):
+    if obstacle := _obstacle(status, hierarchy, is_whole=len(tags) == len(hierarchy.resources)):
         return refuse(options, *obstacle)
-    if is_whole:
-        subject, resume = hierarchy.name, hierarchy_command(status, "start", hierarchy.name)
-        steps = [
-            Step(
-                hierarchy.name,
-                partial(client.take_out_of_service, hierarchy.name, check_obstacles=True),
-                out_of_service,
-            ),
-            Step(
-                hierarchy.name,
-                partial(client.bring_in_service, hierarchy.name, hierarchy.owner),
-                in_service_on(hierarchy.owner),
-            ),
-        ]
-    else:
-        starts = start_steps(client, hierarchy, tags)
-        subject, resume = ", ".join(tags), "; ".join(f"kage start {step.name}" for step in starts)
-        steps = [Step(name, partial(client.stop_alone, name, above=True), resource_stopped(name)), *starts]
-    if not options.json:
-        # The operator may be connected through an address that is about to stop, so this is printed first.
-        print_line(f"Restarting {subject} on {hierarchy.owner}. If this is interrupted, run: {resume}")
-    timeout_s = None if options.timeout is None else options.timeout / 1_000
-    return run_steps(
-        client, options, steps, undo=partial(_abort, client, hierarchy, starts=steps[1:], timeout_s=timeout_s)
-    )
+    if hierarchy.restart is None:
+        return restart_in_two_steps(client, options, status=status, hierarchy=hierarchy, tags=tags)
+    if options.timeout is not None:
+        options.timeout *= 2  # The option is the time for the stop, and again for the start.
+    send = partial(client.restart, hierarchy.name, tag)
+    return run_steps(client, options, [Step(hierarchy.name, send, _restarted(hierarchy, tags))])
 
 
-def _abort(
-    client: AgentClient,
-    hierarchy: HierarchyView,
-    stop: WaitResult,
-    *,
-    starts: Sequence[Step],
-    timeout_s: float | None,
-) -> WaitResult:
-    """Run the start steps after a failed stop, and add the cause and their outcome to its result."""
-    events = client.history(HistoryQuery(of=hierarchy.name, severity="warning")).events
-    causes = [
-        f"{event.tag}: {event.text}"
-        for event in events
-        if event.node == hierarchy.owner and event.action in {"remove", "force-remove"}
-    ]
-    text = f"the restart was aborted: {causes[-1] if causes else stop.text}"
-    for step in starts:
-        response = step.send()
-        if not response.accepted:
-            return replace(stop, text=f"{text}. The start was refused: {response.text}")
-        start = wait(client, step.name, step.goal, timeout_s=timeout_s, on_progress=lambda _text: None)
-        if not start.reached:
-            return replace(stop, text=f"{text}. {step.name} is not in service again: {start.text}")
-    return replace(
-        stop, text=f"{text}. {hierarchy.name} is in service on {hierarchy.owner} again", rolled_back=True
-    )
+def _restarted(before: HierarchyView, tags: Sequence[str]) -> Goal:
+    """Return the goal that the owner has finished a restart that began after `before`, and runs `tags`."""
+    name, node, has_begun = before.name, before.owner or "", False
+
+    def evaluate(hierarchy: HierarchyView) -> Observation:
+        nonlocal has_begun
+        if hierarchy.owner != node:
+            return _observe_elsewhere(hierarchy, node)
+        progress = hierarchy.restart
+        # The owner's response may arrive before its first report of the restart.
+        has_begun |= progress not in {None, before.restart} or hierarchy.term != before.term
+        if progress is None or progress.pending or not has_begun or phase_on(hierarchy, node) == "stopping":
+            return Observation(blocker=describe_stop_failure(hierarchy))
+        aborted = progress.why and f"the restart was aborted: {progress.why.removesuffix('.')}. "
+        states = [resource.nodes[node].state for resource in hierarchy.resources if resource.tag in tags]
+        if phase_on(hierarchy, node) != "running" or any(state not in RUNNING_STATES for state in states):
+            failure = describe_failure(hierarchy)
+            return Observation(blocker=failure and aborted + failure)
+        if aborted:
+            return Observation(rolled_back=True, text=f"{aborted}{name} is in service on {node} again")
+        return Observation(reached=True)
+
+    return evaluate
+
+
+def _observe_elsewhere(hierarchy: HierarchyView, node: str) -> Observation:
+    """Follow a hierarchy that a failover or another command has taken from `node` during its restart."""
+    observation = in_service_on(None)(hierarchy)
+    if not (observation.reached or hierarchy.held):
+        return observation
+    cause = hierarchy.nodes[node].why_not if node in hierarchy.nodes else ""
+    text = f"the restart on {node} did not complete; {hierarchy.name} is {verdict_headline(hierarchy)}"
+    return Observation(failed=True, text=f"{text}. Cause: {cause}" if cause else text)
 
 
 def _obstacle(status: StatusReport, hierarchy: HierarchyView, *, is_whole: bool) -> tuple[str, str] | None:
     """Return the reason why a restart must not begin and the next step, or None if it may."""
     name, owner = hierarchy.name, hierarchy.nodes.get(hierarchy.owner or "")
-    if owner is None or owner.phase != "running":
+    # The owner also restarts a hierarchy whose start has failed, for example in an earlier restart.
+    has_failed = hierarchy.restart is not None and bool(describe_failure(hierarchy))
+    if owner is None or not (owner.phase == "running" or has_failed):
         return f"{name} is {verdict_headline(hierarchy)}", not_running_hint(status, hierarchy)
     if is_whole and not owner.eligible:
         return (
@@ -120,16 +106,3 @@ def _obstacle(status: StatusReport, hierarchy: HierarchyView, *, is_whole: bool)
             f"`kage explain {hierarchy.awaited[0]}` shows why that hierarchy is not in service",
         )
     return None
-
-
-def _with_dependents(hierarchy: HierarchyView, tag: str) -> list[str]:
-    """Return `tag` and the resources that depend on it, also indirectly, except those that are stopped."""
-    tags = [tag]
-    for dependency in tags:  # The list grows during the iteration.
-        tags.extend(
-            resource.tag
-            for resource in hierarchy.resources
-            if dependency in resource.depends_on and resource.tag not in tags
-        )
-    stopped = stopped_resources(hierarchy)
-    return [found for found in tags if found not in stopped]

@@ -72,7 +72,7 @@ def _restart(commands: CommandGroup) -> None:
         "--timeout",
         type=duration_ms,
         metavar="TIME",
-        help="how long to wait for the stop, and then for the start (default: until no resource action has "
+        help="the time to allow for the stop, and again for the start (default: until no resource action has "
         "run for 60s, not counting retries)",
     )
     parser.set_defaults(no_wait=False)

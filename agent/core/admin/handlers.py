@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from agent.core.admin import restart
 from agent.core.authority.forced_quorum import way_out
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Send, Severity, notify
@@ -25,6 +26,7 @@ from agent.core.messages import (
     Maintain,
     Recover,
     Register,
+    Restart,
     TakeOutOfService,
     TrustReplica,
 )
@@ -81,20 +83,16 @@ def execute_command(
     """Execute or reject an operator's command, or return the node or kit that must execute it."""
     if isinstance(command, Maintain):
         return _maintain(context, command)
-    if command.hierarchy not in context.machines:
-        return _reject(f"there is no hierarchy named {command.hierarchy}")
-    starts = isinstance(command, BringInService | TrustReplica)
-    if starts and maintenance.keeps_stopped(context.state, command.hierarchy):
-        name = command.hierarchy
-        return _reject(
-            f"{name} is stopped for maintenance. To end the maintenance, run: kage maintenance off {name}"
-        )
+    if reason := _hierarchy_rejection(context, command.hierarchy, command):
+        return _reject(reason)
     match command:
         case BringInService():
             start = _use_local_config if command.use_local_config else _bring_in_service
             return start(context, command, at)
         case TakeOutOfService(hierarchy=name):
             return _take_out_of_service(context, name, at)
+        case Restart():
+            return _restart(context, command, at)
         case Recover():
             return _recover(context, command, at)
         case Confirm():
@@ -103,6 +101,15 @@ def execute_command(
             return _trust_replica(context, command, at)
         case AskKit():
             return _route_kit_command(context, command)
+
+
+def _hierarchy_rejection(context: NodeContext, name: HierarchyId, command: Command) -> str:
+    if name not in context.machines:
+        return f"there is no hierarchy named {name}"
+    starts = isinstance(command, BringInService | Restart | TrustReplica)
+    if starts and maintenance.keeps_stopped(context.state, name):
+        return f"{name} is stopped for maintenance. To end the maintenance, run: kage maintenance off {name}"
+    return ""
 
 
 def _bring_in_service(context: NodeContext, command: BringInService, at: Instant) -> Decision | ForwardTo:
@@ -244,6 +251,8 @@ def _cancel_release(context: NodeContext, name: HierarchyId, at: Instant) -> Dec
         if not stop_failure.may_abort(context, machine, at):
             return _reject(reason)
         leaving.successor, leaving.held = me, False  # The failed stop is aborted like a restart in place.
+    elif machine.state.is_restarting:
+        return _accept(f"{name} is being restarted on {me}")
     else:
         machine.state.leaving = None
     effects = clear_failures(context, name, at, message("reason-asked"))
@@ -302,6 +311,19 @@ def _take_out_of_service(context: NodeContext, name: HierarchyId, at: Instant) -
     if _is_alive(context, register.owner):
         return ForwardTo(register.owner)
     return _reject(f"cannot stop {name} on its owner: {_describe_unreachable(context, register.owner)}")
+
+
+def _restart(context: NodeContext, command: Restart, at: Instant) -> Decision | ForwardTo:
+    name = command.hierarchy
+    owner = context.authority.register(name).owner
+    if owner is None:
+        return _reject(f"{name} is not in service. To start it, run: kage start {name} --hierarchy")
+    if owner != context.state.me:
+        return (
+            ForwardTo(owner) if _is_alive(context, owner) else _reject(_describe_unreachable(context, owner))
+        )
+    reason = restart.rejection(context, command, at)
+    return _reject(reason) if reason else _accept(*restart.begin(context, command, at))
 
 
 def _recover(context: NodeContext, command: Recover, at: Instant) -> Decision | ForwardTo:

@@ -19,6 +19,7 @@ from agent.core.messages import (
     Maintain,
     Recover,
     Reply,
+    Restart,
     TakeOutOfService,
     TrustReplica,
 )
@@ -30,6 +31,7 @@ FORWARD_TIMEOUT_MS = 5_000
 _VERBS: dict[type[Command], str] = {
     BringInService: "in-service",
     TakeOutOfService: "out-of-service",
+    Restart: "restart",
     Recover: "recover",
     Confirm: "confirm",
     TrustReplica: "mirror",

@@ -141,7 +141,7 @@ def adopt(machine: HierarchyMachine, at: Instant) -> None:
     hierarchy = machine.state
     hierarchy.goal, hierarchy.goal_since, hierarchy.arrived, hierarchy.past.was_up = Goal.UP, at, True, True
     for spec, resource in machine.resources():
-        if resource.activity is not Activity.ACTIVE and not resource.stopped:
+        if resource.activity is not Activity.ACTIVE and not (resource.stopped or resource.restarting):
             resource.failed_why = (
                 resource.failed_why or "the resource was not in service when the agent started"
             )

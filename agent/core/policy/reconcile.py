@@ -47,6 +47,7 @@ from agent.core.policy.eligibility import (
     is_fallback,
     out_of_sync_reason,
 )
+from agent.core.resources import restart
 from agent.core.resources.action_results import (
     escalate_remaining_failures,
 )
@@ -86,10 +87,14 @@ def _abort_move(context: NodeContext, machine: HierarchyMachine, at: Instant) ->
     hierarchy, unremoved = machine.state, machine.state.unremoved
     if machine.running_actions or unremoved is None:
         return []
+    is_restart = hierarchy.leaving is not None and hierarchy.leaving.successor == context.state.me
     hierarchy.unremoved, hierarchy.leaving, hierarchy.arrival = None, None, None
     move_backoff.record_abort(context, machine, at)
-    text = message("move-aborted", tag=unremoved.tag, node=context.state.me, why=unremoved.why)
-    notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=unremoved.tag)
+    if is_restart:
+        notice = restart.abort(machine, unremoved.tag, unremoved.why, at)
+    else:
+        text = message("move-aborted", tag=unremoved.tag, node=context.state.me, why=unremoved.why)
+        notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=unremoved.tag)
     # A resource that stayed has already had its alarm.
     return [*([] if unremoved.stays else [notice]), *_bring_in_service(context, machine, at)]
 

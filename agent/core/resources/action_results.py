@@ -23,7 +23,7 @@ from agent.core.events import ActionFinished
 from agent.core.ids import Instant, Tag, later
 from agent.core.model import Resource
 from agent.core.phrases import message
-from agent.core.resources import standby_probes
+from agent.core.resources import restart, standby_probes
 from agent.core.resources.machine import REASSERT_AFTER_MS, HierarchyMachine
 from agent.core.state import (
     Activity,
@@ -151,8 +151,7 @@ def _apply_while_not_stopping(
             return _apply_recover(machine, spec, record, result)
         # The goal changed to UP in the meantime, or only this resource is being stopped.
         case Action.REMOVE | Action.FORCE_REMOVE:
-            _apply_single_remove(machine, record, result)
-            return []
+            return _apply_single_remove(machine, spec.tag, result)
 
 
 def _apply_probe(record: ResourceRecord, result: ActionFinished) -> None:
@@ -386,20 +385,24 @@ def _is_obsolete(record: ResourceRecord, finished: RunningAction, result: Action
 
     A removal, and any successful action other than a check, is never obsolete, because it has taken effect.
     """
-    if finished.action in REMOVALS or not (finished.outdated or (record.stopped and record.probed)):
+    is_stopped = record.stopped or record.stops_for_restart
+    if finished.action in REMOVALS or not (finished.outdated or (is_stopped and record.probed)):
         return False
     return finished.action is Action.CHECK or result.outcome is not Outcome.OK
 
 
-def _apply_single_remove(machine: HierarchyMachine, record: ResourceRecord, result: ActionFinished) -> None:
+def _apply_single_remove(machine: HierarchyMachine, tag: Tag, result: ActionFinished) -> list[Effect]:
     """Apply the result of a removal while the hierarchy's goal is not DOWN."""
+    record = machine.state.resources[tag]
     _apply_remove(record, result)
     if record.activity is Activity.INACTIVE:
-        return
+        return []
     record.stopped = False
     if record.retiring:
         # The resource cannot be stopped, so cancel the change and restart the other resources.
         machine.retire(())
+    why = result.detail or result.outcome.value
+    return [restart.abort(machine, tag, why, result.at)] if record.stops_for_restart else []
 
 
 def _apply_while_stopping(

@@ -514,7 +514,7 @@ class HierarchyMachine:
         for record in self.state.resources.values():
             record.needs_recovery, record.timeouts, record.retries = False, 0, 0
             record.retiring = record.stopped = False  # The next start includes every resource.
-            record.watched = record.left_failed = record.responds = False
+            record.watched = record.left_failed = record.responds = record.stops_for_restart = False
             record.reassert_at, record.doubted_at = (), None
             record.retry_at = self.state.goal_since
 

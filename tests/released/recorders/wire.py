@@ -36,6 +36,7 @@ from agent.core.messages import (
     Reply,
     Report,
     ResourceReport,
+    Restart,
     TakeOutOfService,
     TrustReplica,
     VoteRecord,
@@ -160,6 +161,7 @@ def letters() -> list[Report | Message]:
         Confirm(hierarchy=NAME, take=True),
         TrustReplica(hierarchy=NAME, node=PEER, first=True),
         AskKit(hierarchy=NAME, tag=Tag("mirror-dir1"), node=PEER, verb="pause", arguments=(("for", "1h"),)),
+        Restart(hierarchy=NAME, tag=Tag("mirror-dir1")),
     )
     return [
         short(),

@@ -127,7 +127,7 @@ class VirtualKit(Kit[VirtualParameters]):
     async def restore(self) -> None:
         host = await _live_host()
         if self.parameters.id in host.broken:
-            raise KitError(f"{self.parameters.id} is broken on {host.name}")
+            raise KitError(self.parameters.id, "restore", f"{self.parameters.id} is broken on {host.name}")
         host.start_resource(self.parameters.id, is_exclusive=not self.parameters.is_instance)
         await asyncio.sleep(self.parameters.start_ms / 1_000)
 
