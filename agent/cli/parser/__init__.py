@@ -60,7 +60,7 @@ _SUGGESTIONS = {  # The commonly guessed names of each subcommand or action.
     "stop": ("disable", "down"),
     "recover": ("cleanup", "clear", "repair"),
     "maintenance": ("standby", "freeze", "pause"),
-    "config": ("apply", "reload"),
+    "config": ("apply", "edit", "reload"),
     "events": ("history",),
     "init": ("setup", "create"),
 }

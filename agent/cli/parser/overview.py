@@ -53,7 +53,7 @@ GROUPS: dict[str, dict[str, str]] = {
         "lab": "test the Terraform lab",
     },
     "Configure": {
-        "config": "show, apply or roll back the configuration",
+        "config": "show, edit, apply or roll back the configuration",
         "check": "validate a configuration file",
         "extend": "let another node run a hierarchy",
         "unextend": "remove a node from a hierarchy",

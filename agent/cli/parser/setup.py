@@ -115,10 +115,18 @@ def _add_change_timeout(parser: ArgumentParser) -> None:
 def _config(commands: CommandGroup) -> None:
     actions = commands.add_actions(
         commands.add(
-            "config", "setup.config:show", "show, reload, apply or roll back the cluster configuration"
+            "config", "setup.config:show", "show, edit, reload, apply or roll back the cluster configuration"
         )
     )
     actions.add("show", "setup.config:show", "print the active configuration as TOML")
+    edit = actions.add(
+        "edit",
+        "operate.config_edit:edit",
+        "edit the configuration with $VISUAL or $EDITOR, review the plan, and apply it cluster-wide",
+    )
+    _add_change_timeout(edit)
+    add_force_quorum(edit)
+    edit.set_defaults(dry_run=False)
     reload = actions.add(
         "reload", "setup.config:reload", "make this node's agent reload its configuration file"
     )
