@@ -59,8 +59,8 @@ def generate(
 ) -> list[ScheduledFault]:
     """Generate the fault schedule for these options, deterministically from their seed.
 
-    With `operator_faults`, add operator mistakes, maintenance and configuration changes. With `correlated`,
-    add zone outages if the options have them.
+    With `operator_faults`, add operator mistakes, maintenance, configuration changes and restarts. With
+    `correlated`, add zone outages if the options have them.
     """
     random, at = Random(options.seed + 1_000_000_007), options.grant_ms * 6
     kinds, weights = list(KINDS), list(KINDS.values())
@@ -72,6 +72,7 @@ def generate(
         faults.append(ScheduledFault(at, kind, node, other, min(round(random.random(), 4), 0.9999)))
     if operator_faults:
         faults += (*_mistakes(options, at), *_maintenance(options, at), *_changes(options, at))
+        faults += _restarts(options, faults)
     if correlated and options.loses_zones:
         faults += _zone_outages(options, at)
     return sorted(faults, key=lambda fault: fault.at)
@@ -123,6 +124,21 @@ def _changes(options: Options, until: int) -> list[ScheduledFault]:
         )
         for roll in [round(random.random() * 0.9999, 4) for _ in range(random.randint(1, 6))]
         if options.seed % 2 == 0
+    ]
+
+
+def _restarts(options: Options, faults: list[ScheduledFault]) -> list[ScheduledFault]:
+    """Generate restart commands for two seeds in five, each just before or after another fault."""
+    random, nodes = Random(options.seed + 6_000_000_001), options.cluster.nodes
+    return [
+        ScheduledFault(
+            fault.at - int(options.grant_ms * random.uniform(-1, 1) ** 5),
+            "restart",
+            *random.sample(nodes, 2),
+            round(random.random() * 0.9999, 4),
+        )
+        for fault in faults
+        if options.seed % 5 in (1, 4) and random.random() < 0.4
     ]
 
 
@@ -339,7 +355,7 @@ class FaultInjector:
     # Operator actions
 
     def command(self, fault: ScheduledFault) -> None:
-        """Send a random operator command: in-service, out-of-service, recover, confirm or restart."""
+        """Send a random operator command: in-service, out-of-service, recover, or a failover confirmation."""
         hierarchies = self._world.cluster.hierarchies
         spec = hierarchies[int(fault.roll * 100) % len(hierarchies)]
         name: HierarchyId = spec.name
@@ -351,11 +367,13 @@ class FaultInjector:
             Confirm(hierarchy=name, take=fault.roll < 0.9),
         )
         self._world.command(fault.node, commands[(0, 0, 0, 1, 2, 3, 4)[int(fault.roll * 7)]])
-        if (roll := int(fault.roll * 100_000)) % 3 == 0:
-            # The restart follows the other command, and sometimes overlaps with it.
-            tags = (None, *(resource.tag for resource in spec.resources))
-            restart, world = Restart(hierarchy=name, tag=tags[roll // 3 % len(tags)]), self._world
-            world.at(world.now + roll % 7 * self._grant_ms // 2, world.command, fault.node, restart)
+
+    def restart(self, fault: ScheduledFault) -> None:
+        """Restart a hierarchy, or one of its resources."""
+        roll, hierarchies = int(fault.roll * 10_000), self._world.cluster.hierarchies
+        spec = hierarchies[roll % len(hierarchies)]
+        tags = (None, *(resource.tag for resource in spec.resources))
+        self._world.command(fault.node, Restart(hierarchy=spec.name, tag=tags[roll // 10 % len(tags)]))
 
     def maintain(self, fault: ScheduledFault) -> None:
         """Put a hierarchy or a node into maintenance for a while, possibly stopping or moving its

@@ -340,7 +340,10 @@ def is_healthy(world: World, name: HierarchyId) -> bool:
         return False
     if not running and any(_stays_down(world, other) for other in world.cluster.hierarchy(name).waits_for):
         return world.holders(name) == [registers[0].owner]
-    return running == world.in_service(name) == world.holders(name) == [registers[0].owner]
+    is_restarting = any(agent.node.state.hierarchies[name].is_restarting for agent in agents if agent)
+    return not is_restarting and running == world.in_service(name) == world.holders(name) == [
+        registers[0].owner
+    ]
 
 
 def _stays_down(world: World, name: HierarchyId) -> bool:

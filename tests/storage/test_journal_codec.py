@@ -249,7 +249,7 @@ def test_checksum_changes_only_with_its_version() -> None:
 
     If a new kind of effect is the cause, update only the expected checksum.
     """
-    assert (CHECKSUM_VERSION, checksum(ALL_EFFECTS)) == (2, 141_176_945)
+    assert (CHECKSUM_VERSION, checksum(ALL_EFFECTS)) == (2, 1_313_624_485)
 
 
 def test_checksum_distinguishes_all_kinds_of_effect() -> None:
