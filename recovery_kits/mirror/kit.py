@@ -248,6 +248,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
             )
         with self._as_kit_error("attend"):
             await self._unsent.load((await self._local_leg()).superblock.device_uuid)
+        await self._mapping.update_guard(self.tools.log)
         source = Source(
             self._spec,
             self._array,
@@ -271,6 +272,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
         with self._as_kit_error("stand-by"):
             await self._unsent.load()
         self._target.undrained = self._unsent.undrained
+        await self._mapping.update_guard(self.tools.log)
         await self._target.stand_by()
 
     async def withdraw(self) -> None:

@@ -33,6 +33,7 @@ from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 from recovery_kits.mirror.replication.leg_controller import LegContext, LegController
 from recovery_kits.mirror.replication.leg_health import MAX_POLL_GAP_MS, POLL_INTERVAL_S
 from recovery_kits.mirror.replication.link import former_peers
+from recovery_kits.mirror.replication.resync_pacer import ResyncPacer
 from recovery_kits.mirror.replication.resync_queue import ResyncQueue
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
@@ -71,6 +72,7 @@ class Source:
         self._spec, self._array, self._tools, self._settings = spec, array, tools, settings
         self._resync_limit, self._relays = resync_limit, relays
         self._chunk_kib = chunk_kib
+        self._pacer = ResyncPacer(array, lambda: self.resync_limit, tools.log)
         self.bitmap_lock = asyncio.Lock()  # held while a leg is added or the bitmap is replaced
         self._in_sync_set = InSyncSet(tools.replicas, tools.log, self._notify_change)
         self._changed = asyncio.Event()  # set and replaced after each state refresh and each agreement
@@ -122,6 +124,7 @@ class Source:
                 group.create_task(self._poll_state())
                 group.create_task(self._probe_disk())
                 group.create_task(self._maintain_bitmap())
+                group.create_task(self._pacer.run(lambda: self.state is not None and self.state.is_resyncing))
                 if self._spec.mode == "async" or self._spec.tls is not False:
                     group.create_task(self._relays.keep_ready(self._spec.tag, self._tools.log))
                 for controller in self.controllers.values():
@@ -143,6 +146,7 @@ class Source:
                     # The previous agent may have exited while the array was frozen to add a leg.
                     await self._array.thaw()
                     await self._array.refuse_discards()  # An older agent may have left discards enabled.
+                    await self._array.require_stable_writes()
                     if not self._former_controllers:
                         await self._set_raid_disks()
             except OSError as error:
@@ -214,7 +218,7 @@ class Source:
 
     async def apply_resync_limit(self) -> None:
         """Apply the current resync rate limit to the md array. Raises OSError."""
-        await self._array.set_speed_limit(self.resync_limit or None)
+        await self._pacer.apply()
 
     def preferred_chunk_bytes(self, size_bytes: int) -> int:
         """Return the configured bitmap chunk size in bytes, or the default for a mirror of `size_bytes`."""

@@ -23,6 +23,8 @@ from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import DiskServer
 from recovery_kits.mirror.server.processes import LISTENER
+from tests.kits.mirror.converted_images import converted_image, filesystem_image
+from tests.kits.mirror.legs import ARRAY
 from tests.kits.mirror.nbd_servers import IMAGE_BYTES, NbdSandbox
 from tests.kits.mirror.relay.helpers import NODE_CREDENTIALS, open_via_relay
 from tests.kits.mirror.server.helpers import client, known_processes, wait_for_processes
@@ -135,6 +137,23 @@ async def main():
     await owed.everything("db-03")
 
 asyncio.run(main())
+"""
+
+
+# The program inspects a converted disk, and then calls a function of `disk_writes` on it.
+CONVERTED_DISK = """
+import asyncio, os, sys, uuid
+from recovery_kits.mirror.convert import disk_writes
+from recovery_kits.mirror.disk import inspect_disk
+
+async def read(offset, length):
+    with open(sys.argv[1], "rb") as disk:
+        return os.pread(disk.fileno(), length, offset)
+
+os.O_DIRECT = 0
+found = asyncio.run(inspect_disk(sys.argv[1], uuid.UUID(sys.argv[2]), read, None))
+getattr(disk_writes, sys.argv[3])(sys.argv[1], found.layout)
+print(found.is_converted)
 """
 
 
@@ -316,3 +335,18 @@ def test_first_release_reads_and_updates_current_mirror_state(commit: str, tmp_p
     assert run(KEEPER, str(tmp_path), str(LEG), commit=commit) == f"('db-02',) 50000000 {LEG} True False\n"
     assert asyncio.run(read()) == (Settings(("db-02", "db-03"), 50_000_000), True, True)
     assert said == []
+
+
+@pytest.mark.parametrize("commit", RELEASED[2:])
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+def test_converted_disk_survives_upgrade_downgrade_and_reversal(
+    commit: str, kind: str, tmp_path: Path
+) -> None:
+    require(program("blkid"))
+    disk = tmp_path / "disk"
+    disk.write_bytes(converted_image(kind))
+    for version in (None, commit, None):
+        assert run(CONVERTED_DISK, str(disk), str(ARRAY), "write_guard", commit=version) == "True\n"
+    assert b'TYPE="linux_raid_member"' in subprocess.check_output(["blkid", "-p", disk], timeout=60)
+    assert run(CONVERTED_DISK, str(disk), str(ARRAY), "revert", commit=commit) == "True\n"
+    assert disk.read_bytes().startswith(filesystem_image(kind))

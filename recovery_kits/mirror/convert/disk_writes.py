@@ -5,79 +5,31 @@ Invariants:
 - The commit and the reversal each take effect by changing a single sector, which a disk writes atomically.
   The other sectors of that block are rewritten with their existing content.
 - The disk stays open with O_EXCL for an entire sequence of writes, so it cannot be mounted in between, even
-  if the caller has timed out.
+  if the caller has timed out. While the mapping has that exclusive claim, the mapping stays open instead.
 """
 
 from __future__ import annotations
 
-import errno
-import mmap
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from uuid import UUID
 
 from recovery_kits.mirror.convert.layout import BLOCK, MIB, MOVED_BYTES, Layout, parse_label
-from recovery_kits.mirror.md.superblock import SUPERBLOCK_AT
+from recovery_kits.mirror.md.raw_disk import RawDisk, open_disk
+from recovery_kits.mirror.md.superblock import SUPERBLOCK_AT, inert_superblock
 
-# Written at the offset of md's superblock, because earlier releases treat a disk as blank if it has no
-# signature and that block is zero.
-_GUARD = b"This disk holds a converted Kagemusha mirror. It is not blank.\n".ljust(BLOCK, b"\0")
-
-
-class RawDisk:
-    """Unbuffered (O_DIRECT), durable I/O on an open disk. Offsets and lengths must be multiples of 4096."""
-
-    def __init__(self, path: str, descriptor: int) -> None:
-        self._path, self._descriptor = path, descriptor
-
-    def read(self, offset: int, length: int) -> bytes:
-        """Read `length` bytes at `offset`, bypassing the page cache. Raises OSError."""
-        with mmap.mmap(-1, length) as buffer:  # O_DIRECT needs aligned memory.
-            if os.preadv(self._descriptor, [buffer], offset) != length:
-                raise self.error(f"cannot read up to byte {offset + length}: the disk is too small")
-            return buffer[:]
-
-    def write(self, offset: int, content: bytes) -> None:
-        """Write `content` at `offset`, flush it, and read it back to verify it. Raises OSError."""
-        with mmap.mmap(-1, len(content)) as buffer:
-            buffer[:] = content
-            os.pwritev(self._descriptor, [buffer], offset)
-        os.fsync(self._descriptor)
-        if self.read(offset, len(content)) != content:
-            raise self.error(
-                f"write verification failed: the data written at byte {offset} "
-                "was different when it was read back"
-            )
-
-    def error(self, reason: str) -> OSError:
-        """Return an OSError whose message is the disk's path followed by `reason`."""
-        return OSError(errno.EIO, f"{self._path}: {reason}")
-
-
-@contextmanager
-def _exclusive(path: str, access: int = os.O_RDWR) -> Iterator[RawDisk]:
-    try:
-        descriptor = os.open(path, access | os.O_EXCL | os.O_DIRECT | os.O_CLOEXEC)
-    except OSError as error:
-        if error.errno != errno.EBUSY:
-            raise
-        reason = f"{path} is in use, perhaps in a container: unmount it there, and run the command again"
-        raise OSError(errno.EBUSY, reason) from error
-    try:
-        yield RawDisk(path, descriptor)
-    finally:
-        os.close(descriptor)
+# No other program knows the label, so the guard gives the disk the signature of an ordinary replica.
+_GUARD = inert_superblock(UUID("5c0e6f3b-8a41-4d7e-9b52-c07d1e6a94f8"), "kagemusha-converted")
 
 
 def read_unused_head(path: str) -> bytes:
     """Return the disk's first block. Raises OSError if the disk is mounted in any mount namespace."""
-    with _exclusive(path, os.O_RDONLY) as disk:
+    with open_disk(path, os.O_RDONLY | os.O_EXCL) as disk:
         return disk.read(0, BLOCK)
 
 
 def clear_header(path: str, layout: Layout, planned_head: bytes) -> None:
     """Zero the first MiB of the space for md's header, which may hold random data or an earlier attempt."""
-    with _exclusive(path) as disk:
+    with open_disk(path) as disk:
         _require_unchanged(disk, planned_head)
         disk.write(layout.filesystem_end, bytes(MIB))
 
@@ -87,15 +39,20 @@ def commit(path: str, layout: Layout, planned_head: bytes) -> None:
 
     The filesystem's first MiB is copied to its new position after md's header first.
     """
-    with _exclusive(path) as disk:
+    with open_disk(path) as disk:
         _require_unchanged(disk, planned_head)
         disk.write(layout.moved_offset, disk.read(0, MOVED_BYTES))  # This also flushes md's header.
         disk.write(0, layout.with_label(planned_head))
+        disk.write(SUPERBLOCK_AT, _GUARD)
 
 
-def write_guard(path: str, layout: Layout) -> None:
-    """Write a marker block to the converted disk, so that an earlier release does not treat it as blank."""
-    with _exclusive(path) as disk:
+def write_guard(path: str, layout: Layout, *, mapping: str | None = None) -> None:
+    """Give the converted disk a signature unless it has one, so that no program treats it as blank.
+
+    `mapping` is the path of the disk's device-mapper device if that exists. It does not map the guard.
+    """
+    claim = open_disk(path, os.O_RDONLY | os.O_EXCL) if mapping is None else open_disk(mapping, os.O_RDONLY)
+    with claim, open_disk(path, os.O_RDWR) as disk:
         _require_label(disk, layout)
         if disk.read(SUPERBLOCK_AT, BLOCK) != _GUARD:
             disk.write(SUPERBLOCK_AT, _GUARD)
@@ -103,7 +60,7 @@ def write_guard(path: str, layout: Layout) -> None:
 
 def revert(path: str, layout: Layout) -> None:
     """Undo a conversion by copying the filesystem's first MiB back, overwriting the label last."""
-    with _exclusive(path) as disk:
+    with open_disk(path) as disk:
         _require_label(disk, layout)
         moved = disk.read(layout.moved_offset, MOVED_BYTES)
         disk.write(0, layout.with_label(moved))

@@ -8,7 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from agent.system.atomic_file import replace_file
@@ -68,17 +68,32 @@ class LegMapping:
                 if mapped_device(name) is not None:
                     await self._dmsetup("remove", "--retry", name)
             if layout is not None:
-                await self._blocking.run(lambda: disk_writes.write_guard(self._spec.disk, layout))
                 await self._run("modprobe", "dm-mod")
                 await self._load("create", self._name, self._table(layout))
+                # The guard comes last, because closing the disk makes udev offer it to mdadm.
+                await self._write_guard(layout)
         self._array.disk = self._spec.leg
+
+    async def update_guard(self, log: Callable[[str], None]) -> None:
+        """Add the signature to a disk that release 0.3.0 has mapped. This is safe while the disk is in use.
+
+        A failure is only logged, because the replica works without a signature.
+        """
+        try:
+            if self._spec.leg != self._spec.disk and (layout := await self._read_label()) is not None:
+                await self._write_guard(layout)
+        except OSError as error:
+            log(
+                f"cannot write a signature to {self._spec.disk}, so other programs may treat it as blank: "
+                f"{error}; restart the agent to try again"
+            )
 
     async def follow_growth(self) -> None:
         """Extend the device-mapper device to the end of an enlarged disk. This is safe while it is in use."""
         leg, disk = Path(self._spec.leg), Path(self._spec.disk)
         if leg == disk or device_size_bytes(leg) + MOVED_BYTES >= device_size_bytes(disk):
             return
-        if (layout := parse_label(await DeviceReader(disk, self._blocking)(0, BLOCK))) is not None:
+        if (layout := await self._read_label()) is not None:
             await self._load("reload", self._name, self._table(layout))
             # A single system call suspends the device, swaps the table and resumes the device, so a crash
             # cannot leave the leg suspended.
@@ -94,6 +109,14 @@ class LegMapping:
         table = (f"0 {header} linear {self._disk_path} {end}", f"{header} {end} zero")
         await self._load("create", self._staging_name, table)
         self._array.disk = f"/dev/{mapped_device(self._staging_name)}"
+
+    async def _read_label(self) -> Layout | None:
+        return parse_label(await DeviceReader(Path(self._spec.disk), self._blocking)(0, BLOCK))
+
+    async def _write_guard(self, layout: Layout) -> None:
+        disk, leg = self._spec.disk, self._spec.leg
+        mapping = None if leg == disk else leg
+        await self._blocking.run(lambda: disk_writes.write_guard(disk, layout, mapping=mapping))
 
     @property
     def _disk_path(self) -> Path:

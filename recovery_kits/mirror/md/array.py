@@ -23,13 +23,13 @@ import errno
 import os
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from uuid import UUID, uuid5
 
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, Run
-from recovery_kits.mirror.md.bitmap import Bitmap
+from recovery_kits.mirror.md.bitmap import Bitmap, with_events
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.geometry import (
     GIB,
@@ -40,8 +40,17 @@ from recovery_kits.mirror.md.geometry import (
     min_chunk_bytes,
 )
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
+from recovery_kits.mirror.md.raw_disk import open_disk
 from recovery_kits.mirror.md.resume import mark_resumable, uncopied_chunks
-from recovery_kits.mirror.md.superblock import SECTOR, NoLeg, NoLegKind
+from recovery_kits.mirror.md.superblock import (
+    SECTOR,
+    SUPERBLOCK_AT,
+    SUPERBLOCK_BYTES,
+    NoLeg,
+    NoLegKind,
+    Superblock,
+    parse_superblock,
+)
 from recovery_kits.mirror.md.sysfs import (
     CHECK,
     FROZEN,
@@ -50,10 +59,12 @@ from recovery_kits.mirror.md.sysfs import (
     WRITE_LIMIT,
     ArrayState,
     MemberState,
+    Traffic,
     device_sector_bytes,
     device_size_bytes,
     find,
     read_state,
+    read_traffic,
 )
 
 __all__ = ["Array", "ArrayState", "MemberState", "array_uuid"]
@@ -105,6 +116,10 @@ class Array:
     async def state(self) -> ArrayState | None:
         """Return the array's state from sysfs, or None if the array is not running. Performs no disk I/O."""
         return await self._sysfs_reader.run(self._read)
+
+    async def traffic(self) -> Traffic:
+        """Return the I/O counters of the running array. Performs no disk I/O."""
+        return await self._sysfs_reader.run(lambda: read_traffic(self._md_directory().parent))
 
     def size_bytes(self) -> int:
         """Return the size of the running array, which is the amount of data that a full resync copies."""
@@ -160,6 +175,7 @@ class Array:
         if not await self._is_started():
             await self.stop()  # Remove a partially assembled array.
             await self._require_complete_local_leg()
+            await self._undo_interrupted_rollback()
             mode = ("--readonly",) if read_only else ()
             identity = (f"--uuid={self.uuid}", "--run", *mode)
             await self._mdadm("--assemble", self.device, _NO_CONFIG, *identity, self.disk)
@@ -171,6 +187,7 @@ class Array:
         state = await self._sysfs_reader.run(self._running)
         if state.is_read_only:
             await self.refuse_discards()
+            await self.require_stable_writes()
             await self._mdadm("--readwrite", f"/dev/{state.name}")
         await self._write(f"dev-{_kernel_name(self.disk)}/state", "-writemostly")
 
@@ -181,6 +198,15 @@ class Array:
         differ.
         """
         await self._write("../queue/discard_max_bytes", "0")
+
+    async def require_stable_writes(self) -> None:
+        """Make filesystems that are mounted from now on leave a page unchanged while it is written back.
+
+        Each leg reads the page at a different time, so the replicas would otherwise differ until the page is
+        written again, which never happens if its file is deleted.
+        """
+        with suppress(FileNotFoundError):  # Linux has had this attribute since 5.10.
+            await self._write("../queue/stable_writes", "1")
 
     async def stop(self) -> None:
         """Stop the array if it is running. Raise CommandFailed if it is still busy after a few seconds.
@@ -304,15 +330,16 @@ class Array:
             await self._write("sync_min", "0")  # Otherwise md would continue where an interrupted pass ended.
             await self._write("sync_action", CHECK)
 
-    async def set_speed_limit(self, limit_bytes_per_s: int | None) -> None:
+    async def set_speed_limit(self, limit_bytes_per_s: int | None, *, burst: bool = False) -> None:
         """Set the maximum resync speed. None removes every limit, including md's system-wide default.
 
         A limit also lowers `sync_speed_min`, because md ignores a maximum that is below the minimum.
+        With `burst`, the minimum equals the maximum, so the resync does not yield to other I/O.
         """
         minimum, maximum = "system", _MAX_SPEED_KIB
         if limit_bytes_per_s is not None:
             minimum, maximum = "1", min(max(1, limit_bytes_per_s // KIB), _MAX_SPEED_KIB)
-        await self._write("sync_speed_min", minimum)
+        await self._write("sync_speed_min", str(maximum) if burst else minimum)
         await self._write("sync_speed_max", str(maximum))
 
     async def max_size_bytes(self) -> int:
@@ -494,6 +521,12 @@ class Array:
         if leg.is_recovering:
             raise self._error(f"{self.disk} holds inconsistent data: a resync to it was never finished")
 
+    async def _undo_interrupted_rollback(self) -> None:
+        """Make md accept the bitmap of the stopped local leg if it is one event behind (see bitmap.py)."""
+        leg = await self._read_local_leg()
+        if leg.bitmap is not None and leg.bitmap.header.events < leg.superblock.events:
+            await self._blocking.run(lambda: _advance_bitmap(self.disk, leg.superblock))
+
     async def _require_dirty(self, chunks: Chunks) -> None:
         """Raise OSError unless all `chunks` are dirty in the bitmap on the local disk.
 
@@ -578,6 +611,15 @@ class Array:
 
     def _error(self, reason: str) -> OSError:
         return OSError(errno.EIO, f"{self.device}: {reason}")
+
+
+def _advance_bitmap(path: str, leg: Superblock) -> None:
+    """Give the bitmap on `path` the event counter of its superblock `leg`, by changing a single sector."""
+    assert leg.bitmap_at_bytes is not None
+    with open_disk(path) as disk:
+        if parse_superblock(disk.read(SUPERBLOCK_AT, SUPERBLOCK_BYTES)) != leg:
+            raise disk.error("cannot repair the bitmap: the leg has changed since it was read")
+        disk.write(leg.bitmap_at_bytes, with_events(disk.read(leg.bitmap_at_bytes, 4 * KIB), leg.events))
 
 
 def _bitmap_options(size_bytes: int, chunk_bytes: int) -> tuple[str, ...]:

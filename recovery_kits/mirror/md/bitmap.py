@@ -2,12 +2,17 @@
 
 The bitmap has one bit for each chunk of the array, and md sets the bit before it writes to the chunk.
 
-Invariants:
-- A header is returned only if md itself would accept the bitmap for the given superblock. Otherwise the
-  parser returns the reason for rejecting it.
+When a complete array becomes idle, md decrements its event counter, so that spares need no update. It writes
+the bitmap's header before the superblock, as it does for an increment. A crash between the two writes of this
+rollback leaves the bitmap one event behind. No write is in flight at that time, so no bit is missing, but md
+would discard the bitmap and copy everything.
 
-Sources: drivers/md/md-bitmap.h (bitmap_super_t and its comments), and md_bitmap_read_sb in
-drivers/md/md-bitmap.c.
+Invariants:
+- A header is returned only if md itself would accept the bitmap for the given superblock, or if it shows an
+  interrupted rollback. Otherwise the parser returns the reason for rejecting it.
+
+Sources: drivers/md/md-bitmap.h (bitmap_super_t and its comments), md_bitmap_read_sb in
+drivers/md/md-bitmap.c, and md_update_sb in drivers/md/md.c.
 """
 
 from __future__ import annotations
@@ -25,6 +30,7 @@ HEADER_BYTES: Final = 256  # The bits follow the header.
 _MAGIC = 0x6D746962  # "bitm"
 _VERSION = 4  # bits in little-endian order, neither clustered nor lockless
 _HEADER = struct.Struct("<II16sQQQIIII")
+_EVENTS_AT = 24
 _STALE, _WRITE_ERROR = 1 << 1, 1 << 2
 _MIN_CHUNK_BYTES = 4096
 
@@ -79,7 +85,8 @@ def parse_header(block: bytes, leg: Superblock) -> BitmapHeader | str:
         return "md has marked the bitmap as out of date"
     if state & _WRITE_ERROR:
         return "md has recorded a write error on the bitmap"
-    if events < leg.events:  # A bitmap that is older than the superblock misses the later writes.
+    # A bitmap that is older than the superblock misses the later writes.
+    if events < leg.events and not is_interrupted_rollback(events, leg):
         return f"the bitmap is out of date: its event counter is {events}, the superblock's is {leg.events}"
     header = BitmapHeader(
         events=events,
@@ -90,6 +97,20 @@ def parse_header(block: bytes, leg: Superblock) -> BitmapHeader | str:
         write_behind=write_behind,
     )
     return header if _fits(header, leg) else "the bitmap overlaps the data area of the leg"
+
+
+def with_events(block: bytes, events: int) -> bytes:
+    """Return a copy of `block`, which starts with a bitmap header, with the event counter set to `events`."""
+    changed = bytearray(block)
+    struct.pack_into("<Q", changed, _EVENTS_AT, events)
+    return bytes(changed)
+
+
+def is_interrupted_rollback(events: int, leg: Superblock) -> bool:
+    """Return whether a rollback explains the bitmap's counter `events`. A degraded array never rolls back."""
+    filled_slots = {role for role in leg.roles if role < leg.raid_disks}
+    is_complete = len(filled_slots) == leg.raid_disks and leg.slot is not None and not leg.is_recovering
+    return is_complete and 0 < events == leg.events - 1
 
 
 def _fits(header: BitmapHeader, leg: Superblock) -> bool:

@@ -29,6 +29,7 @@ _HEADER = struct.Struct(
     "QQQII32x"  # update time, events, resync offset, checksum, length of the role table
 )
 _FEATURES_AT, _CHECKSUM_AT, _ROLE_COUNT_AT = 8, 216, 220
+_LEVEL_AT, _RAID_DISKS_AT, _SUPER_OFFSET_AT = 72, 92, 144
 _BAD_BLOCK_LOG_BYTES = 4096
 _ROLES_AT = 256
 _MAX_ROLES = (SUPERBLOCK_BYTES - _ROLES_AT) // 2
@@ -186,6 +187,24 @@ def with_feature(block: bytes, feature: Feature) -> bytes:
     struct.pack_into("<I", changed, _FEATURES_AT, features | feature)
     struct.pack_into("<I", changed, _CHECKSUM_AT, superblock_checksum(bytes(changed), roles))
     return bytes(changed)
+
+
+def inert_superblock(array_uuid: UUID, name: str) -> bytes:
+    """Return a raw superblock that blkid(8) and file(1) recognise, but that md never adds to an array.
+
+    The kernel rejects a superblock whose padding is not zero (super_1_load). This one also describes a faulty
+    device without data, so no release of this kit takes it for a leg.
+    """
+    block, version, features, padding = bytearray(SUPERBLOCK_BYTES), 1, 0, 0xFFFFFFFF
+    struct.pack_into(
+        "<IIII16s32s", block, 0, _MAGIC, version, features, padding, array_uuid.bytes, name.encode()
+    )
+    for offset in (_LEVEL_AT, _RAID_DISKS_AT, _ROLE_COUNT_AT):
+        struct.pack_into("<I", block, offset, 1)
+    struct.pack_into("<Q", block, _SUPER_OFFSET_AT, SUPERBLOCK_AT // SECTOR)
+    struct.pack_into("<H", block, _ROLES_AT, _FAULTY)
+    struct.pack_into("<I", block, _CHECKSUM_AT, superblock_checksum(bytes(block), 1))
+    return bytes(block)
 
 
 def superblock_checksum(block: bytes, roles: int) -> int:

@@ -24,6 +24,7 @@ CHECK = "check"
 FROZEN, IDLE = "frozen", "idle"  # values of `sync_action`
 _MAX_ATTRIBUTE_BYTES = 65_536  # An attribute is at most one memory page long.
 _UNSET_UUID = UUID(int=0)
+_READS, _SECTORS_READ, _WRITES = 0, 2, 4  # fields of `stat`; see Documentation/block/stat.rst
 
 
 @dataclass(frozen=True)
@@ -32,6 +33,14 @@ class InFlight:
 
     reads: int
     writes: int
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """The cumulative I/O counters of an array. Only the difference between two readings has a meaning."""
+
+    requests: int  # the reads and writes that the array has completed for its users
+    resync_bytes: int  # the data that was read from the legs, but not for a user of the array
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,6 +94,11 @@ class ArrayState:
         return self.state in {"readonly", "read-auto"}
 
     @property
+    def is_resyncing(self) -> bool:
+        """Return whether md is copying data to a leg."""
+        return self.sync_action in {"recover", "resync"}
+
+    @property
     def sync_fraction(self) -> float:
         """Return the progress of the running resync or check, from 0 to 1. Return 0 if none is running."""
         return (self.sync_done_bytes or 0) / self.sync_total_bytes if self.sync_total_bytes else 0.0
@@ -127,6 +141,14 @@ def _state(block: Path) -> ArrayState:
         members=tuple(_member(directory) for directory in list_matching(md, "dev-*")),
         chunk_bytes=_chunk_bytes(md),
     )
+
+
+def read_traffic(block: Path) -> Traffic:
+    """Read the I/O counters of the array whose sysfs directory is `block`. Raises OSError."""
+    legs = (member / "block" for member in list_matching(block / "md", "dev-*"))
+    array, *members = (_read_attribute(device / "stat").split() for device in (block, *legs))
+    sectors = sum(int(member[_SECTORS_READ]) for member in members) - int(array[_SECTORS_READ])
+    return Traffic(int(array[_READS]) + int(array[_WRITES]), sectors * SECTOR)
 
 
 def find(uuid: UUID, leg: str, sys_block: Path = SYS_BLOCK) -> Path | None:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from uuid import UUID
 
-from recovery_kits.mirror.md.bitmap import Bitmap, BitmapHeader
+from recovery_kits.mirror.md.bitmap import Bitmap, BitmapHeader, is_interrupted_rollback
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.md.superblock import Feature, Superblock
@@ -73,7 +73,7 @@ class Disk:
             daemon_sleep_s=5,
             write_behind=0,
         )
-        if self.bitmap_events < self.events:
+        if self.bitmap_events < self.events and not is_interrupted_rollback(self.bitmap_events, superblock):
             return Leg(superblock, None, "out of date")
         return Leg(superblock, Bitmap(header, Chunks.from_ranges((bit, bit) for bit in self.bits)))
 
@@ -85,6 +85,8 @@ class Array:
         self.members, self.resync_targets, self._writes = [disk], list[Disk](), writes
         self.events, self.cleared, self.bits = disk.events, disk.cleared, set(disk.bits)
         self._clean, self._can_step_back = True, False
+        if disk.bitmap_events < disk.events and disk.leg().bitmap is not None:
+            disk.bitmap_events = disk.events  # The kit does this before it assembles the array.
         if disk.bitmap_events < disk.events:  # md logs "forcing full recovery" in this case.
             self.cleared, self.bits = self.events, set(range(CHUNKS))
 
@@ -115,6 +117,13 @@ class Array:
     def idle(self, *, reaches: int | None = None) -> None:
         """Mark the array as clean, as md does after a period without writes."""
         self._set_clean(clean=True, reaches=reaches)
+
+    def crash_while_becoming_idle(self, *, writes: int) -> None:
+        """Complete only the first `writes` of an update: every bitmap header, and then every superblock."""
+        self.idle(reaches=0)
+        for disk in self._disks[:writes]:
+            disk.bitmap_events, disk.cleared = self.events, self.cleared
+        self._flush(max(writes - len(self._disks), 0))
 
     def _set_clean(self, *, clean: bool, reaches: int | None = None) -> None:
         if clean == self._clean:

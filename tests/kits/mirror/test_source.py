@@ -112,10 +112,11 @@ class Kernel:
     async def _listen(self) -> object:
         return nullcontext(SimpleNamespace(next=asyncio.Event().wait))
 
-    async def _nothing(self, *_: object) -> None:
+    async def _nothing(self, *_: object, **_options: object) -> None:
         pass
 
-    thaw = refuse_discards = set_speed_limit = check_superblock = save_if_due = _nothing
+    thaw = refuse_discards = require_stable_writes = set_speed_limit = _nothing
+    check_superblock = save_if_due = _nothing
 
 
 @pytest.mark.parametrize("blocks_settings", [False, True])

@@ -152,7 +152,7 @@ async def test_power_cut_at_any_write_of_a_conversion_loses_nothing(
     cuts = PowerCuts(monkeypatch, world.disk)
     await world.convert()
     assert len(cuts.writes) == 5
-    assert b"It is not blank" in world.disk.read_bytes()[BLOCK : 2 * BLOCK]
+    assert b"kagemusha-converted" in world.disk.read_bytes()[BLOCK : 2 * BLOCK]
     await check_every_cut(world, cuts, files, forward=True)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from dataclasses import replace
 from uuid import UUID
 
 import pytest
@@ -63,8 +64,8 @@ def test_device_number_beyond_role_table_has_no_slot() -> None:
         (DiskLeg(features=0), "the leg has no bitmap"),
         (DiskLeg(bitmap_uuid=UUID(int=1)), f"the bitmap belongs to another array, {UUID(int=1)}"),
         (
-            DiskLeg(bitmap_events=39),
-            "the bitmap is out of date: its event counter is 39, the superblock's is 40",
+            DiskLeg(bitmap_events=38),
+            "the bitmap is out of date: its event counter is 38, the superblock's is 40",
         ),
         (DiskLeg(bitmap_state=2), "md has marked the bitmap as out of date"),
         (DiskLeg(bitmap_state=4), "md has recorded a write error on the bitmap"),
@@ -78,6 +79,22 @@ def test_device_number_beyond_role_table_has_no_slot() -> None:
 def test_bitmap_that_md_would_reject_is_none(disk: DiskLeg, why: str) -> None:
     leg = leg_of(disk)
     assert (leg.bitmap, leg.problem) == (None, why)
+
+
+@pytest.mark.parametrize(
+    ("disk", "accepted"),
+    [
+        (DiskLeg(), True),
+        (DiskLeg(raid_disks=3, roles=[0, 1, FAULTY, 2]), True),
+        (DiskLeg(roles=[FAULTY, 1]), False),
+        (DiskLeg(raid_disks=3), False),
+        (DiskLeg(roles=[0, SPARE, 1]), False),
+        (DiskLeg(features=1 | 2), False),
+        (DiskLeg(bitmap_state=2), False),
+    ],
+)
+def test_bitmap_one_event_behind_is_accepted_only_in_complete_array(disk: DiskLeg, accepted: bool) -> None:
+    assert (leg_of(replace(disk, bitmap_events=disk.events - 1)).bitmap is not None) is accepted
 
 
 def test_bitmap_extending_into_data_area_is_not_read() -> None:

@@ -81,7 +81,7 @@ def test_events_cleared_is_ignored_for_leg_that_never_ran_alone() -> None:
         (replace(DETACHED_LEG, features=1 | 2, events=37), "the source's bitmap was cleared at md event 38"),
         (replace(DETACHED_LEG, features=0), "the returning leg has no usable bitmap: the leg has no bitmap"),
         (
-            replace(DETACHED_LEG, bitmap_events=39),
+            replace(DETACHED_LEG, bitmap_events=38),
             "the returning leg has no usable bitmap: the bitmap is out of date",
         ),
         (
@@ -186,6 +186,7 @@ class Simulation:
             self._run_bitmap_daemon,
             self._fail_target,
             self._power_cut,
+            self._power_cut_while_becoming_idle,
             self._stop,
             self._start,
             self._start,
@@ -233,6 +234,11 @@ class Simulation:
             if self._random.random() < 0.5:
                 array.members.reverse()  # Vary the disk that a torn update reaches.
             self._tear(array)
+
+    def _power_cut_while_becoming_idle(self, node: int) -> None:
+        if array := self._arrays.pop(node, None):
+            self._random.shuffle(array.members)
+            array.crash_while_becoming_idle(writes=self._random.randrange(1, 4))
 
     def _stop(self, node: int) -> None:
         if array := self._arrays.pop(node, None):

@@ -15,7 +15,7 @@ from recovery_kits.mirror.md.array import Array, array_uuid
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg
 from recovery_kits.mirror.md.superblock import NoLeg
-from recovery_kits.mirror.md.sysfs import InFlight, find, read_state
+from recovery_kits.mirror.md.sysfs import InFlight, Traffic, find, read_state
 from tests.kits.fakes import ScriptedRunner
 from tests.kits.mirror.legs import DiskLeg, Image
 
@@ -193,3 +193,12 @@ def test_speed_limit_also_lowers_minimum_sync_speed(
     asyncio.run(array_in(tmp_path, ScriptedRunner()).set_speed_limit(limit_bytes_per_s))
     written = [(block / f"md/sync_speed_{end}").read_text().strip() for end in ("min", "max")]
     assert written == [least, most]
+
+
+def test_traffic_separates_the_reads_of_a_resync_from_those_of_the_application(tmp_path: Path) -> None:
+    block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED)
+    (block / "stat").write_text("      10 0 160 9 20 0 320 9\n")
+    for name, counters in (("vda", "26 0 2208 9 20 0 320 9"), ("nbd0", "0 0 0 0 36 0 2368 9")):
+        add_member(block, name, "in_sync", "0")
+        (block / f"md/dev-{name}/block/stat").write_text(counters)
+    assert asyncio.run(array_in(tmp_path, ScriptedRunner()).traffic()) == Traffic(30, 1 << 20)
