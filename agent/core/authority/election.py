@@ -298,9 +298,23 @@ class Election:
         return (
             is_free
             and self.register_is_durable
-            and self.shared.quorum.learning is None
+            and (self.shared.quorum.learning is None or self._may_create_record)
             and not self.may_still_run
         )
+
+    @property
+    def _may_create_record(self) -> bool:
+        """Return whether a rejoining node may write the first record of a hierarchy that has never run.
+
+        In a new cluster every node is rejoining, and waits for that record. The write replaces nothing and
+        casts no vote, and the voter list cannot be outdated while every peer reports it.
+        """
+        shared = self.shared
+        reports = [shared.peers[peer].report for peer in shared.live_peers()]
+        agreeing = sum(
+            report is not None and report.voter_list == shared.quorum.voter_list for report in reports
+        )
+        return self.state.arbiter.record is None and not self.register.term and agreeing == len(shared.peers)
 
     @property
     def _is_unclaimed(self) -> bool:

@@ -12,6 +12,7 @@ from agent.core.events import AddressChecked
 from agent.core.ids import Instant, NodeId
 from agent.core.initial_state import UNKNOWN_MACHINE
 from agent.core.messages import BringInService, HierarchyReport, Register, Report, VoteRecord, VoteState
+from agent.core.model import VoterList
 from agent.core.node import Node
 from tests.core.host import CLUSTER, DB, ME, PEER, Host
 from tests.core.queries import ineligibility
@@ -124,6 +125,18 @@ def test_owner_is_off_completes_rejoin_without_absent_voter() -> None:
     host.send_command(BringInService(hierarchy=DB, node=ME, owner_is_off=PEER))
     host.advance_time(5_000)
     assert vote(host) is not None
+
+
+def test_new_cluster_with_renamed_node_creates_first_arbiter_record() -> None:
+    world = World(cluster(quorum=Quorum.MAJORITY, arbiter=True))
+    for name in (A, B):
+        world.machines[name].id = f"i-{name}"
+    world.machines[A].disk = DurableState(learning=True, voter_list=VoterList(number=0, mark="before-rename"))
+    world.start(A)
+    world.run(30_000)
+    assert not any(world.arbiter.stores.values()), "a node cannot know alone that its voter list is current"
+    world.start(B)
+    assert world.run_until(lambda: world.in_service(GROUPWARE), within_ms=30_000)
 
 
 def test_first_start_waits_for_absent_node_until_each_node_has_confirmation() -> None:
