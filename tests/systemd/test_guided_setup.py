@@ -98,6 +98,7 @@ def test_init_and_join_start_a_cluster_that_runs_a_hierarchy(hosts: dict[str, Sy
 
     kage(second, "join --dry-run", f"{invitation}\n")
     assert not second.path(CONFIG).exists()
+    assert first.path("/var/lib/kagemusha/unshared-key").read_text(), "the key has not left the first host"
     assert "ip-10-0-2-4" in first.path(CONFIG).read_text()
     assert "db-02" in kage(second, "join", f"{invitation}\nn\n", code=1)
     wait_until(lambda: "db-02" not in first.path(CONFIG).read_text(), TIMEOUT_S, "the name is restored", 0.2)

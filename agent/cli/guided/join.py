@@ -21,9 +21,9 @@ from agent.cli.guided import units
 from agent.cli.guided.init import start_over_hint
 from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
 from agent.cli.setup import join as transfer
-from agent.cli.setup.bundle import Bundle
-from agent.cli.setup.join_protocol import InvalidInvitationError, Invitation
+from agent.cli.setup.join_protocol import InvalidInvitationError, Invitation, is_preview
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
+from agent.comm import keys
 from agent.config.errors import ConfigError
 from agent.config.model import Config
 from agent.reconfig.history import HISTORY_FILE
@@ -68,15 +68,19 @@ def _install(inviter: transfer.Inviter, options: Namespace, unlock: Callable[[],
         unlock()
 
     try:
-        bundle = transfer.open_bundle(inviter, options)
-        _require_same_cluster(bundle, options)
+        if is_preview(inviter.connection):
+            config, key_ids = transfer.open_preview(inviter, options)
+        else:
+            bundle = transfer.open_bundle(inviter, options)
+            config, key_ids = bundle.config, bundle.keyring.ids
+        _require_same_cluster(config, key_ids, options)
         step = Step(
-            _files_summary(bundle.config),
+            _files_summary(config),
             install_files,
-            mark="+" if bundle.text_before is None else "~",
-            detail=bundle.config.text,
+            mark="~" if options.config.exists() else "+",
+            detail=config.text,
         )
-        return _run(bundle.config, step, options)
+        return _run(config, step, options)
     except transfer.UnusableBundleError as error:
         response = AnswerReport(accepted=False, text=str(error))
         raise StepError(str(error), "nothing was changed") from error
@@ -85,14 +89,15 @@ def _install(inviter: transfer.Inviter, options: Namespace, unlock: Callable[[],
             inviter.respond(response)
 
 
-def _require_same_cluster(bundle: Bundle, options: Namespace) -> None:
+def _require_same_cluster(config: Config, key_ids: tuple[bytes, ...], options: Namespace) -> None:
     """Raise StepError if this host has files that do not belong to the cluster with the received key."""
-    if not set(bundle.keys_before).isdisjoint(bundle.keyring.ids):
-        return
-    for path in (options.config, bundle.config.key_file, options.state_dir / HISTORY_FILE):
+    with suppress(keys.KeyFileError):
+        if not set(key_ids).isdisjoint(keys.load(config.key_file).ids):
+            return
+    for path in (options.config, config.key_file, options.state_dir / HISTORY_FILE):
         if path.exists():
             raise StepError(
-                f"cannot join {bundle.config.cluster.name}: {path} belongs to a different cluster",
+                f"cannot join {config.cluster.name}: {path} belongs to a different cluster",
                 start_over_hint(options),
             )
 

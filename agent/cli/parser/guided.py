@@ -33,7 +33,7 @@ def _init(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "--vip",
-        type=values.address,
+        type=values.virtual_address,
         metavar="ADDRESS",
         help="the virtual IP that `kage protect` gives to the service; on AWS, outside the VPC's range",
     )
@@ -99,7 +99,7 @@ def _aws(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "--vip",
-        type=values.address,
+        type=values.virtual_address,
         metavar="ADDRESS",
         help="the virtual IP, which must be outside the VPC's CIDR blocks",
     )

@@ -7,7 +7,7 @@ from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
 
 from agent.cli.parser.builder import CommandGroup, add_state_dir, add_timeout
 from agent.cli.parser.guided import add_plan_options
-from agent.cli.parser.values import address
+from agent.cli.parser.values import virtual_address
 
 
 def _hierarchy_name(text: str) -> str:
@@ -70,7 +70,7 @@ def _add_address_options(parser: ArgumentParser) -> None:
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument(
         "--vip",
-        type=address,
+        type=virtual_address,
         metavar="ADDRESS",
         help="the virtual IP address (default: the one given to `kage init`)",
     )

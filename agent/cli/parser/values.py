@@ -96,9 +96,21 @@ def address(text: str) -> IPv4Address | IPv6Address:
         parsed = ip_address(text.strip())
     except ValueError:
         parsed = None
-    if parsed is None or parsed.is_unspecified or parsed.is_multicast:
+    is_plain = re.fullmatch(r"[\w.:%-]+", text.strip())  # Python accepts any text as the scope of an address.
+    if parsed is None or not is_plain or parsed.is_unspecified or parsed.is_multicast:
         raise ArgumentTypeError(
             f'invalid address "{text}": expected the IP address of a host, such as 10.0.6.4'
+        )
+    return parsed
+
+
+def virtual_address(text: str) -> IPv4Address | IPv6Address:
+    """Parse an IP address that can move between hosts."""
+    parsed = address(text)
+    if "%" in text or parsed.is_loopback or str(parsed) == "255.255.255.255":
+        raise ArgumentTypeError(
+            f'invalid virtual address "{text}": expected an address that other hosts can reach, without a '
+            "scope, such as 10.1.0.10"
         )
     return parsed
 

@@ -12,6 +12,8 @@ import socket
 import ssl
 import time
 from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import msgspec
 
@@ -21,8 +23,9 @@ from agent.api.reports import AnswerReport
 from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.setup.bundle import create_bundle
-from agent.cli.setup.join_protocol import Invitation, JoinProtocolError, receive, send
+from agent.cli.setup.join_protocol import Invitation, JoinProtocolError, Preview, is_preview, receive, send
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json_line, print_line
+from agent.comm import keys
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
 from agent.config.local_node import local_node
@@ -135,28 +138,38 @@ def send_bundle(invitation: Invitation, address: str, node: str, options: Namesp
 
     Raise OSError if the transfer is not possible yet, for example because `kage join` is not listening.
     """
-    bundle = create_bundle(_load_active_config(options), options.state_dir)
-    return _call(invitation, address, node, bundle)
+    config = _load_active_config(options)
+    with _connect(invitation, address) as connection:
+        if not is_preview(connection):
+            return _call(connection, node, create_bundle(config, options.state_dir))
+        _call(connection, node, msgspec.json.encode(Preview(config.text, keys.load(config.key_file).ids)))
+    raise JoinProtocolError("the invited host has only made a dry run")
 
 
 def request_host_name(invitation: Invitation, address: str) -> str:
     """Return the node name that `kage join` at `address` asks for, or "". Raise OSError on failure."""
-    response = _call(invitation, address, "", b"")
+    with _connect(invitation, address) as connection:
+        response = _call(connection, "", b"")
     return response.text if response.accepted else ""
 
 
-def _call(invitation: Invitation, address: str, node: str, bundle: bytes) -> AnswerReport:
+@contextmanager
+def _connect(invitation: Invitation, address: str) -> Iterator[ssl.SSLSocket]:
     with (
         socket.create_connection((address, invitation.port), CONNECT_TIMEOUT_S) as sock,
-        invitation.wrap_socket(sock, server_side=False) as connection,
+        invitation.wrap_socket(sock, server_side=False, allows_preview=True) as connection,
     ):
         connection.settimeout(CONFIRM_TIMEOUT_S)
-        send(connection, node.encode())
-        send(connection, bundle)
-        try:
-            return decode_json(receive(connection, MAX_RESPONSE_BYTES), type=AnswerReport)
-        except msgspec.MsgspecError as error:
-            raise JoinProtocolError(f"cannot decode the response of the new host: {error}") from error
+        yield connection
+
+
+def _call(connection: ssl.SSLSocket, node: str, bundle: bytes) -> AnswerReport:
+    send(connection, node.encode())
+    send(connection, bundle)
+    try:
+        return decode_json(receive(connection, MAX_RESPONSE_BYTES), type=AnswerReport)
+    except msgspec.MsgspecError as error:
+        raise JoinProtocolError(f"cannot decode the response of the new host: {error}") from error
 
 
 def _load_active_config(options: Namespace) -> Config:

@@ -28,6 +28,7 @@ from agent.cli.setup.join_protocol import (
     INVITATION_LENGTH,
     InvalidInvitationError,
     Invitation,
+    Preview,
     invitation_characters,
     receive,
     send,
@@ -35,12 +36,16 @@ from agent.cli.setup.join_protocol import (
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, read_line
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
+from agent.config.load import parse
 from agent.config.local_node import local_node
+from agent.config.model import Config
 from agent.config.toml.durations import format_duration
 from agent.core.ids import NodeId
+from agent.decoding import decode_json
 from agent.system.atomic_file import create_file
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
 from agent.system.text import sanitize
+from recovery_kits.registry import kits
 
 ACCEPT_TIMEOUT_S = 1.0
 IO_TIMEOUT_S = 10.0  # The socket timeout for the handshake and the transfer, once a peer has connected.
@@ -50,6 +55,7 @@ INVITATION_HINT = (
     "to get an invitation, run `kage node invite NODE` on a working "
     "node of the cluster, or repeat `kage init`"
 )
+_UNUSABLE = "the version of kage on the joining host cannot use the configuration or key that it received"
 _STALE_INVITATION_HINT = (
     "an invitation is valid only while its `kage node invite` is still waiting, or until the time that "
     "`kage init` printed; run `kage join` again with the current invitation"
@@ -87,7 +93,10 @@ def join(options: Namespace, invitation: Invitation | None = None, install: Inst
     try:
         # The lock prevents an agent from starting when only some of its files are installed.
         with ExitStack() as lock:
-            lock.enter_context(lock_directories((options.state_dir, options.socket.parent)))
+            places = (options.state_dir, options.socket.parent)
+            lock.enter_context(
+                lock_directories(path for path in places if path.exists() or not _is_dry_run(options))
+            )
             inviter = _wait_for_inviter(options, invitation or prompt_for_invitation())
             if isinstance(inviter, int):
                 return inviter
@@ -150,7 +159,7 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> Inviter | i
         while inviter is None and time.monotonic() < deadline:
             progress.update("waiting for the inviting node to connect")
             try:
-                inviter = _accept_inviter(listener, invitation)
+                inviter = _accept_inviter(listener, invitation, is_dry_run=_is_dry_run(options))
             except _InvitationMismatchError as mismatch:
                 if not saw_mismatch:  # Warn only once, because the inviting node retries every second.
                     print_error(f"{mismatch} connected with a different invitation", _STALE_INVITATION_HINT)
@@ -180,7 +189,11 @@ def _send_host_name(inviter: Inviter, options: Namespace) -> None:
     """Respond with the name under which this host wants to join. A dry run must not rename the node."""
     name = options.node or socket.gethostname().partition(".")[0]
     with inviter.connection, suppress(OSError):  # After a failure, the inviting node asks again.
-        inviter.respond(AnswerReport(accepted=not getattr(options, "dry_run", False), text=name))
+        inviter.respond(AnswerReport(accepted=not _is_dry_run(options), text=name))
+
+
+def _is_dry_run(options: Namespace) -> bool:
+    return getattr(options, "dry_run", False)
 
 
 def _print_progress(options: Namespace, text: str) -> None:
@@ -194,7 +207,9 @@ class _InvitationMismatchError(Exception):
     """A peer failed the TLS handshake, so it has a different invitation. The message is its IP address."""
 
 
-def _accept_inviter(listener: socket.socket, invitation: Invitation) -> Inviter | None:
+def _accept_inviter(
+    listener: socket.socket, invitation: Invitation, *, is_dry_run: bool = False
+) -> Inviter | None:
     """Accept one connection, authenticate it with the invitation, and receive the node name and archive.
 
     Return None if no peer connects in time or the transfer is incomplete. Raise _InvitationMismatchError on a
@@ -208,7 +223,9 @@ def _accept_inviter(listener: socket.socket, invitation: Invitation) -> Inviter 
     with ExitStack() as cleanup:
         cleanup.callback(sock.close)
         try:
-            connection = cleanup.enter_context(invitation.wrap_socket(sock, server_side=True))
+            connection = cleanup.enter_context(
+                invitation.wrap_socket(sock, server_side=True, allows_preview=is_dry_run)
+            )
             node, archive = receive(connection, MAX_NAME_BYTES), receive(connection, 2 * MAX_FILE_BYTES)
         except ssl.SSLError:
             raise _InvitationMismatchError(address.removeprefix("::ffff:")) from None
@@ -233,7 +250,6 @@ def install_files(inviter: Inviter, options: Namespace) -> int:
 
 def open_bundle(inviter: Inviter, options: Namespace) -> Bundle:
     """Parse the received archive. Raise UnusableBundleError if this host must not install it."""
-    node = inviter.invited_node
     with tempfile.TemporaryDirectory(prefix="kage-join-") as folder:
         file = Path(folder) / "bundle"
         create_file(file, inviter.archive)
@@ -241,17 +257,29 @@ def open_bundle(inviter: Inviter, options: Namespace) -> Bundle:
             bundle = read_bundle(file, options.config)
         # For example, the inviting node runs a newer version.
         except (BadArchiveError, ConfigError, KeyFileError) as error:
-            raise UnusableBundleError(
-                "the version of kage on the joining host cannot use the configuration or key that "
-                f"it received: {error}"
-            ) from error
-    if local_node(bundle.config, options.node) != node:
+            raise UnusableBundleError(f"{_UNUSABLE}: {error}") from error
+    _require_invited(bundle.config, inviter.invited_node, options)
+    return bundle
+
+
+def open_preview(inviter: Inviter, options: Namespace) -> tuple[Config, tuple[bytes, ...]]:
+    """Return the configuration and the key IDs that a dry run has received, or raise UnusableBundleError."""
+    try:
+        preview = decode_json(inviter.archive, type=Preview)
+        config = parse(preview.config, options.config, kits(), None)
+    except (msgspec.MsgspecError, ConfigError) as error:
+        raise UnusableBundleError(f"{_UNUSABLE}: {error}") from error
+    _require_invited(config, inviter.invited_node, options)
+    return config, preview.key_ids
+
+
+def _require_invited(config: Config, node: NodeId, options: Namespace) -> None:
+    if local_node(config, options.node) != node:
         name = options.node or socket.gethostname()
         raise UnusableBundleError(
             f"the invitation is for {node}, but the joining host is named {name}. Rename it with: "
             f"hostnamectl set-hostname {node}"
         )
-    return bundle
 
 
 def _install_bundle(inviter: Inviter, options: Namespace) -> AnswerReport:

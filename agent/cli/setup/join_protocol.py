@@ -24,11 +24,14 @@ import ssl
 import struct
 from dataclasses import dataclass, field
 
+import msgspec
+
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.relay.dial import create_tls_context
 
 _SECRET_BYTES, _CHECKSUM_BYTES, _GROUP_LENGTH = 20, 3, 8
 INVITATION_LENGTH = 40  # The number of letters and digits in an invitation, without hyphens.
+_PREVIEW_PROTOCOL = "kage-preview"
 _PORT, _LENGTH = struct.Struct(">H"), struct.Struct(">I")
 
 
@@ -75,15 +78,31 @@ class Invitation:
             letters[start : start + _GROUP_LENGTH] for start in range(0, len(letters), _GROUP_LENGTH)
         )
 
-    def wrap_socket(self, sock: socket.socket, *, server_side: bool) -> ssl.SSLSocket:
+    def wrap_socket(
+        self, sock: socket.socket, *, server_side: bool, allows_preview: bool = False
+    ) -> ssl.SSLSocket:
         """Wrap `sock` in TLS, authenticating both sides with a certificate derived from the invitation.
 
         Raise OSError if the handshake fails, as it does if the remote host has a different invitation.
+        The connection carries a `Preview` if both sides set `allows_preview`.
         """
         seed = _digest(b"certificate", self.secret, 32)
-        return create_tls_context(credentials([seed]), as_server=server_side).wrap_socket(
-            sock, server_side=server_side
-        )
+        context = create_tls_context(credentials([seed]), as_server=server_side)
+        if allows_preview:
+            context.set_alpn_protocols([_PREVIEW_PROTOCOL])
+        return context.wrap_socket(sock, server_side=server_side)
+
+
+class Preview(msgspec.Struct, frozen=True):
+    """The content that a dry run receives instead of the archive, which contains the cluster key."""
+
+    config: str
+    key_ids: tuple[bytes, ...]
+
+
+def is_preview(connection: ssl.SSLSocket) -> bool:
+    """Return whether a connection belongs to a dry run. Releases before 0.4.0 never negotiate that."""
+    return connection.selected_alpn_protocol() == _PREVIEW_PROTOCOL
 
 
 def invitation_characters(text: str) -> str:

@@ -8,6 +8,7 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -130,6 +131,16 @@ def test_init_dry_run_shows_the_file_and_creates_nothing(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.parametrize("vip", ["fd00::1%x\n[self_fence]", "fd00::1%eth0", "127.0.0.9", "255.255.255.255"])
+def test_init_rejects_unusable_virtual_address(
+    host: Host, vip: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with suppress(SystemExit):
+        host.init(*SHOP, "--vip", vip, "--yes")
+    assert "--vip: invalid" in capsys.readouterr().err
+    assert not host.file.exists()
+
+
 def test_interrupted_init_continues_with_the_same_key(host: Host) -> None:
     assert host.init(*SHOP, "--yes") == 0
     key, text = host.key.read_bytes(), host.file.read_text()
@@ -233,7 +244,7 @@ def test_init_refuses_leftover_state_and_a_lost_key(host: Host) -> None:
         (("shop", "--peer", OWN), "is an address of this host"),
         ((*SHOP, "--witness", PEER), "127.0.0.2 is used twice"),
         (("shop", "--peer", f"db-01={PEER}"), "db-01 is used twice"),
-        ((*SHOP, "--vip", PEER), "127.0.0.2 is used twice"),
+        ((*SHOP, "--witness", "10.1.0.10", "--vip", "10.1.0.10"), "10.1.0.10 is used twice"),
         ((*SHOP, "--vip", "10.0.9.9"), "inside the VPC's range 10.0.0.0/16"),
         ((*SHOP, "--address", "127.0.0.9"), "not an address of this host"),
         (('my "shop"', *SHOP[1:]), "cluster.name"),

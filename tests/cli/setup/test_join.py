@@ -104,6 +104,18 @@ def test_join_installs_config_and_key_on_new_host(
     assert json.loads(said)["accepted"]
 
 
+def test_dry_run_receives_no_key_and_leaves_invitation_valid(
+    inviting: InviteProcess, new: NewHost, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("agent.cli.setup.join.read_bundle", lambda *_: pytest.fail("the key was sent"))
+        assert new.join(inviting.text, "--dry-run") == 0
+    assert "[cluster]" in capsys.readouterr().out
+    assert not new.home.exists()
+    assert new.join(inviting.text) == 0
+    assert inviting.wait()[0] == 0
+
+
 def test_join_rejects_host_with_other_name(
     inviting: InviteProcess, new: NewHost, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -126,9 +138,9 @@ def test_join_with_wrong_invitation_receives_nothing(
 ) -> None:
     met = list[socket.socket]()
 
-    def counted(invitation: Invitation, sock: socket.socket, *, server_side: bool) -> ssl.SSLSocket:
+    def counted(invitation: Invitation, sock: socket.socket, **settings: bool) -> ssl.SSLSocket:
         met.append(sock)
-        return secure(invitation, sock, server_side=server_side)
+        return secure(invitation, sock, **settings)
 
     # The fake clock passes the timeout after two rejected connections, however slow the test host is.
     secure, clock = Invitation.wrap_socket, SimpleNamespace(monotonic=lambda: 20.0 * len(met))
