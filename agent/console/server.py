@@ -159,6 +159,7 @@ class Console:
                 Route("/v1/stream", self.stream),
                 Route("/v1/history/events", as_guest),
                 Route("/v1/history/timelines", as_guest),
+                Route("/v1/history/availability", as_guest),
                 Route("/v1/mirrors", as_guest),
                 Route("/v1/ready", as_guest),
                 Route("/v1/topology", as_guest),

@@ -278,6 +278,7 @@ class Kind(Enum):
     # The hierarchy's verdict shows these two, so they add no health problem of their own.
     CLIENT_PATH_FAILED = "client-path-failed", 4, Lasting(health="healthy", ends_with="client-path-ok")
     CLIENT_PATH_UNKNOWN = "client-path-unknown", 4, Lasting(health="healthy")
+    CLIENT_PATH_DROPPED = "client-path-dropped", 4, MOMENTARY
     CLIENT_PATH_OK = "client-path-ok", 4, MOMENTARY
     STOP_FORCED = "stop-forced", 3, MOMENTARY
     STRAY_RESOURCE = "stray-resource", 3, Lasting()

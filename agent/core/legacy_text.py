@@ -30,3 +30,8 @@ def change_notes(text: str, nodes: list[str]) -> list[str]:
     return [
         line for line in text.splitlines() if not line.startswith(prefixes) and "kage config wait" not in line
     ]
+
+
+def pool_of_event(text: str) -> str:
+    """Return the pool that a `pool-down` or `pool-up` event without a phrase is about."""
+    return text.partition(" ")[0].rstrip(":")

@@ -188,6 +188,8 @@ class HierarchyReport:
     moves_to: NodeId | None = None  # the node for which this owner stops it
     failed_until_s: int = 0  # the Unix time at which the record of `failed` expires; 0 if unknown
     restart: RestartReport | None = None  # the latest restart that an operator requested from this owner
+    shared_tag: Tag | None = None  # a resource that fails on this owner as it did on other nodes
+    shared_on: tuple[NodeId, ...] = ()  # all the nodes on which that resource has failed
     degraded_on: NodeId | None = None  # see `agent.core.policy.shared_faults`
     responded: bool = False  # whether the node is ineligible only because a resource responded with errors
 

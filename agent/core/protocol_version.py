@@ -106,7 +106,9 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     # An older agent drops the definition, and the others restore it (`registers.inherit_definition`).
     (Register, "definition"): FIRST_VERSION,
     (HierarchyReport, "differs"): FIRST_VERSION,
-    # These three are only displayed.
+    # These five are only displayed.
+    (HierarchyReport, "shared_tag"): FIRST_VERSION,
+    (HierarchyReport, "shared_on"): FIRST_VERSION,
     (HierarchyReport, "planned"): FIRST_VERSION,
     (HierarchyReport, "moves_to"): FIRST_VERSION,
     (HierarchyReport, "failed_until_s"): FIRST_VERSION,

@@ -7,7 +7,15 @@ from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
 from agent.core.messages import HierarchyReport, Report, shorten_reason
 from agent.core.model import VoterList
-from agent.core.policy import definitions, maintenance_timers, ordering, planned_work, reachability, strays
+from agent.core.policy import (
+    definitions,
+    maintenance_timers,
+    ordering,
+    planned_work,
+    reachability,
+    shared_faults,
+    strays,
+)
 from agent.core.policy.eligibility import active_failure, ineligibility_reason
 from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, arbiter_errors  # noqa: F401 (released here)
 from agent.core.protocol_version import VOTER_LIST_VERSION
@@ -48,6 +56,7 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
     ineligible_reason, failed = ineligibility_reason(context, name, at), active_failure(context, name, at)
     machine = context.machines[name]
     replicas, epoch_ms = machine.state.copies, context.state.epoch_ms
+    shared_tag, shared_on = shared_faults.shared_failure(context, machine)
     return HierarchyReport(
         register=context.authority.reported_register(name),
         stance=context.authority.vote_state(name),
@@ -72,6 +81,8 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         planned=planned_work.is_in_progress(context, name),
         moves_to=machine.state.leaving.successor if machine.state.leaving is not None else None,
         failed_until_s=(epoch_ms + failed.until) // 1_000 if failed is not None and epoch_ms else 0,
+        shared_tag=shared_tag,
+        shared_on=shared_on,
         degraded_on=machine.state.shared_fault.degraded_on,
         responded=failed is not None
         and failed.responded

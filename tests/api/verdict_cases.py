@@ -9,12 +9,15 @@ from msgspec import structs
 from agent.api.reports import (
     ArbiterView,
     AuthorityView,
+    ClientPathView,
     HierarchyView,
     MaintenanceView,
+    MoveView,
     ReachView,
     ResourceOnNode,
     ResourceView,
     Saying,
+    SharedFaultView,
     StatusReport,
     WaitView,
 )
@@ -71,7 +74,9 @@ def with_reachability(*reached: int) -> HierarchyView:
     return structs.replace(view, nodes=nodes)
 
 
-def with_batch_resource(state: str, action: str | None = None, why: str = "") -> list[ResourceView]:
+def with_batch_resource(
+    state: str, action: str | None = None, why: str = "", *, failover: bool = True
+) -> list[ResourceView]:
     """Return the reference resources with the additional resource `batch`, on which no other resource
     depends.
     """
@@ -79,7 +84,10 @@ def with_batch_resource(state: str, action: str | None = None, why: str = "") ->
         "db-01": ResourceOnNode(state=state, action=action, why=why),
         "db-02": ResourceOnNode(state="OSU"),
     }
-    return [ResourceView(tag="batch", kit="generic", depends_on=["ip-vip"], nodes=nodes), *resources()]
+    return [
+        ResourceView(tag="batch", kit="generic", depends_on=["ip-vip"], nodes=nodes, failover=failover),
+        *resources(),
+    ]
 
 
 def with_standby(**fields: object) -> StatusReport:
@@ -100,6 +108,38 @@ def evacuating_status(view: HierarchyView) -> StatusReport:
     return structs.replace(report, nodes=nodes)
 
 
+def with_client_path(state: str, tag: str = "cyss_cbgrn") -> StatusReport:
+    """Return a status in which the path from db-02 to the resource `tag` has the given state."""
+    path = ClientPathView(tag=tag, address="10.1.0.10:80", node="db-02", state=state, why="refused")
+    view = hierarchy(tree=with_batch_resource("ISP", failover=False))
+    return status(structs.replace(view, client_paths=[path]))
+
+
+def path_message(id_: str, tag: str = "cyss_cbgrn") -> Saying:
+    """Return a headline about the path of `with_client_path`."""
+    return verdict_message(id_, node="db-01", tag=tag, address="10.1.0.10:80", nodes=["db-02"])
+
+
+def moving(owner: str | None, phase: str, to: str, *, planned: bool = True) -> StatusReport:
+    """Return a status in which the hierarchy moves to the node `to`, and has `phase` on db-01."""
+    view = hierarchy(owner, (phase, "stopped"), tree=STOPPED)
+    return status(structs.replace(view, move=MoveView(planned=planned, to=to)))
+
+
+def with_third_node(view: HierarchyView, **fields: object) -> StatusReport:
+    """Return a status with the additional standby db-03, in which the given fields of `view` are changed."""
+    return status(structs.replace(view, nodes={**view.nodes, "db-03": view.nodes["db-02"]}, **fields))
+
+
+IN_SERVICE, STANDBY = verdict_message("in-service", node="db-01"), verdict_message("standby", nodes=["db-02"])
+STANDBYS = verdict_message("standby", nodes=["db-02", "db-03"])
+RETRYING = structs.replace(
+    hierarchy(
+        phases=("starting", "stopped"),
+        tree=resources({"fs-dir1": ResourceOnNode(state="OSU", action="restore")}),
+    ),
+    shared_fault=SharedFaultView(tag="fs-dir1", nodes=["db-01", "db-02"]),
+)
 CASES = {
     "all is well": Case(
         status(),
@@ -128,10 +168,10 @@ CASES = {
         ("kage start ip-vip",),
     ),
     "a resource is being repaired": Case(
-        status(hierarchy(tree=with_batch_resource("OSF", "recover"))),
+        status(hierarchy(tree=with_batch_resource("OSF", "recover", failover=False))),
         "warning",
         [
-            verdict_message("in-service", node="db-01"),
+            verdict_message("damaged", node="db-01", tags=["batch"]),
             verdict_message("repairing", tags=["batch"]),
             verdict_message("standby", nodes=["db-02"]),
         ],
@@ -342,7 +382,7 @@ CASES = {
         ],
     ),
     "what nothing else needs has failed": Case(
-        status(hierarchy(tree=with_batch_resource("OSF"))),
+        status(hierarchy(tree=with_batch_resource("OSF", failover=False))),
         "warning",
         [verdict_message("damaged", node="db-01", tags=["batch"])],
         ("kage recover batch",),
@@ -626,5 +666,78 @@ CASES = {
     ),
     "a newer agent waits for something new": Case(
         waiting_status("moonrise"), "moving", [verdict_message("waiting", node="db-01", lost=["db-02"])]
+    ),
+    "a needed resource is being recovered": Case(
+        status(hierarchy(tree=with_batch_resource("OSF", "recover"))),
+        "down",
+        [verdict_message("recovering", node="db-01", tags=["batch"]), STANDBY],
+    ),
+    "a needed resource without dependents has failed": Case(
+        status(hierarchy(tree=with_batch_resource("OSF"))),
+        "down",
+        [verdict_message("failed", node="db-01", tags=["batch"])],
+        ("kage recover batch",),
+    ),
+    "a client path has failed": Case(
+        with_client_path("failed"), "down", [path_message("no-answer"), STANDBY]
+    ),
+    "the path to an optional resource has failed": Case(
+        with_client_path("failed", "batch"), "warning", [path_message("no-answer", "batch"), STANDBY]
+    ),
+    "a client path cannot be probed": Case(
+        with_client_path("unknown"), "unknown", [path_message("answer-unknown"), STANDBY]
+    ),
+    "a client path is unverified": Case(with_client_path("unverified"), "ok", [IN_SERVICE, STANDBY]),
+    "a switchover has released it": Case(
+        moving(None, "stopped", "db-02"), "moving", [verdict_message("switching-over", node="db-02")]
+    ),
+    "a switchover starts it": Case(
+        moving("db-01", "starting", "db-01"), "moving", [verdict_message("starting-as-planned", node="db-01")]
+    ),
+    "a restart stops it": Case(
+        moving("db-01", "stopping", "db-01"), "moving", [verdict_message("restarting", node="db-01")]
+    ),
+    "a failover stops it": Case(
+        moving("db-01", "stopping", "db-02", planned=False),
+        "moving",
+        [verdict_message("failing-over", node="db-02")],
+    ),
+    "every node has the fault": Case(
+        status(RETRYING),
+        "down",
+        [verdict_message("failing-everywhere", node="db-01", tags=["fs-dir1"], nodes=["db-01", "db-02"])],
+        ("kage recover fs-dir1",),
+    ),
+    "two of three nodes have the fault": Case(
+        with_third_node(RETRYING),
+        "down",
+        [verdict_message("failing-on-several", node="db-01", tags=["fs-dir1"], nodes=["db-01", "db-02"])],
+        ("kage recover fs-dir1",),
+    ),
+    "the failure of the standby expires": Case(
+        with_standby(eligible=False, why_not="failed", failed_until_time=END_TIME),
+        "warning",
+        [
+            IN_SERVICE,
+            verdict_message("no-standby"),
+            verdict_message("unfit", node="db-02", why="failed"),
+            verdict_message("ineligible-until", node="db-02", until=END_TIME_VALUE),
+        ],
+        ("kage events --limit 100",),
+    ),
+    "the readiness of the standby is unknown": Case(
+        with_standby(readiness="unknown"),
+        "ok",
+        [IN_SERVICE, verdict_message("readiness-unknown", nodes=["db-02"])],
+    ),
+    "the ranking prefers the last standby": Case(
+        with_third_node(hierarchy(), ranking=["db-03", "db-02"], takeover_ranking=["db-03", "db-02"]),
+        "ok",
+        [IN_SERVICE, STANDBYS, verdict_message("first-choice", node="db-03")],
+    ),
+    "a takeover has another ranking": Case(
+        with_third_node(hierarchy(), ranking=["db-03", "db-02"], takeover_ranking=["db-02", "db-03"]),
+        "ok",
+        [IN_SERVICE, STANDBYS, verdict_message("first-choices", node="db-03", peer="db-02", owner="db-01")],
     ),
 }

@@ -36,7 +36,7 @@ MARKER = "Zq7x"
 REPORT_TYPES = (
     *(reports.StatusReport, reports.HistoryReport, reports.TimelinesReport, reports.ReadyView),
     *(reports.TasksReport, reports.DrillsReport, MirrorReport, PoolReport, PoolShown),
-    *(TopologyReport, ResourceDetails),
+    *(reports.AvailabilityReport, TopologyReport, ResourceDetails),
 )
 # The string fields and verdict placeholders that cannot quote a program.
 PUBLIC = """

@@ -113,9 +113,17 @@ def describe(model: Model, scene: Scene, element_id: str) -> tuple[str, str]:
 
 def with_leg(*changes: Callable[[Scene], None], **leg: Any) -> Scene:
     """Return a scene of two nodes in which the source reports `leg` for db-02."""
-    scene = build_scene(2, *changes)
-    scene["mirrors"][0]["nodes"]["db-01"]["details"]["legs"][0] |= leg
-    return scene
+    return build_scene(
+        2, *changes, lambda scene: scene["mirrors"][0]["nodes"]["db-01"]["details"]["legs"][0].update(leg)
+    )
+
+
+def target_silent(scene: Scene) -> None:
+    scene["mirrors"][0]["nodes"]["db-02"] = {"trouble": "no response within 1.5 s"}
+
+
+def asynchronous(scene: Scene) -> None:
+    scene["mirrors"][0]["nodes"]["db-01"]["details"]["mode"] = "async"
 
 
 def starting(scene: Scene) -> None:
@@ -134,15 +142,13 @@ def test_model_shows_replica_as_healthy_only_with_recent_evidence_from_both_ends
     scene = build_scene(2)
     assert describe(model, scene, MIRROR) == ("ok", "in sync")
     assert describe(model, scene | {"mirrorsOutdated": True}, MIRROR) == ("unknown", "last known: in sync")
-    scene["mirrors"][0]["nodes"]["db-02"] = {"trouble": "no response within 1.5 s"}
     for state in ("in-sync", "copying"):
-        scene["mirrors"][0]["nodes"]["db-01"]["details"]["legs"][0]["state"] = state
+        scene = with_leg(target_silent, state=state)
         assert describe(model, scene, MIRROR) == ("unknown", english("page.leg-no-response"))
 
 
 def test_model_does_not_call_asynchronous_replica_in_sync(model: Model) -> None:
-    scene = with_leg(lag_s=1.2)
-    scene["mirrors"][0]["nodes"]["db-01"]["details"]["mode"] = "async"
+    scene = with_leg(asynchronous, lag_s=1.2)
     assert describe(model, scene, MIRROR) == ("ok", f"{english('page.leg-async')}, lag 1.2 s")
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from agent.api.analysis.health import Evidence, with_health
+from agent.api.analysis.replicas import with_replication
 from agent.api.reports import StatusReport
 from agent.api.reports.balancers import PoolReport
 from agent.api.reports.mirrors import MirrorReport
@@ -153,10 +154,15 @@ def build_scene(count: int, *faults: Callable[[Scene], None]) -> Scene:
     for fault in faults:
         fault(scene)
     pools = convert(scene["pools"], list[PoolReport])
+    status, mirror = convert(scene["status"], StatusReport), scene["mirrors"][0]
+    for peer in status.nodes[1:3]:
+        known = {"standing": peer.standing, "in_sync": peer.name in status.hierarchies[0].in_sync}
+        mirror["nodes"][peer.name] = known | mirror["nodes"].get(peer.name, {})
+    mirrors = [with_replication(status, convert(mirror, MirrorReport))]
     reports = {
-        "status": with_health(convert(scene["status"], StatusReport), Evidence(pools)),
+        "status": with_health(status, Evidence(pools, mirrors=mirrors)),
         "topology": convert(scene["topology"], TopologyReport),
-        "mirrors": convert(scene["mirrors"], list[MirrorReport]),
+        "mirrors": mirrors,
         "pools": pools,
     }
     return {name: msgspec.to_builtins(report) for name, report in reports.items()}

@@ -89,6 +89,7 @@ async def test_new_owner_knows_that_path_has_worked_and_stop_ends_alarm(tmp_path
         await b.agent.command(TakeOutOfService(hierarchy=NAME))
         await until_paths(a)
         await until(lambda: not any("client-path" in item.kind.value for item in b.agent.conditions.active()))
+        assert texts(b.agent, "client-path-dropped")
 
 
 @on_loop

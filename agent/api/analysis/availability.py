@@ -13,15 +13,19 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import dropwhile, groupby, pairwise
+from operator import itemgetter
 from typing import NamedTuple
 
-from agent.api.reports import AvailabilityView, EventView, SpanView
+from agent.api.analysis.service_state import interrupts_service
+from agent.api.reports import AvailabilityView, EventView, ResourceView, ServicePeriodView, SpanView
+from agent.core import legacy_text
 
 UP, FAILURE, PLANNED, UNKNOWN = "in-service", "failure", "planned", "unknown"
 OFF = "off"  # A per-node state: the node does not run the hierarchy, which is not a failure in itself.
 # Tolerance for the end of an agent's run: a power failure loses about the last 30 s of disk writes.
 RUN_END_TOLERANCE_S = 60.0
 _START_EVENTS = {"adopted", "in-service"}
+_PATH_EVENTS = {"client-path-failed", "client-path-ok", "client-path-dropped"}
 _POOL_EVENTS = {"pool-down", "pool-up"}
 _STOP_EVENTS = {  # Events that start to stop a hierarchy, and the category of the downtime that follows.
     "move-begun": PLANNED,
@@ -57,6 +61,7 @@ class _Span(NamedTuple):
     since: float
     kind: str
     reason: str
+    node: str = ""
 
 
 def availability(
@@ -67,18 +72,21 @@ def availability(
     since: float,
     until: float,
     tags: Collection[str] = (),
+    resources: Sequence[ResourceView] = (),
 ) -> AvailabilityView:
     """Compute the uptime, downtime and outages of a hierarchy between `since` and `until`.
 
     `unreachable` lists the nodes whose latest events could not be fetched. `tags` lists the hierarchy's
-    resources, because the events of a load balancer's pools name only the resource.
+    resources, because the events of a load balancer's pools name only the resource. Without `resources`,
+    the failure of any resource counts as an outage.
     """
+    runs = {node: list(_agent_runs(node, events, unreachable)) for node in events}
     changes = [
         change
         for node in events
-        for change in _state_changes(hierarchy, tags, node, list(_agent_runs(node, events, unreachable)))
+        for change in _state_changes(hierarchy, tags, node, runs[node], resources=resources)
     ]
-    pieces = _cluster_spans(changes)
+    pieces = _with_client_paths(_cluster_spans(changes), hierarchy, resources, runs)
     if _includes_first_start(hierarchy, events):
         pieces = dropwhile(lambda span: span.kind != UP, pieces)
         before = "the hierarchy had not been in service yet"
@@ -95,6 +103,11 @@ def availability(
         planned_s=total_s[PLANNED],
         unknown_s=total_s[UNKNOWN],
         spans=[span for span in spans if span.kind != UP],
+        periods=[
+            ServicePeriodView(node=span.node, since_time=span.since_time, until_time=span.until_time)
+            for span in spans
+            if span.kind == UP
+        ],
     )
 
 
@@ -170,7 +183,12 @@ def _peer_report_of_exit(
 
 
 def _state_changes(
-    hierarchy: str, tags: Collection[str], node: str, runs: Sequence[_AgentRun]
+    hierarchy: str,
+    tags: Collection[str],
+    node: str,
+    runs: Sequence[_AgentRun],
+    *,
+    resources: Sequence[ResourceView],
 ) -> Iterator[_StateChange]:
     """Yield a hierarchy's state changes on one node, in time order unless the clock was changed."""
     kind = UNKNOWN  # The hierarchy's state at the start of the next agent run.
@@ -182,11 +200,11 @@ def _state_changes(
         yield _StateChange(
             start.time, node, kind, "the agent has not yet determined whether the hierarchy is running"
         )
-        failed, pools_down = set[str](), dict[tuple[str | None, str], str]()
+        states, pools_down = _ResourceStates(resources), dict[tuple[str | None, str], str]()
         for event in _hierarchy_events(hierarchy, run, tags):
             before = _as_served(kind, "", pools_down)[0]
             _track_pools(event, pools_down)
-            new_kind, reason = _state_after(event, kind, failed)
+            new_kind, reason = states.apply(event, kind)
             served, reason = _as_served(new_kind, reason, pools_down)
             if served != before:
                 yield _StateChange(event.time, node, served, reason)
@@ -210,7 +228,7 @@ def _track_pools(event: EventView, pools_down: dict[tuple[str | None, str], str]
     if event.kind in _STOP_EVENTS:
         pools_down.clear()
     elif event.kind in _POOL_EVENTS:
-        key = event.tag, event.text.partition(" ")[0].rstrip(":")  # The text starts with the pool's name.
+        key = event.tag, (event.phrase or {}).get("pool") or legacy_text.pool_of_event(event.text)
         if event.kind == "pool-down":
             pools_down[key] = event.text
         else:
@@ -232,25 +250,37 @@ def _hierarchy_events(hierarchy: str, run: _AgentRun, tags: Collection[str] = ()
     )
 
 
-def _state_after(event: EventView, kind: str, failed: set[str]) -> tuple[str, str]:
-    """Return a hierarchy's state on a node after `event`, with the reason.
+class _ResourceStates:
+    """The resources of a hierarchy that have started or failed during one run of a node's agent."""
 
-    The set of `failed` resource tags is updated in place.
-    """
-    if event.kind in _START_EVENTS:
-        failed.clear()
-        return UP, ""
-    if event.kind == "resource-failed" and event.tag is not None:
-        failed.add(event.tag)
-        in_maintenance = event.severity == "info"
-        return PLANNED if in_maintenance else FAILURE, f"{event.tag}: {event.text}"
-    if _is_repair(event) and event.tag in failed:
-        failed.remove(event.tag)
-        return (UP, "") if not failed else (kind, "")
-    if event.kind in _STOP_EVENTS and kind != OFF:
-        failed.clear()
-        return _STOP_EVENTS[event.kind], event.text
-    return kind, ""
+    def __init__(self, resources: Sequence[ResourceView]) -> None:
+        self._resources, self._failed, self._started = resources, set[str](), set[str]()
+
+    def apply(self, event: EventView, kind: str) -> tuple[str, str]:
+        """Return the hierarchy's state on the node after `event`, with the reason. It was `kind` before."""
+        if event.kind in _START_EVENTS or event.kind in _STOP_EVENTS:
+            self._failed, self._started = set(), set()
+            if event.kind in _START_EVENTS:
+                return UP, ""
+            return (kind, "") if kind == OFF else (_STOP_EVENTS[event.kind], event.text)
+        if event.tag is None or not (event.kind == "resource-failed" or _is_repair(event)):
+            return kind, ""
+        was_interrupted = interrupts_service(self._resources, self._failed)
+        if _is_repair(event):
+            self._failed.discard(event.tag)
+            self._started.add(event.tag)
+        else:
+            self._failed.add(event.tag)
+        if interrupts_service(self._resources, self._failed):
+            category = PLANNED if event.severity == "info" else FAILURE  # Maintenance lowers the severity.
+            return (kind, "") if _is_repair(event) else (category, f"{event.tag}: {event.text}")
+        return UP if was_interrupted or self._has_started_in_part() else kind, ""
+
+    def _has_started_in_part(self) -> bool:
+        """Return whether a start lacks its `in-service` event only because optional resources failed."""
+        return bool(self._failed) and not interrupts_service(
+            self._resources, {resource.tag for resource in self._resources} - self._started
+        )
 
 
 def _is_repair(event: EventView) -> bool:
@@ -284,17 +314,55 @@ def _cluster_spans(changes: Sequence[_StateChange]) -> Iterator[_Span]:
                 }
                 by_node = {change.node: change, **others}
             elif change.kind in {FAILURE, PLANNED}:
-                down = _Span(time, change.kind, change.reason)
-        kinds = {latest.kind for latest in by_node.values()}
+                down = _Span(time, change.kind, change.reason, change.node)
+        active = next((node for node, latest in by_node.items() if latest.kind == UP), None)
         unknown_reason = next((latest.reason for latest in by_node.values() if latest.kind == UNKNOWN), None)
-        if UP in kinds:
-            yield _Span(time, UP, "")
+        if active is not None:
+            yield _Span(time, UP, "", active)
         elif unknown_reason is not None:
             yield _Span(time, UNKNOWN, unknown_reason)
         elif not any(latest.alive for latest in by_node.values()):
             yield _Span(time, UNKNOWN, "no agent was running on any node")
         else:
             yield down._replace(since=time)
+
+
+def _with_client_paths(
+    spans: Iterable[_Span],
+    hierarchy: str,
+    resources: Sequence[ResourceView],
+    runs: Mapping[str, Sequence[_AgentRun]],
+) -> Iterator[_Span]:
+    """Turn the uptime in `spans` into an outage while any node finds that a needed address does not answer.
+
+    A path's failure also ends when the agent that probed it exits.
+    """
+    steps: list[tuple[float, _Span | EventView | str]] = [(span.since, span) for span in spans]
+    for node, node_runs in runs.items():
+        for run in node_runs:
+            probes = (event for event in run.events if event.kind in _PATH_EVENTS)
+            steps += [(event.time, event) for event in probes if event.time <= (run.until or event.time)]
+            steps += [(run.until, node)] if run.until is not None else []
+    current, failures = None, list[EventView]()
+    for time, step in sorted(steps, key=itemgetter(0)):
+        if isinstance(step, _Span):
+            current = step
+        elif isinstance(step, str):
+            failures = [failure for failure in failures if failure.node != step]
+        else:
+            failures = [failure for failure in failures if _client_path(failure) != _client_path(step)]
+            failures += [step] if step.kind == "client-path-failed" and step.hierarchy == hierarchy else []
+        if current is None:
+            continue
+        if current.kind == UP and interrupts_service(resources, {failure.tag or "" for failure in failures}):
+            yield _Span(time, FAILURE, failures[-1].text, current.node)
+        else:
+            yield current._replace(since=time)
+
+
+def _client_path(event: EventView) -> tuple[object, ...]:
+    values = event.phrase or {}
+    return event.node, event.tag or values.get("tag"), values.get("address")
 
 
 def _change_time(change: _StateChange) -> float:
@@ -308,7 +376,7 @@ def _span_views(spans: Iterable[_Span], before: str, since: float, until: float)
     """
     pieces = [_Span(float("-inf"), UNKNOWN, before)]
     for span in spans:
-        if span.kind != pieces[-1].kind:
+        if span.kind != pieces[-1].kind or (span.kind == UP and span.node != pieces[-1].node):
             pieces.append(span)
     for piece, following in zip(pieces, [*pieces[1:], None], strict=True):
         end = following.since if following is not None else None
@@ -320,4 +388,5 @@ def _span_views(spans: Iterable[_Span], before: str, since: float, until: float)
                 length_s=length_s,
                 kind=piece.kind,
                 why=piece.reason,
+                node=piece.node,
             )

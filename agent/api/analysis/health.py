@@ -16,8 +16,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from agent.api.analysis.headlines import with_problem_headline
 from agent.api.analysis.lookup import RUNNING_STATES
 from agent.api.analysis.quorum_loss import count_voters
+from agent.api.analysis.replicas import stall_problems
 from agent.api.analysis.verdict import (
     REACHABLE,
     absent_node_advice,
@@ -36,6 +38,7 @@ from agent.api.reports import (
     Values,
 )
 from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport
+from agent.api.reports.mirrors import MirrorReport
 from agent.core.phrases import message
 from agent.i18n import in_english, texts
 from agent.pools.reports import PoolShown
@@ -51,12 +54,15 @@ class Evidence(NamedTuple):
     balancers: Sequence[PoolReport] = ()
     pools: Sequence[PoolShown] = ()
     tasks: Sequence[TaskView] = ()
+    mirrors: Sequence[MirrorReport] = ()  # Only the details of each source are needed.
 
 
 def with_health(status: StatusReport, evidence: Evidence) -> StatusReport:
     """Return a copy of the status report with the verdicts and the health state."""
     status = with_verdicts(status)
-    return replace(status, health=compute_health(status, evidence))
+    health = compute_health(status, evidence)
+    hierarchies = [with_problem_headline(status, view, health.problems) for view in status.hierarchies]
+    return replace(status, hierarchies=hierarchies, health=health)
 
 
 def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
@@ -64,6 +70,7 @@ def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
     on_standbys = [problem for hierarchy in status.hierarchies for problem in _standby_problems(hierarchy)]
     problems = [
         *_balancer_problems(status, evidence.balancers),
+        *stall_problems(status, evidence.mirrors),
         *_pool_problems(status, evidence.pools),
         *on_standbys,
         *_readiness_problems(status),

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from agent.api.analysis.replicas import REACHABLE, describe_data_age, replica_set
+from agent.api.analysis.replicas import LONG_STALL_MS, REACHABLE, describe_data_age, replica_set
 from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport
 from agent.core.enums import Holds
 from agent.core.policy.replica_rules import REPLICA_DEFECTS, RecoveryPlan, Replica
 
-LONG_STALL_MS = 1_000  # Shorter write stalls are normal on a network.
 SMALL_CHUNK_RATIO = 16  # Recommend a bitmap rebuild if the chunks are this many times smaller than preferred.
 
 

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from agent.api.analysis.lookup import is_in_service
-from agent.api.reports import CopyView, HierarchyView, StatusReport
-from agent.api.reports.mirrors import MirrorOnNode, MirrorReport
+from agent.api.analysis.lookup import is_in_service, require_hierarchy
+from agent.api.reports import CopyView, HierarchyView, Problem, StatusReport
+from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport, ReplicationView
 from agent.core.enums import Holds
 from agent.core.messages import HierarchyReport
 from agent.core.policy.replica_rules import Replica, ReplicaSet
 
 REACHABLE = frozenset({"self", "alive"})
+NOT_QUERIED = "not queried"  # The `trouble` of a node whose details were not requested.
+LONG_STALL_MS = 1_000  # Shorter write stalls are normal on a network.
+MAX_FIRST_CONNECT_S = 15  # A new source that takes longer to connect to a replica has a fault.
+_TONES = {  # By replication state. Any other state is a failure.
+    **dict.fromkeys(("in-sync", "async"), "ok"),
+    **dict.fromkeys(("copying", "queued", "waiting", "connecting"), "busy"),
+    **dict.fromkeys(("paused", "slow", "stalled"), "warning"),
+    "no-response": "unknown",
+}
 
 
 def copy_views(report: HierarchyReport | None) -> dict[str, CopyView]:
@@ -72,6 +81,57 @@ def _possibly_newer_nodes(hierarchy: HierarchyView, without: str, standings: Map
         for node in hierarchy.in_sync
         if node != without and standings.get(node, "never-heard") in {"lost", "never-heard"}
     ]
+
+
+def with_replication(status: StatusReport, mirror: MirrorReport) -> MirrorReport:
+    """Return a mirror report that has the kits' details with the state of the replication to each target."""
+    owner, nodes = mirror.owner or "", dict(mirror.nodes)
+    if owner not in nodes or (source := nodes[owner].details) is None:
+        return mirror
+    is_starting = require_hierarchy(status, mirror.hierarchy).nodes[owner].phase == "starting"
+    for leg in source.legs:
+        if leg.node in nodes:
+            target = replace(nodes[leg.node], may_lag=source.mode == "async")
+            state = _replication_state(leg, target, is_starting=is_starting)
+            view = ReplicationView(state=state, tone=_TONES.get(state, "failed"))
+            nodes[leg.node] = replace(target, replication=view)
+    return replace(mirror, nodes=nodes)
+
+
+def is_stalled(leg: LegDetails) -> bool:
+    """Return whether writes are waiting for a replica. Older kits also report a stall for a detached one."""
+    return leg.state == "waiting" and leg.stalled_ms >= LONG_STALL_MS
+
+
+def stall_problems(status: StatusReport, mirrors: Sequence[MirrorReport]) -> Iterator[Problem]:
+    """Yield a problem for each replica for which the writes on the current owner are waiting."""
+    owners = {hierarchy.name: hierarchy.owner for hierarchy in status.hierarchies}
+    for mirror in mirrors:
+        for leg in map(mirror.leg, mirror.nodes):
+            if leg is not None and is_stalled(leg) and mirror.owner == owners.get(mirror.hierarchy):
+                yield Problem(
+                    id="writes-stalled",
+                    values={"tag": mirror.tag, "node": leg.node},
+                    state="degraded",
+                    service=mirror.hierarchy,
+                    command="kage mirror status",
+                )
+
+
+def _replication_state(leg: LegDetails, target: MirrorOnNode, *, is_starting: bool) -> str:
+    if is_stalled(leg):
+        return "stalled"
+    if target.standing not in REACHABLE or target.trouble not in {"", NOT_QUERIED}:
+        # The source needs several seconds to notice a dead target, and reports it as in sync until then.
+        # Such a leg counts as copying, without progress, once the target has left the in-sync set.
+        is_unnoticed = leg.state == "in-sync" or (leg.state == "copying" and leg.percent is None)
+        return "no-response" if is_unnoticed else leg.state
+    # The former source starts its disk server only after it has stopped, so a first attempt may fail.
+    is_detached = leg.state == "dropped" or (leg.state == "unreachable" and is_starting)
+    is_recent = (is_starting or target.in_sync) if leg.lag_s is None else leg.lag_s < MAX_FIRST_CONNECT_S
+    if is_detached and is_recent and leg.last_resync is None:
+        return "connecting"
+    return "async" if leg.state == "in-sync" and target.may_lag else leg.state
 
 
 def replica_set(mirror: MirrorReport) -> ReplicaSet:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from agent.api.analysis.headlines import TAKEOVER_REASONS, with_headline
 from agent.api.analysis.lookup import (
     RUNNING_STATES,
     failed_resources,
@@ -20,7 +21,14 @@ from agent.api.analysis.lookup import (
     stopped_resources,
 )
 from agent.api.analysis.quorum_loss import removed_verdict, with_way_out
-from agent.api.analysis.service_state import INTERRUPTED, SERVING, failed_on, service_state
+from agent.api.analysis.service_state import (
+    INTERRUPTED,
+    SERVING,
+    failed_on,
+    lacks_arbiter,
+    service_state,
+    standbys,
+)
 from agent.api.reports import (
     Advice,
     HierarchyView,
@@ -63,6 +71,23 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     """Return the health verdict for one hierarchy of a status report, taking maintenance into account."""
     if status.removed_by:
         return removed_verdict(status)
+    return with_headline(
+        status, hierarchy, _with_failure_expiry(hierarchy, _phase_verdict(status, hierarchy))
+    )
+
+
+def _with_failure_expiry(hierarchy: HierarchyView, verdict: Verdict) -> Verdict:
+    """Add the time at which each standby on which the hierarchy has failed becomes eligible again."""
+    named = [reason.values["node"] for reason in verdict.why if reason.id in {"failed-there", "unfit"}]
+    expiries = [
+        Saying(id="ineligible-until", values={"node": node, "until": f"{view.failed_until_time:.0f}"})
+        for node, view in hierarchy.nodes.items()
+        if node in named and view.failed_until_time is not None
+    ]
+    return replace(verdict, why=[*verdict.why, *expiries])
+
+
+def _phase_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     verdict = _base_verdict(status, hierarchy)
     if (verdict.tone == "down" or verdict.id == "fencing") and (absent := _nodes_yet_to_join(status)):
         other = [advice for advice in verdict.advice if advice.id not in PREMATURE_ADVICE]
@@ -135,7 +160,7 @@ def _in_maintenance(hierarchy: HierarchyView, maintenance: MaintenanceView, verd
     return replace(
         verdict,
         tone="warning" if verdict.tone in {"ok", "moving"} else verdict.tone,
-        why=[*reasons, *(saying for saying in verdict.why if saying.id not in {"standby", "awaits-check"})],
+        why=[*reasons, *(saying for saying in verdict.why if saying.id not in TAKEOVER_REASONS)],
         advice=[*(advice for advice in verdict.advice if advice != WAIT), end],
     )
 
@@ -189,8 +214,8 @@ def verdict_headline(hierarchy: HierarchyView, language: str = "en") -> str:
     The text completes the sentence "NAME is ...". The hierarchy must already have a verdict.
     """
     assert hierarchy.verdict is not None
-    catalogue = texts(language)
-    return catalogue.fill(catalogue.headline[hierarchy.verdict.id], hierarchy.verdict.values)
+    catalogue, headline = texts(language), hierarchy.verdict.headline or hierarchy.verdict
+    return catalogue.fill(catalogue.headline[headline.id], headline.values)
 
 
 def verdict_sentence(hierarchy: HierarchyView, language: str = "en") -> str:
@@ -326,14 +351,14 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
         return Verdict(
             id="in-service", tone=tone, values={"node": owner}, why=reasons, advice=resource_advice
         )
-    standbys, cut_off = _assess_standbys(status, hierarchy, owner), list(_reachability_obstacles(hierarchy))
-    obstacles = [*standbys.obstacles, *cut_off]
+    takeover, cut_off = _assess_standbys(status, hierarchy, owner), list(_reachability_obstacles(hierarchy))
+    obstacles = [*takeover.obstacles, *cut_off]
     remedies = [obstacle.remedy for obstacle in obstacles]
     return Verdict(
         id="in-service",
-        tone="warning" if impaired or cut_off or not standbys.can_take_over else "ok",
+        tone="warning" if impaired or cut_off or not takeover.can_take_over else "ok",
         values={"node": owner},
-        why=[*reasons, *standbys.summary, *(obstacle.reason for obstacle in obstacles)],
+        why=[*reasons, *takeover.summary, *(obstacle.reason for obstacle in obstacles)],
         advice=[
             *resource_advice,
             *(remedy for i, remedy in enumerate(remedies) if remedy not in remedies[:i]),
@@ -392,39 +417,52 @@ class _Standbys(NamedTuple):
     """The ability of a running hierarchy's standbys to take over."""
 
     can_take_over: bool  # Whether at least one standby has no obstacle.
-    summary: list[Saying]  # At most one message, which says who would take over.
+    summary: list[Saying]  # The messages that say who would take over.
     obstacles: list[_Obstacle]
 
 
 def _assess_standbys(status: StatusReport, hierarchy: HierarchyView, owner: str) -> _Standbys:
     """Determine which standbys could take over from `owner`, and what prevents the others."""
-    eligible = [
+    eligible = standbys(status, hierarchy)
+    willing = [
         name
         for name, view in hierarchy.nodes.items()
         if name != owner and (view.eligible or view.awaits_check)
     ]
-    obstacles = _obstacles(status, hierarchy, eligible)
-    if status.arbiter is not None and status.arbiter.needed:
-        without_arbiter = {node.name for node in status.nodes if node.lacks_arbiter}
-        # An older agent reports only its own access to the arbiter.
-        without_arbiter |= {status.node} if status.arbiter.trouble else set()
-        obstacles += [_no_arbiter(name) for name in eligible if name in without_arbiter]
-        eligible = [name for name in eligible if name not in without_arbiter]
-    obstacles += [_no_quorum(name, owner) for name in eligible if hierarchy.nodes[name].lacks_quorum]
-    eligible = [name for name in eligible if not hierarchy.nodes[name].lacks_quorum]
-    # A failed readiness check does not stop a standby from trying, but its takeover may fail.
-    unready = [name for name in eligible if hierarchy.nodes[name].shortfalls]
-    eligible = [name for name in eligible if name not in unready]
-    passing = [name for name in eligible if hierarchy.nodes[name].eligible]
-    takeover = list[Saying]()
-    if eligible:
-        takeover = [
-            Saying(id="standby" if passing else "awaits-check", values={"nodes": passing or eligible})
-        ]
-    elif not unready:
+    obstacles, unready = _obstacles(status, hierarchy, willing), list[str]()
+    for name in willing:
+        if lacks_arbiter(status, name):
+            obstacles.append(_no_arbiter(name))
+        elif hierarchy.nodes[name].lacks_quorum:
+            obstacles.append(_no_quorum(name, owner))
+        elif name not in eligible:  # It failed its readiness check. It would still try, but may fail.
+            unready.append(name)
+    takeover = list(_describe_standbys(hierarchy, eligible))
+    if not eligible and not unready:
         takeover = [_last_resort(status, hierarchy, owner, obstacles)]
     obstacles = [*(_not_ready(name, hierarchy) for name in unready), *obstacles]
     return _Standbys(bool(eligible), takeover, obstacles)
+
+
+def _describe_standbys(hierarchy: HierarchyView, eligible: Sequence[str]) -> Iterator[Saying]:
+    """Yield which of the `eligible` standbys are known to be ready, and which node would be chosen."""
+    passing = [name for name in eligible if hierarchy.nodes[name].eligible]
+    if eligible and not passing:
+        yield Saying(id="awaits-check", values={"nodes": list(eligible)})
+    unchecked = [name for name in passing if hierarchy.nodes[name].readiness == "unknown"]
+    if ready := [name for name in passing if name not in unchecked]:
+        yield Saying(id="standby", values={"nodes": ready})
+    if unchecked:
+        yield Saying(id="readiness-unknown", values={"nodes": unchecked})
+    if not passing or not hierarchy.ranking or not hierarchy.takeover_ranking:
+        return
+    first, if_lost = hierarchy.ranking[0], hierarchy.takeover_ranking[0]
+    if first != if_lost:
+        yield Saying(
+            id="first-choices", values={"node": first, "peer": if_lost, "owner": hierarchy.owner or ""}
+        )
+    elif passing != [first]:
+        yield Saying(id="first-choice", values={"node": first})
 
 
 def _not_ready(node: str, hierarchy: HierarchyView) -> _Obstacle:
@@ -487,19 +525,9 @@ def _last_resort(
 def _failed_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str, tags: list[str]) -> Verdict:
     """Return the verdict for a hierarchy with failed resources on its owner.
 
-    The verdict is "damaged" if other resources exist, all of them are in service and none depends on a failed
-    resource. Otherwise it is "failed".
+    The verdict is "failed" if they interrupt the service, and otherwise "damaged".
     """
-    states = {
-        resource.tag: resource.nodes[owner].state
-        for resource in hierarchy.resources
-        if owner in resource.nodes
-    }
-    dependencies = {child for resource in hierarchy.resources for child in resource.depends_on}
-    contained = dependencies.isdisjoint(tags) and all(
-        state in {"OSF", *RUNNING_STATES} for state in states.values()
-    )
-    damaged = contained and len(tags) < len(states)
+    damaged = service_state(status, replace(hierarchy, client_paths=[])) == SERVING
     obstacles = _obstacles(status, hierarchy)
     return Verdict(
         id="damaged" if damaged else "failed",

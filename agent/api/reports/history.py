@@ -90,19 +90,29 @@ class SpanView(msgspec.Struct, frozen=True, kw_only=True):
     # "failure" | "planned" (stopped or moved by an operator, a switchback or a shutdown) | "unknown"
     kind: str
     why: str
+    node: str = ""  # The node on which an outage began, if it is known.
+
+
+class ServicePeriodView(msgspec.Struct, frozen=True, kw_only=True):
+    """A period during which a hierarchy served its clients from one node."""
+
+    node: str
+    since_time: float
+    until_time: float | None  # None if the period has not ended.
 
 
 class AvailabilityView(msgspec.Struct, frozen=True, kw_only=True):
     """The uptime, downtime and outages of one hierarchy during the reporting period."""
 
     hierarchy: str
-    # Share of the observed time during which all resources were in service. None if no time was observed.
+    # Share of the observed time during which the hierarchy was in service. None if no time was observed.
     percent: float | None
     in_service_s: float
     failure_s: float
     planned_s: float
     unknown_s: float
     spans: list[SpanView]  # All periods other than uptime, oldest first.
+    periods: list[ServicePeriodView] = []  # The uptime, oldest first.
 
 
 class AvailabilityReport(msgspec.Struct, frozen=True, kw_only=True):

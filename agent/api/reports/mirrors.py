@@ -102,6 +102,13 @@ class MirrorDetails(msgspec.Struct, frozen=True, kw_only=True):
     outdated_server: bool = False  # This target still runs the disk server of an earlier release.
 
 
+class ReplicationView(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the replication to one target, judged from the evidence of both of its ends."""
+
+    state: str  # One of `LEG_STATES`, or "async" | "stalled" | "connecting" | "no-response"
+    tone: str  # "ok" | "busy" | "warning" | "failed" | "unknown"
+
+
 class MirrorOnNode(msgspec.Struct, frozen=True, kw_only=True):
     """The status of one mirror on one node, from the cluster's state and the node's recovery kit."""
 
@@ -113,6 +120,10 @@ class MirrorOnNode(msgspec.Struct, frozen=True, kw_only=True):
     as_of_time: float | None = None
     details: MirrorDetails | None = None
     trouble: str = ""  # The reason why `details` is unavailable.
+    replication: ReplicationView | None = None  # None unless the source reports this node as a target.
+    may_lag: bool = (
+        False  # The node is an asynchronous target, which lacks the latest writes even if `in_sync`.
+    )
 
 
 class MirrorReport(msgspec.Struct, frozen=True, kw_only=True):

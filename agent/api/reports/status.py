@@ -41,7 +41,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     standing: str  # "self" | "alive" | "lost" | "left" | "never-heard"
-    # Summary of the comm paths: "up" | "warning" (some are down, or only one is configured) | "dead"
+    # Summary of the comm paths: "up" | "warning" (some are down) | "dead"
     comm: str
     witness: bool = False  # The node votes but runs no resources.
     paths: list[PathView] = msgspec.field(default_factory=list)
@@ -163,6 +163,7 @@ class Verdict(Saying, frozen=True, kw_only=True):
     tone: str  # "ok" | "warning" | "moving" | "asks" | "down" | "unknown" | "off"
     why: list[Saying] = msgspec.field(default_factory=list)
     advice: list[Advice] = msgspec.field(default_factory=list)  # Empty if no action is needed.
+    headline: Saying | None = None  # The message to display. None if that is the verdict's own.
 
 
 class Problem(Saying, frozen=True, kw_only=True):
@@ -236,6 +237,13 @@ class RestartView(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""  # The reason why the restart was aborted, if it was.
 
 
+class SharedFaultView(msgspec.Struct, frozen=True, kw_only=True):
+    """A resource that fails on the owner as it did on other nodes, which suggests a cause outside them."""
+
+    tag: str
+    nodes: list[str]  # The owner is one of them.
+
+
 class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster-wide status of one hierarchy (a group of resources that fail over together)."""
 
@@ -251,6 +259,7 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     # Nodes whose replicas hold every acknowledged write.
     in_sync: list[str] = msgspec.field(default_factory=list)
     move: MoveView | None = None  # None if none is known. An owner before 0.4.0 reports none.
+    shared_fault: SharedFaultView | None = None
     verdict: Verdict | None = None  # None in a report from an older agent.
     restart: RestartView | None = None  # None unless the owner is reachable and has the restart command.
     maintenance: MaintenanceView | None = None  # None if the hierarchy is not in maintenance.

@@ -97,11 +97,18 @@ class HistoryEndpoints:
 
         def compute_views() -> Generator[None, None, list[AvailabilityView]]:
             results = list[AvailabilityView]()
-            for hierarchy in status.hierarchies:
+            selected = find_hierarchy(status, query.of) if query.of else None
+            for hierarchy in [selected] if selected else status.hierarchies:
                 tags = set(_resource_tags(status, hierarchy.name))
                 results.append(
                     availability(
-                        hierarchy.name, history.events, unreachable, since=query.since, until=until, tags=tags
+                        hierarchy.name,
+                        history.events,
+                        unreachable,
+                        since=query.since,
+                        until=until,
+                        tags=tags,
+                        resources=hierarchy.resources,
                     )
                 )
                 yield

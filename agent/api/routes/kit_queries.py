@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from agent.api.analysis.mirror_warnings import mirror_warnings
-from agent.api.analysis.replicas import mirrors_from_status
+from agent.api.analysis.replicas import NOT_QUERIED, mirrors_from_status, with_replication
 from agent.api.reports import AnswerReport, StatusReport
 from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport, read_details
 from agent.api.routes.core_commands import CoreCommands
@@ -83,7 +83,7 @@ async def _query_mirrors(
 
     async def fetch_details(mirror: MirrorReport, node: str) -> MirrorDetails | str:
         if only_node not in {None, node}:
-            return "not queried"
+            return NOT_QUERIED
         timeout_s = None if node == status.node else peer_timeout_s
         return _parse_details(await queries.details(mirror.hierarchy, mirror.tag, node, timeout_s))
 
@@ -96,7 +96,10 @@ async def _query_mirrors(
     # The kits may have taken seconds to respond. Read the status again, so that the register's in-sync set is
     # as recent as their details.
     current = status if only_node is not None else reports.status()
-    return [_with_details(report, tasks) for report in mirrors_from_status(current, tag)]
+    return [
+        with_replication(current, _with_details(report, tasks))
+        for report in mirrors_from_status(current, tag)
+    ]
 
 
 def _with_details(
@@ -106,7 +109,7 @@ def _with_details(
     for node, node_status in mirror.nodes.items():
         task = tasks.get((mirror.tag, node))
         # There is no task if the mirror or the node was configured while the queries were running.
-        result = task.result() if task is not None else "not queried"
+        result = task.result() if task is not None else NOT_QUERIED
         if isinstance(result, str):
             nodes[node] = replace(node_status, trouble=result)
         else:

@@ -16,6 +16,7 @@ from agent.api.reports import (
     ReachView,
     ResourceOnNode,
     ResourceView,
+    SharedFaultView,
 )
 from agent.api.reports.status import RestartView
 from agent.api.views.quorum import authority_view, takeover_quorum_problem, wait_view
@@ -69,7 +70,7 @@ def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
         for stats in agent.comm.path_stats().get(name, ())
     ]
     up = sum(path.state == PathState.UP.value for path in paths)
-    comm = "dead" if up == 0 else "up" if up == len(paths) > 1 else "warning"
+    comm = "dead" if up == 0 else "up" if up == len(paths) else "warning"
     return NodeView(
         name=name,
         standing=peer.standing.value,
@@ -101,6 +102,7 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         for name, report in reports.items()
     }
     register, at = node.context.authority.register(spec.name), boottime_ms()
+    of_owner = reports.get(register.owner) if register.owner else None
     return HierarchyView(
         name=spec.name,
         owner=register.owner,
@@ -148,7 +150,8 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
             )
             for resource in reversed(spec.resources)
         ],
-        move=_move_view(node, spec, reports.get(register.owner) if register.owner else None),
+        move=_move_view(node, spec, of_owner),
+        shared_fault=_shared_fault_view(of_owner),
         unattended=register.unattended,
         authority=authority_view(node, spec.name, at),
         in_sync=list(register.in_sync),
@@ -212,6 +215,12 @@ def _restart_view(node: Node, owner: NodeId, report: HierarchyReport | None) -> 
     if (restart := report.restart) is None:
         return RestartView()
     return RestartView(number=restart.number, pending=restart.pending, why=restart.why)
+
+
+def _shared_fault_view(of_owner: HierarchyReport | None) -> SharedFaultView | None:
+    if of_owner is None or of_owner.shared_tag is None:
+        return None
+    return SharedFaultView(tag=of_owner.shared_tag, nodes=list(of_owner.shared_on))
 
 
 def _reach_view(report: HierarchyReport | None) -> ReachView | None:

@@ -5,19 +5,24 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from agent.api.analysis.replicas import LONG_STALL_MS
 from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport
 from agent.cli.ui.screen import Cell, Grid, Page, Row
 from agent.cli.ui.status import UNKNOWN_STYLE
 from agent.cli.ui.units import format_bytes, format_resync_progress, format_seconds
 
 STATE_STYLES = {"in-sync": "green", "ok": "green", "copying": "cyan", "": "dim"}
+REPLICATION_CELLS = {  # The replication states in which the source's own state of the leg would mislead.
+    "async": Cell("in-sync (async, may lag)", "green"),
+    "connecting": Cell("connecting", "cyan"),
+    "no-response": Cell("unknown, no response", UNKNOWN_STYLE),
+}
 CONTENT_LABELS = {  # Labels for a disk that does not hold a complete replica, by its content.
     "partial": "partially synced",
     "blank": "blank",
     "foreign": "foreign data",
     "unreadable": "unreadable",
 }
-LONG_STALL_MS = 1_000
 
 
 def mirrors_page(mirrors: Sequence[MirrorReport]) -> Page:
@@ -70,6 +75,8 @@ def _in_sync(replica: MirrorOnNode) -> Cell:
 
 
 def _state(replica: MirrorOnNode, leg: LegDetails | None) -> Cell:
+    if replica.replication is not None and replica.replication.state in REPLICATION_CELLS:
+        return REPLICATION_CELLS[replica.replication.state]
     if leg is not None:
         stall = f", writes stalled {leg.stalled_ms / 1_000:.1f} s" if leg.stalled_ms >= LONG_STALL_MS else ""
         return Cell(leg.state + stall, "bold red" if stall else STATE_STYLES.get(leg.state, "yellow"))

@@ -163,7 +163,11 @@ def _rejection_rows(report: StatusReport) -> list[Row]:
 
 
 def _warnings(report: StatusReport) -> list[Row]:
-    return [Row((Cell(f"warning: {text}", "yellow"),)) for text in report.warnings]
+    """Render the warnings. Notes on the configuration are left to `kage doctor`, unless quorum is unsafe."""
+    has_safe_quorum = report.quorum == "majority" and len(report.nodes) + (report.arbiter is not None) >= 3
+    notes = report.notes if has_safe_quorum else []
+    rows = [Row((Cell(f"warning: {text}", "yellow"),)) for text in report.warnings if text not in notes]
+    return [*rows, Row((Cell("`kage doctor` has advice on the configuration.", "dim"),))] if notes else rows
 
 
 def _comm_table(report: StatusReport, *, terminal: bool) -> Grid:
@@ -235,7 +239,7 @@ def _tree(hierarchy: HierarchyView, *, terminal: bool) -> Grid:
         if is_repeat:
             rows.append((Cell(f"{branch}{resource.tag} (above)", "dim"),))
             continue
-        states = (_state_cell(resource.nodes.get(name)) for name in hierarchy.nodes)
+        states = (_state_cell(resource.nodes.get(name), terminal=terminal) for name in hierarchy.nodes)
         rows.append((Cell(branch + resource.tag), *states))
     return Grid(rows, indent=2)
 
@@ -265,12 +269,16 @@ def walk_tree(hierarchy: HierarchyView, *, terminal: bool) -> Iterator[tuple[str
             stack.append((child, child_prefix + elbow, child_prefix + stem))
 
 
-def _state_cell(resource: ResourceOnNode | None) -> Cell:
+def _state_cell(resource: ResourceOnNode | None, *, terminal: bool) -> Cell:
     if resource is None:
         return Cell("-", "dim")
     action = f" {ACTION_LABELS[resource.action]}" if resource.action in ACTION_LABELS else ""
+    words = (
+        f" {texts(language()).page[resource.state]}" if terminal and resource.state in STATE_STYLES else ""
+    )
     return Cell(
-        resource.state + action, "cyan" if action else STATE_STYLES.get(resource.state, UNKNOWN_STYLE)
+        resource.state + (action or words),
+        "cyan" if action else STATE_STYLES.get(resource.state, UNKNOWN_STYLE),
     )
 
 
@@ -298,8 +306,25 @@ def resource_remarks(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) 
                 yield Cell(
                     f"{resource.tag} on {name}: {state.why}", "red" if state.state == "OSF" else "yellow"
                 )
+    yield from _client_path_remarks(hierarchy)
     if has_stale_replica(hierarchy):
         yield from _resync_progress(hierarchy, mirrors)
+
+
+def _client_path_remarks(hierarchy: HierarchyView) -> Iterator[Cell]:
+    catalogue, unverified = texts(language()), dict[str, list[str]]()
+    for path in hierarchy.client_paths:
+        if path.state == "unverified":
+            unverified.setdefault(path.address, []).append(path.node)
+        elif path.state in {"failed", "unknown"}:
+            yield Cell(
+                f"{path.address} from {path.node}: {path.why}", "red" if path.state == "failed" else "yellow"
+            )
+    for address, nodes in unverified.items():
+        yield Cell(
+            catalogue.fill(catalogue.page["client-path-unverified"], {"address": address, "nodes": nodes}),
+            "dim",
+        )
 
 
 def has_stale_replica(hierarchy: HierarchyView) -> bool:

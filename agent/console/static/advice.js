@@ -15,6 +15,7 @@ function adviceActions(hierarchy, advice) {
   switch (advice.id) {
     case "answer": return [[t("yes"), `${path}/confirm`, { take: true }], [t("no"), `${path}/confirm`, { take: false }]];
     case "take": return [[t("yes"), `${path}/confirm`, { take: true }]];
+    case "shared-cause":
     case "recover": return [[t("again", { tag: advice.values.tags[0] }), `/v1/resources/${encodeURIComponent(advice.values.tags[0])}/recover`, {}]];
     case "start": return [[t("start"), `${path}/in-service`, { node: null, term: hierarchy.term }]];
     default: return [];

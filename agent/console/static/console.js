@@ -8,6 +8,7 @@ import { Pools, hasPools } from "./pools.js";
 import { Data, History, Nodes } from "./screens.js";
 import { resetTab, updateTab, shape } from "./shapes.js";
 import { SignIn, SignOut, loadSession } from "./sign-in.js";
+import { DAY_S } from "./strip.js";
 import { Topology } from "./topology.js";
 import { LANGUAGES, initialLanguage, duration, loadLanguage, t, catalogue } from "./words.js";
 
@@ -25,7 +26,7 @@ const MAX_MIRROR_AGE_MS = 5000;
 
 let clearResultTimer;
 const model = {
-  live: null, screen: "overview", service: null, events: [], timelines: [], drills: [], mirrors: null, mirrorsAt: 0, pools: null, instances: null, tasks: [],
+  live: null, screen: "overview", service: null, events: [], availability: null, timelines: [], drills: [], mirrors: null, mirrorsAt: 0, pools: null, instances: null, tasks: [],
   onlyProblems: false, zoom: null, dialog: null, result: "", done: null,
   get status() { return this.live?.status; },
   get signedOut() { return this.live?.signedOut ?? false; },
@@ -34,6 +35,7 @@ const model = {
   get canOperate() { return this.live.session.role !== "guest"; },
   get isAdmin() { return this.live.session.role === "administrator"; },
   set(changes) { Object.assign(this, changes); draw(); },
+  showService(service) { this.set({ service }); refreshAvailability(); },
   /** Send a command and show the response for 15 s, or until the predicate `done` is true for a new status.
    * A command that gets no response is not retried, because it may already have started. */
   async sendCommand(target, body, { timeoutMs, done = null, avoidNode } = {}) {
@@ -96,11 +98,23 @@ function draw() {
 }
 
 const fetchReport = async (target) => { const response = await model.live.request(target); if (!response.ok) throw new Error(target); return response.json(); };
+let availabilityRequests = 0;
+/** Reload the periods of service and the outages of the hierarchy that the Overview shows. */
+async function refreshAvailability() {
+  const { hierarchies = [] } = model.status ?? {};
+  const shown = hierarchies.find(({ name }) => name === model.service) ?? hierarchies[0];
+  if (!shown) return;
+  const [request, now] = [++availabilityRequests, model.live.now()];
+  // A period that has ended needs no health state, for which the agent would query its peers.
+  const availability = await fetchReport(`/v1/history/availability?of=${encodeURIComponent(shown.name)}&since=${now - DAY_S}&until=${now}`).catch(() => null);
+  if (availability && request === availabilityRequests) model.set({ availability });
+}
 let historyTimer;
-/** Reload the cluster-wide events, timelines and drills once no event has arrived for `DEBOUNCE_MS`. */
+/** Reload the cluster-wide events, timelines, availability and drills once no event has arrived for `DEBOUNCE_MS`. */
 function refreshHistory() {
   clearTimeout(historyTimer);
   historyTimer = setTimeout(async () => {
+    refreshAvailability();
     try {
       const since = model.live.now() - 30 * 86400;
       const [history, moves, { drills }] = await Promise.all([fetchReport(`/v1/history/events?limit=${MAX_EVENTS}&since=${since}`), fetchReport("/v1/history/timelines?limit=10"), fetchReport("/v1/drills")]);

@@ -2,7 +2,6 @@
 import { html } from "./vendor/htm-preact-3.1.1.js";
 import { noBreak } from "./dialog.js";
 import { SEVERITY_SHAPES, shape } from "./shapes.js";
-import { START_KINDS } from "./story.js";
 import { clock, eventFact, eventText, moment, t } from "./words.js";
 
 const REPEAT_GAP_S = 900; // Events that are further apart belong to different incidents.
@@ -15,7 +14,7 @@ function describe(events) {
   const lastNodes = new Map();
   return events.map((event) => {
     const tookOver = event.kind === "in-service" && (lastNodes.get(event.hierarchy) ?? event.node) !== event.node;
-    if (START_KINDS.has(event.kind)) lastNodes.set(event.hierarchy, event.node);
+    if (["in-service", "adopted"].includes(event.kind)) lastNodes.set(event.hierarchy, event.node);
     return { event, kind: tookOver ? "took-over" : event.kind, count: 1, firstTime: event.time };
   });
 }

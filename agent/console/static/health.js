@@ -12,30 +12,20 @@ export const pathState = (node, path) => (isReachable(node) ? path.state : "unkn
 
 /** Return the current problems, worst first. An older agent reports no health state. */
 export const problems = (status) => status.health?.problems ?? [];
-/** Return the tags of the failed resources that are being recovered on the owner, or undefined if there are none. */
-export const recoveringTags = ({ verdict }) => verdict.why.find(({ id }) => id === "repairing")?.values.tags;
 
-/** Return the text that completes "NAME is ...". The verdict stays "in-service" during a local recovery, even if clients are not served. */
-export function headline(status, hierarchy) {
-  const tags = recoveringTags(hierarchy);
-  if (!tags) return verdictText("headline", hierarchy.verdict);
-  const values = { node: hierarchy.owner, tags };
-  return status.health?.services[hierarchy.name] === "degraded" ? verdictText("headline", { id: "damaged", values }) : t("recovering", values);
-}
+/** Return the text that completes "NAME is ...". */
+export const headline = ({ verdict }) => verdictText("headline", verdict.headline ?? verdict);
 
-const verdictTitle = (status, hierarchy) => t("is", { name: hierarchy.name, what: headline(status, hierarchy) });
+const verdictTitle = (hierarchy) => t("is", { name: hierarchy.name, what: headline(hierarchy) });
 const problemTitle = (problem) => verdictText("problem", problem).replace(/[.。]$/, "");
 
-/** Return the problem that keeps a running hierarchy from serving clients, such as a pool without backends, or undefined. */
-export const outageProblem = (status, hierarchy) => (SERVING_TONES.has(hierarchy.verdict.tone) ? problems(status).find((problem) => problem.service === hierarchy.name && problem.state === "down") : undefined);
+/** Return the problem that the agent has made the headline of a hierarchy, such as a pool without backends, or undefined. */
+export const headlineProblem = (status, { name, verdict }) => problems(status).find(({ id, service }) => service === name && id === verdict.headline?.id);
 
-/** Return the tone and the title of a hierarchy. They are those of its verdict, unless its health state is worse. */
+/** Return the tone and the title of a hierarchy. A running hierarchy has the tone of its health state. */
 export function summary(status, hierarchy) {
   const { tone } = hierarchy.verdict;
-  const state = status.health?.services[hierarchy.name];
-  if (!state || !SERVING_TONES.has(tone)) return { tone, title: verdictTitle(status, hierarchy) };
-  const outage = outageProblem(status, hierarchy);
-  return { tone: STATE_TONES[state], title: outage ? problemTitle(outage) : verdictTitle(status, hierarchy) };
+  return { tone: (SERVING_TONES.has(tone) && STATE_TONES[status.health?.services[hierarchy.name]]) || tone, title: verdictTitle(hierarchy) };
 }
 
 export const poolTone = (status, pool) => (pool.stopped ? "off" : STATE_TONES[status.health?.services[pool.name] ?? "unknown"]);
@@ -56,8 +46,8 @@ function startTime(status, { id, values }) {
  * The problem in the headline of `shown` is left out. So is an approval that is among `tasks`, which are shown with buttons. */
 export const alarms = (status, shown, tasks) => [
   ...status.hierarchies.filter((other) => other !== shown && other.verdict.tone !== "ok" && status.health?.services[other.name] !== "healthy")
-    .map((other) => ({ tone: other.verdict.tone, text: t("sentence", { text: verdictTitle(status, other) }), command: sh`kage status ${other.name}` })),
-  ...problems(status).filter((problem) => !shown || problem !== outageProblem(status, shown))
+    .map((other) => ({ tone: other.verdict.tone, text: t("sentence", { text: verdictTitle(other) }), command: sh`kage status ${other.name}` })),
+  ...problems(status).filter((problem) => !shown || problem !== headlineProblem(status, shown))
     .filter(({ id, values }) => id !== "approval" || !tasks.some(({ number }) => String(number) === values.number))
     .map((problem) => ({ tone: STATE_TONES[problem.state], text: verdictText("problem", problem), since: startTime(status, problem), command: problem.advice ? "" : problem.command })),
 ].sort((a, b) => RANK.indexOf(a.tone) - RANK.indexOf(b.tone));

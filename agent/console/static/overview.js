@@ -4,13 +4,13 @@ import { Advice } from "./advice.js";
 import { Timeline } from "./bars.js";
 import { noBreak } from "./dialog.js";
 import { Events } from "./events.js";
-import { outageProblem, pathState, poolTone, recoveringTags, summary } from "./health.js";
+import { headlineProblem, pathState, poolTone, summary } from "./health.js";
 import { legViews } from "./mirror-model.js";
 import { Switchover, Stop } from "./plan.js";
 import { ResourceButton } from "./resource.js";
 import { PATH_SHAPES, STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
 import { Strip, recentHistory } from "./strip.js";
-import { clock, duration, isStalled, moment, t, verdictText } from "./words.js";
+import { clock, duration, moment, t, verdictText } from "./words.js";
 
 const MAX_ERRORS = 2; // The resource table shows all errors.
 const STARTING = new Set(["restore", "recover"]);
@@ -28,7 +28,16 @@ export const CommandResult = ({ model }) => model.result && html`<p class="said"
 function errors(status, hierarchy) {
   const failed = [...hierarchy.resources].reverse().flatMap(({ tag, nodes }) => Object.entries(nodes)
     .filter(([, { state, why }]) => state === "OSF" && why).map(([node, { why }]) => `${t("on-node", { tag, node })}${t("colon")}${why}`));
-  return [outageProblem(status, hierarchy)?.values.error, ...failed].filter(Boolean).slice(0, MAX_ERRORS);
+  return [headlineProblem(status, hierarchy)?.values.error, ...failed].filter(Boolean).slice(0, MAX_ERRORS);
+}
+
+/** Return a text for each client path that has a fault, and one for each address that is unverified. */
+function clientPathTexts({ client_paths: paths = [] }) {
+  const unverified = paths.filter(({ state }) => state === "unverified");
+  return [
+    ...paths.filter(({ state }) => ["failed", "unknown"].includes(state)).map(({ node, address, why }) => `${node} → ${address}${t("colon")}${why}`),
+    ...new Set(unverified.map(({ address }) => t("client-path-unverified", { address, nodes: unverified.filter((path) => path.address === address).map(({ node }) => node) }))),
+  ];
 }
 
 function quorumText({ quorum: mode, health }) {
@@ -42,14 +51,15 @@ function serviceFacts(model, hierarchy, history) {
   const isDown = model.status.health?.services[hierarchy.name] === "down" || !["ok", "warning"].includes(hierarchy.verdict.tone);
   const since = isDown && history.downtimes.find(({ open }) => open)?.from;
   // A replica in the in-sync set often waits for a moment, which needs no attention.
-  const needsAttention = ({ leg, state }) => isStalled(leg) || state === "unknown" || (state !== "ok" && !hierarchy.in_sync.includes(leg.node));
+  const needsAttention = ({ leg, state }) => state === "warning" || state === "unknown" || (state !== "ok" && !hierarchy.in_sync.includes(leg.node));
   const legs = (model.mirrors ?? []).filter((mirror) => mirror.hierarchy === hierarchy.name)
     .flatMap((mirror) => legViews(model, mirror).filter(needsAttention).map(({ leg, text }) => `${t("on-node", { tag: mirror.tag, node: leg.node })}${t("colon")}${text}`));
   return [
     ["fact-down", since && t("fact-down-for", { time: moment(since, history.end), length: duration((history.end - since) * 1000) })],
-    ...(isDown || hierarchy.verdict.id === "damaged" || recoveringTags(hierarchy) ? errors(model.status, hierarchy) : []).map((error) => ["fact-error", error]),
+    ...(isDown || (hierarchy.verdict.headline ?? hierarchy.verdict).id === "damaged" ? errors(model.status, hierarchy) : []).map((error) => ["fact-error", error]),
     ...legs.map((leg) => ["fact-resync", leg]),
     ["fact-address", hierarchy.addresses?.join(t("comma"))],
+    ...clientPathTexts(hierarchy).map((text) => ["fact-client-path", text]),
   ];
 }
 
@@ -59,7 +69,7 @@ const Facts = ({ status, rows = [] }) => html`<dl>${[...rows, ["fact-quorum", qu
 function Verdict({ model, hierarchy, history }) {
   const { stale } = model;
   const { tone, title } = summary(model.status, hierarchy);
-  const why = history.lacksBackends ? "" : reasons(hierarchy); // A standby would have no backends either.
+  const why = hierarchy.verdict.headline?.id === "no-backends" ? "" : reasons(hierarchy); // A standby would have no backends either.
   const targets = stale || !model.canOperate ? [] : Object.entries(hierarchy.nodes).filter(([node, onNode]) => node !== hierarchy.owner && onNode.eligible && hierarchy.verdict.id === "in-service");
   const copySummary = () => navigator.clipboard?.writeText(`${title}${t("stop")}${why} (${model.status.cluster}, ${clock(model.status.time)})`);
   return html`<section class="verdict" aria-labelledby="headline">
@@ -126,7 +136,7 @@ export function Overview({ model }) {
   const { period } = history;
   const last = model.timelines.find((timeline) => timeline.hierarchy === hierarchy.name && (!period || (period.from <= timeline.start_time && timeline.start_time <= period.to)));
   const pools = model.instances ?? [];
-  return html`${hierarchies.length + pools.length > 1 && html`<div class="rail" role="group" aria-label=${t("services")}>${hierarchies.map((item) => html`<button type="button" key=${item.name} aria-pressed=${item === hierarchy} onClick=${() => model.set({ service: item.name })}>${shape(model.stale ? "unknown" : TONE_SHAPES[summary(model.status, item).tone])}<b>${item.name}</b><span class="soft">${item.owner ?? ""}</span></button>`)}
+  return html`${hierarchies.length + pools.length > 1 && html`<div class="rail" role="group" aria-label=${t("services")}>${hierarchies.map((item) => html`<button type="button" key=${item.name} aria-pressed=${item === hierarchy} onClick=${() => model.showService(item.name)}>${shape(model.stale ? "unknown" : TONE_SHAPES[summary(model.status, item).tone])}<b>${item.name}</b><span class="soft">${item.owner ?? ""}</span></button>`)}
     ${pools.map((pool) => html`<a key=${`pool ${pool.name}`} href="#/pools">${shape(model.stale ? "unknown" : TONE_SHAPES[poolTone(model.status, pool)])}<b>${pool.name}</b><span class="soft">${pool.instances.filter(({ state }) => state === "up").length}</span></a>`)}</div>`}
     <div class="pair"><${Verdict} model=${model} hierarchy=${hierarchy} history=${history} /><${Advice} model=${model} hierarchy=${hierarchy} /></div>
     <${Strip} model=${model} hierarchy=${hierarchy} history=${history} />

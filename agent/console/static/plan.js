@@ -2,7 +2,7 @@
 import { html, useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Bars, stepName } from "./bars.js";
 import { Command, Dialog } from "./dialog.js";
-import { outageProblem } from "./health.js";
+import { headlineProblem } from "./health.js";
 import { shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { duration, t } from "./words.js";
@@ -47,7 +47,7 @@ export function Switchover({ model, name, node }) {
   if (!eligible || plan?.refused || plan?.obstacles) {
     return html`<${Dialog} model=${model} heading=${t("no-plan", { name, node })} cancelLabel=${t("close")}><p class="lead" lang="en">${plan?.refused || plan?.obstacles || onNode?.why_not}</p><//>`;
   }
-  const outage = outageProblem(model.status, hierarchy);
+  const outage = headlineProblem(model.status, hierarchy);
   // The switchover is over once the hierarchy is in service in a newer term, on the target or back on the original node.
   const done = (status) => status.hierarchies.some((current) => current.name === name && current.term > hierarchy.term && current.verdict.id === "in-service");
   const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/in-service`, { node, term: hierarchy.term }, { done, timeoutMs: MOVE_TIMEOUT_MS });

@@ -10,7 +10,7 @@ import { CommandResult } from "./overview.js";
 import { NodeLoss, Upgrade } from "./plan.js";
 import { Workers } from "./instances.js";
 import { NodeMaintenance } from "./maintenance.js";
-import { legViews } from "./mirror-model.js";
+import { legViews, replicaText } from "./mirror-model.js";
 import { PATH_SHAPES, shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { Scrollable } from "./table.js";
@@ -65,7 +65,7 @@ function Mirror({ model, mirror }) {
   const isConfirmed = (node) => !model.mirrorsOutdated && !mirror.nodes[node].trouble;
   const buttons = (node, onNode) => [["force", Force], ["wipe", Wipe]].filter(([textId]) => node !== mirror.owner && !(textId === "force" && onNode.in_sync)).map(([textId, Box]) => html`<button type="button" class="btn" key=${textId} onClick=${() => model.set({ dialog: { Box, mirror, node } })}>${t(textId)}…<span class="vh"> ${node}</span></button>`);
   return html`<section><h2>${mirror.tag}</h2><${Scrollable} label=${mirror.tag}><table class="facts"><thead><tr><th scope="col">${t("node")}</th><th scope="col">${t("copy-of")}</th><th scope="col">${t("disk")}</th></tr></thead><tbody>
-    ${Object.entries(mirror.nodes).map(([node, onNode]) => html`<tr key=${node}><th scope="row">${noBreak(node)}</th><td>${shape(onNode.in_sync ? (isConfirmed(node) ? "isp" : "unknown") : "isu")} ${t(onNode.in_sync ? "whole" : "lacks")}</td>
+    ${Object.entries(mirror.nodes).map(([node, onNode]) => html`<tr key=${node}><th scope="row">${noBreak(node)}</th><td>${shape(onNode.in_sync ? (isConfirmed(node) ? "isp" : "unknown") : "isu")} ${replicaText(mirror, node, onNode.in_sync)}</td>
       <td><div class="row"><span lang="en">${onNode.details?.disk.path || onNode.trouble}${onNode.details?.size_bytes ? `, ${bytes(onNode.details.size_bytes)}` : ""}</span>${model.isAdmin && buttons(node, onNode)}</div></td></tr>`)}</tbody></table><//>
     ${views.map((view) => html`<${Leg} key=${view.leg.node} model=${model} tag=${mirror.tag} ...${view} />`)}
     ${mirror.remarks.map((remark) => html`<p class="remark" lang="en" key=${remark}>${remark}</p>`)}</section>`;
@@ -84,6 +84,8 @@ function arbiterState({ trouble, pending }) {
 
 export function Nodes({ model }) {
   const { status } = model;
+  const { notes = [] } = status;
+  const warnings = status.warnings.filter((warning) => !notes.includes(warning));
   const votes = status.hierarchies.find((hierarchy) => hierarchy.authority)?.authority.votes ?? {};
   return html`<h1 class="screen">${t("nodes")}</h1><div class="body">
     <${Scrollable} label=${t("nodes")}><table class="facts"><thead><tr>${["node", "comm", "version", "configuration", "keys"].map((column) => html`<th scope="col" key=${column}>${t(column)}</th>`)}</tr></thead><tbody>
@@ -99,5 +101,6 @@ export function Nodes({ model }) {
     ${status.nodes.flatMap((node) => node.paths.map((path) => html`<tr key=${node.name + path.name}><td>${node.name}</td><th scope="row">${path.name}</th><td>${shape(PATH_SHAPES[pathState(node, path)])} ${t(`path-is-${pathState(node, path)}`)}</td><td>${path.rtt_ms === null ? "–" : t("ms", { n: path.rtt_ms.toFixed(1) })}</td><td>${path.loss_percent === null ? "–" : `${Math.round(path.loss_percent)} %`}</td><td>${path.local} → ${path.remote}</td></tr>`))}</tbody></table><//>
     <${Charts} model=${model} metrics=${["rtt"]} />
     ${Object.keys(votes).length > 0 && html`<h2>${t("votes")}</h2><ul class="votes">${Object.entries(votes).map(([voter, vote]) => html`<li key=${voter}>${voter} → ${vote.candidate ?? "–"}, ${t("term", { n: vote.term })}</li>`)}</ul>`}
-    ${status.warnings.length > 0 && html`<h2>${t("warnings")}</h2><ul class="remarks" lang="en">${status.warnings.map((warning) => html`<li key=${warning}>${shape("isu")} ${warning}</li>`)}</ul>`}</div>`;
+    ${warnings.length > 0 && html`<h2>${t("warnings")}</h2><ul class="remarks" lang="en">${warnings.map((warning) => html`<li key=${warning}>${shape("isu")} ${warning}</li>`)}</ul>`}
+    ${notes.length > 0 && html`<h2>${t("notes")}</h2><ul class="remarks soft" lang="en">${notes.map((note) => html`<li key=${note}>${note}</li>`)}</ul>`}</div>`;
 }

@@ -1,29 +1,29 @@
 // The strip that shows where a hierarchy ran and when it was down, over the last 24 hours or around one outage.
 import { html } from "./vendor/htm-preact-3.1.1.js";
-import { outageProblem } from "./health.js";
-import { backendOutages, failureOutages, incidents, mergeOutages, outages, serviceSpans } from "./story.js";
+import { summary } from "./health.js";
+import { incidents } from "./story.js";
 import { clock, duration, t } from "./words.js";
 
-const DAY_S = 86400;
+export const DAY_S = 86400;
 const MIN_MARGIN_S = 5; // The time that is shown before and after an incident, at least.
 const MAX_ZOOM_BUTTONS = 4;
 
 /** Return the last 24 hours of `hierarchy`: its periods of service, its outages, and the period that the user zoomed to. */
 export function recentHistory(model, hierarchy) {
   const end = model.stale ? model.status.time : model.live.now();
-  const spans = serviceSpans(model.events, hierarchy, end);
-  const lacksBackends = outageProblem(model.status, hierarchy) !== undefined;
-  const isServing = ["healthy", "degraded"].includes(model.status.health?.services[hierarchy.name] ?? (hierarchy.verdict.tone === "ok" && "healthy"));
-  const failures = failureOutages(model.events, hierarchy, spans).filter(({ to }) => to > end - DAY_S);
-  // If the service works again, the event that ended its last failure has not arrived, so that failure's length is unknown.
-  const measured = failures.filter(({ to }) => to < end || !isServing);
-  const downtimes = mergeOutages([...outages(spans, hierarchy, end), ...measured, ...backendOutages(model.events, hierarchy, spans, lacksBackends)]).filter(({ to }) => to > end - DAY_S);
-  const isUnbroken = isServing && spans.length === 1 && !failures.length;
+  const report = model.availability?.hierarchies.find(({ hierarchy: name }) => name === hierarchy.name);
+  const interval = ({ node, since_time: from, until_time: to }) => ({ node: node || Object.keys(hierarchy.nodes)[0], from, to: to ?? end, open: to === null });
+  const spans = (report?.periods ?? []).map(interval);
+  const gaps = (report?.spans ?? []).filter(({ kind }) => kind !== "unknown").map(interval);
+  const isServing = ["ok", "warning"].includes(summary(model.status, hierarchy).tone);
+  // If the service works again, the report predates the end of its last outage, whose length is therefore unknown.
+  const downtimes = gaps.filter(({ open }) => !open || !isServing);
+  const isUnbroken = isServing && spans.length === 1 && spans[0].open && !gaps.length;
   const found = incidents(downtimes);
   const zoomed = model.zoom?.name === hierarchy.name ? found.find(({ from, to }) => from <= model.zoom.at && model.zoom.at <= to) : undefined;
   const margin = zoomed && Math.max(MIN_MARGIN_S, (zoomed.to - zoomed.from) / 4);
   const period = zoomed && { from: zoomed.from - margin, to: Math.min(end, zoomed.to + margin) };
-  return { end, spans, downtimes, lacksBackends, isUnbroken, incidents: found, zoomed, period };
+  return { end, spans, downtimes, isUnbroken, incidents: found, zoomed, period };
 }
 
 function ZoomButtons({ history, zoomTo }) {

@@ -3,8 +3,8 @@
 // An element is {id, kind, label, state, text, facts, actions, wires}, and may have `children` and a `load` between 0 and 1.
 // `state` is a key of SEVERITY, `facts` are [name, value] pairs, and a wire is {node, inbound}: a connection to or from a node.
 // An element without current evidence has the state "unknown".
-import { headline, isReachable, outageProblem, recoveringTags, summary } from "./health.js";
-import { legViews } from "./mirror-model.js";
+import { headline, isReachable, summary } from "./health.js";
+import { legViews, replicaText } from "./mirror-model.js";
 import { sh } from "./shell.js";
 import { bytes, clock, day, duration, t, verdictText } from "./words.js";
 
@@ -174,12 +174,10 @@ function addressElement(evidence, hierarchy, views) {
 
 function serviceElement(evidence, hierarchy) {
   const { name, owner, verdict } = hierarchy;
-  const { tone, title } = summary(evidence.status, hierarchy);
+  const { tone } = summary(evidence.status, hierarchy);
   const views = (evidence.topology?.addresses ?? []).filter((view) => view.hierarchy === name);
   const children = unique(views.map(({ address }) => address)).map((address) => addressElement(evidence, hierarchy, views.filter((view) => view.address === address)));
-  let text = headline(evidence.status, hierarchy);
-  if (outageProblem(evidence.status, hierarchy)) text = title;
-  else if (tone === "warning" && !recoveringTags(hierarchy)) text += `${t("comma")}${t("health-degraded")}`;
+  const text = headline(hierarchy) + (tone === "warning" && verdict.id === "in-service" && !verdict.headline ? `${t("comma")}${t("health-degraded")}` : "");
   return element("service", name, name, TONES[tone], text, {
     children, wires: owner && !children.length ? [{ node: owner }] : [],
     facts: [...verdict.why.map((reason) => [t("topo-reason"), verdictText("why", reason)]), ...verdict.advice.map((advice) => [t("todo"), verdictText("advice", advice)])],
@@ -210,7 +208,7 @@ function mirrorElements(evidence, hierarchy, { tag, nodes }) {
     return element("mirror", `${tag}:${node}`, tag, state, text, {
       note: owner ? `${owner} → ${node}` : node, load: leg?.state === "copying" && leg.percent !== null ? leg.percent / 100 : undefined,
       wires: owner ? [{ node: owner, inbound: true }, { node }] : [],
-      facts: [[t("copy-of"), t(isListed ? "whole" : "lacks")], [t("topo-mode"), source?.mode], [t("topo-missing"), missing && bytes(missing)], [t("topo-error"), leg?.why || report?.nodes[owner]?.trouble || report?.nodes[node]?.trouble]],
+      facts: [[t("copy-of"), replicaText(report, node, isListed)], [t("topo-mode"), source?.mode], [t("topo-missing"), missing && bytes(missing)], [t("topo-error"), leg?.why || report?.nodes[owner]?.trouble || report?.nodes[node]?.trouble]],
       actions: [...(leg ? [{ type: leg.state === "paused" ? "resume" : "pause", tag, node }] : []), command(sh`kage mirror status ${tag}`)],
     });
   });

@@ -67,12 +67,4 @@ export function duration(ms) {
   if (s < 86400) return t("h", { n: Math.floor(s / 3600), min: Math.floor((s % 3600) / 60) });
   return t("d", { n: Math.floor(s / 86400) });
 }
-const LONG_STALL_MS = 1000; // The same threshold as in `kage mirror status`.
-/** Return whether writes are waiting for a replica. An agent of an earlier release also reports `stalled_ms` for a detached one. */
-export const isStalled = (leg) => leg.state === "waiting" && leg.stalled_ms >= LONG_STALL_MS;
-/** Describe the state of a mirror's leg, with the length of a stall or the progress of a running resync. */
-export function legText(leg) {
-  if (isStalled(leg)) return t("leg-stalled", { length: duration(leg.stalled_ms) });
-  return leg.state === "copying" && leg.percent !== null ? t("copied-percent", { n: Math.round(leg.percent), left: leg.seconds_left === null ? "?" : duration(leg.seconds_left * 1000) }) : t(`leg-${leg.state}`);
-}
 export const bytes = (n) => (n < 2 ** 30 ? `${Math.round(n / 2 ** 20)} MiB` : `${(n / 2 ** 30).toFixed(1)} GiB`);

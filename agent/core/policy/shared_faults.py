@@ -101,6 +101,20 @@ def mark_degraded(context: NodeContext, machine: HierarchyMachine, tag: Tag, *, 
         state.degraded_on, state.began_here = context.state.me, True
 
 
+def shared_failure(context: NodeContext, machine: HierarchyMachine) -> tuple[Tag | None, tuple[NodeId, ...]]:
+    """Return a resource that fails on this owner as it did on others, and all these nodes, for display."""
+    hierarchy, state, me = machine.state, machine.state.shared_fault, context.state.me
+    if not state.failed_on or context.authority.register(machine.spec.name).owner != me:
+        return None, ()
+    for spec, record in machine.resources():
+        others = [node for node, tags in state.failed_on.items() if spec.tag in tags]
+        # A new attempt to start the resource clears its failure.
+        is_retry = state.began_here or (hierarchy.tries > 0 and spec.tag in hierarchy.retried)
+        if others and (record.failed_why or (is_retry and record.activity is not Activity.ACTIVE)):
+            return spec.tag, tuple(node for node in machine.spec.nodes if node == me or node in others)
+    return None, ()
+
+
 def _stable_ms(machine: HierarchyMachine) -> int:
     """Return how long the owner must be healthy, so that it has checked each resource that had failed."""
     failed = {tag for tags in machine.state.shared_fault.failed_on.values() for tag in tags}

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from agent.config.toml.host_port import HostPort
 from agent.core.context import NodeContext
-from agent.core.effects import Kind
+from agent.core.effects import Kind, Severity
 from agent.core.enums import RUNS, Action, Health, PeerStanding, Phase
 from agent.core.events import ClientPathsProbed
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
@@ -116,6 +116,7 @@ class ClientPathMonitor:
                 wanted = {path for spec in specs for path in self._paths(spec) if path.prober == me}
                 for path in tasks.keys() - wanted:
                     tasks.pop(path).cancel()
+                    self._announce_drop(path)
                 for path in wanted - tasks.keys():
                     tasks[path] = group.create_task(self._probe(path), name=f"client path {path.subject}")
                 self._results = {path: result for path, result in self._results.items() if path in wanted}
@@ -123,6 +124,13 @@ class ClientPathMonitor:
                 self._remember(specs)
                 await asyncio.sleep(BATCH_S)
                 await self._changed.wait()
+
+    def _announce_drop(self, path: _Path) -> None:
+        """Log that a faulty path is no longer probed, which ends its outage in the availability report."""
+        if path in self._results and self._results[path].result in {FAILED, UNKNOWN}:
+            tag, endpoint, _ = path.target
+            text = message("client-path-dropped", tag=tag, address=str(endpoint), node=path.prober)
+            self._context.emit(Kind.CLIENT_PATH_DROPPED, Severity.INFO, text)
 
     def _publish(self) -> None:
         for kind in (Kind.CLIENT_PATH_FAILED, Kind.CLIENT_PATH_UNKNOWN):

@@ -7,9 +7,13 @@ from collections.abc import Sequence
 import pytest
 
 from agent.api.analysis.availability import availability
-from agent.api.reports import AvailabilityView, EventView
+from agent.api.reports import AvailabilityView, EventView, ResourceView
 
 A, B = "db-01", "db-02"
+RESOURCES = [
+    ResourceView(tag="batch", kit="generic", depends_on=["web"], nodes={}, failover=False),
+    ResourceView(tag="web", kit="generic", depends_on=[], nodes={}),
+]
 DAY_S = 86_400.0
 UPTIME_S = 50_000.0  # The uptime of each host at the start of the reported period.
 
@@ -35,7 +39,7 @@ def agent_started(node: str, at: float, silent_s: float | None = None, *, booted
 
 def compute_availability(*events: EventView, silent: str = "", since: float = 0.0) -> AvailabilityView:
     by_node = {node: [each for each in events if each.node == node] for node in (A, B)}
-    return availability("app", by_node, {silent}, since=since, until=DAY_S, tags=["lb"])
+    return availability("app", by_node, {silent}, since=since, until=DAY_S, tags=["lb"], resources=RESOURCES)
 
 
 def spans(view: AvailabilityView) -> list[tuple[float, float, str]]:
@@ -252,3 +256,48 @@ def test_backend_outage_ends_with_move_unless_new_owner_reports_it() -> None:
         make_event(A, 501, "in-service"),
     )
     assert spans(view) == [(100, 35, "failure"), (500, 1, "planned")]
+
+
+def test_failure_of_optional_resource_neither_starts_nor_prolongs_an_outage() -> None:
+    view = compute_availability(
+        *RUNNING,
+        make_event(A, 100, "resource-failed", tag="batch"),
+        make_event(A, 200, "resource-failed", tag="web"),
+        make_event(A, 230, "resource-recovered", tag="web"),
+    )
+    assert spans(view) == [(200, 30, "failure")]
+
+
+def test_start_without_optional_resource_begins_a_period_of_service() -> None:
+    view = compute_availability(
+        *RUNNING,
+        make_event(A, 100, "move-begun"),
+        make_event(B, 102, "action-finished", tag="web", action="restore", outcome="ok"),
+        make_event(B, 103, "resource-failed", tag="batch"),
+    )
+    assert (spans(view), view.spans[0].node) == ([(100, 3, "planned")], A)
+    assert [(period.node, period.since_time, period.until_time) for period in view.periods] == [
+        (A, 0, 100),
+        (B, 103, None),
+    ]
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        make_event(B, 240, "client-path-ok", tag="web"),
+        make_event(B, 240, "client-path-dropped", hierarchy=None, phrase={"tag": "web"}),
+        agent_started(B, 250, 10),
+    ],
+    ids=["answers", "dropped", "prober exits"],
+)
+def test_failed_client_path_is_an_outage_until_no_node_sees_it(end: EventView) -> None:
+    view = compute_availability(
+        *RUNNING,
+        make_event(B, 50, "client-path-failed", tag="batch"),
+        make_event(A, 100, "client-path-failed", tag="web"),
+        make_event(B, 101, "client-path-failed", tag="web"),
+        make_event(A, 120, "client-path-ok", tag="web"),
+        end,
+    )
+    assert spans(view) == [(100, 140, "failure")]

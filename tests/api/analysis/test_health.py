@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from agent.api.analysis.health import Evidence, further_advice, problem_sentence, with_health
 from agent.api.reports import ArbiterView, HealthReport, RefusedView, ResourceOnNode, StatusReport, TaskView
 from agent.api.reports.balancers import PoolDetails, PoolMemberView, PoolReport
+from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
 from agent.core.phrases import message
 from agent.i18n import LANGUAGES, in_english, texts
 from agent.pools.reports import InstanceView, PolicyStatus, PoolShown
@@ -44,6 +45,22 @@ def instances(*states: str, **settings: Any) -> Evidence:
     ]
     pool = PoolShown(name="shop", mode="automatic", least=2, most=3, instances=views, planned_by="db-01")
     return Evidence(pools=[replace(pool, **settings)])
+
+
+def stalled(stalled_ms: int, source: str = "db-01", target: str = "db-02") -> Evidence:
+    details = MirrorDetails(legs=[LegDetails(node=target, state="waiting", stalled_ms=stalled_ms)])
+    replica = MirrorOnNode(standing="alive", in_sync=True)
+    nodes = {source: replace(replica, details=details), target: replica}
+    mirror = MirrorReport(
+        tag="data",
+        kit="mirror",
+        hierarchy="groupware",
+        owner=source,
+        in_service=True,
+        in_sync=[*nodes],
+        nodes=nodes,
+    )
+    return Evidence(mirrors=[mirror])
 
 
 def on_standby(state: str, why: str = "") -> StatusReport:
@@ -87,6 +104,9 @@ CASES = {
     ),
     "single path": Case(status(other=peer(comm="warning", paths=[path()])), "healthy"),
     "held": Case(status(hierarchy(None, ("stopped",) * 2, held=True, tree=resources("OSU"))), "degraded"),
+    "writes stalled": Case(status(), "degraded", ("writes-stalled",), stalled(4_200)),
+    "writes wait briefly": Case(status(), "healthy", (), stalled(200)),
+    "writes stalled on former owner": Case(status(), "healthy", (), stalled(4_200, "db-02", "db-01")),
     "starting": Case(status(STARTING), "down"),
     "starting in maintenance": Case(status(replace(STARTING, maintenance=MAINTENANCE)), "down"),
     "top resource failed": Case(failed_batch(failover=True), "down"),

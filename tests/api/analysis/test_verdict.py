@@ -25,7 +25,7 @@ def test_verdict_has_expected_headline_reasons_tone_and_commands(name: str) -> N
     case = CASES[name]
     hierarchy = with_verdicts(case.report).hierarchies[0]
     assert hierarchy.verdict is not None
-    headline = Saying(id=hierarchy.verdict.id, values=hierarchy.verdict.values)
+    headline = hierarchy.verdict.headline or Saying(id=hierarchy.verdict.id, values=hierarchy.verdict.values)
     assert [headline, *hierarchy.verdict.why] == case.messages
     words = texts()
     what = words.fill(words.headline[headline.id], headline.values)
@@ -53,12 +53,16 @@ def test_unknown_verdict_from_newer_agent_is_recomputed_locally() -> None:
 def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:
     verdicts = [compute_verdict(case.report, case.report.hierarchies[0]) for case in CASES.values()]
     said: dict[str, list[Saying]] = {
-        "headline": list(verdicts),
+        "headline": [verdict.headline or verdict for verdict in verdicts],
         "why": [each for verdict in verdicts for each in verdict.why],
         "advice": [each for verdict in verdicts for each in verdict.advice],
     }
     for case in HEALTH_CASES.values():
-        said["advice"] += further_advice(with_health(case.report, case.evidence))
+        report = with_health(case.report, case.evidence)
+        said["advice"] += further_advice(report)
+        said["headline"] += [
+            view.verdict.headline or view.verdict for view in report.hierarchies if view.verdict
+        ]
     for language in LANGUAGES:
         for part, sayings in said.items():
             known: dict[str, str] = getattr(texts(language), part)
@@ -87,6 +91,10 @@ def test_every_wait_reason_has_specific_verdict(reason: Reason) -> None:
 
 PAGE = Path(__file__).parents[3] / "docs/how-to/troubleshooting.md"
 SUPPLEMENTARY_REASONS = {
+    "first-choice",
+    "first-choices",
+    "readiness-unknown",
+    "ineligible-until",
     "standby",
     "awaits-check",
     "no-standby",

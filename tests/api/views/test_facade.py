@@ -168,12 +168,12 @@ def test_never_heard_peer_has_no_version_or_rtt(cluster: Loopback) -> None:
     assert [path.rtt_ms for path in node(a, "b").paths] == [None, None]
 
 
-def test_single_comm_path_is_permanent_warning(cluster: Loopback) -> None:
+def test_single_comm_path_is_up_with_a_note(cluster: Loopback) -> None:
     cluster.configure(LONG_DEAD_AFTER | {LO2.format(port=cluster.settings["port"]): ""})
     a, _ = cluster.start_both()
-    assert (peer_status(a, "b"), node(a, "b").comm) == ("alive", "warning")
+    assert (peer_status(a, "b"), node(a, "b").comm) == ("alive", "up")
     assert [path.state for path in node(a, "b").paths] == ["up"]
-    assert has_warning(a, "comm path")
+    assert any("comm path" in note for note in a.api.status().notes)
 
 
 def test_down_comm_path_and_config_drift_are_warnings(cluster: Loopback) -> None:

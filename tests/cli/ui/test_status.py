@@ -23,6 +23,7 @@ from agent.cli.ui.screen import Page
 from agent.cli.ui.status import describe_actions, nodes_page, status_page, walk_tree
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import managed_pool
+from tests.api.verdict_cases import with_client_path
 from tests.cli.golden_text import assert_matches_golden, render_page
 from tests.support.messages import english
 
@@ -213,7 +214,7 @@ def test_quick_check_is_not_shown_as_running_action() -> None:
 )
 def test_states_have_lifekeepers_colours(state: str, code: str) -> None:
     page = page_of(status(hierarchy(tree=resources(state, "-"))), terminal=True)
-    assert re.search(rf"\x1b\[{code}m{state} *\x1b\[0m", render_page(page, terminal=True, colour=True))
+    assert re.search(rf"\x1b\[{code}m{state}[a-z ]*\x1b\[0m", render_page(page, terminal=True, colour=True))
 
 
 def test_control_characters_in_script_output_are_replaced() -> None:
@@ -253,3 +254,28 @@ def test_rejected_config_and_key_files_are_shown_first() -> None:
     ).splitlines()
     assert page[3].startswith("/etc/kagemusha/cluster.key was rejected at")
     assert page[4] == "  holds 0 keys"
+
+
+@pytest.mark.parametrize(
+    ("quorum", "has_arbiter", "is_shown"),
+    [("majority", True, False), ("majority", False, True), ("none", False, True)],
+)
+def test_notes_are_left_to_doctor_unless_quorum_is_unsafe(
+    quorum: str, has_arbiter: bool, is_shown: bool
+) -> None:
+    arbiter = ArbiterView(kind="s3") if has_arbiter else None
+    report = structs.replace(
+        status(warnings=["advice", "fault"]), notes=["advice"], quorum=quorum, arbiter=arbiter
+    )
+    text = render_page(page_of(report, terminal=False), terminal=False)
+    assert "warning: fault" in text
+    assert ("warning: advice" in text, "kage doctor" in text) == (is_shown, not is_shown)
+
+
+@pytest.mark.parametrize(
+    ("state", "line"), [("failed", "from db-02: refused"), ("unverified", "is unverified from db-02")]
+)
+def test_client_path_that_does_not_answer_is_listed(state: str, line: str) -> None:
+    assert f"10.1.0.10:80 {line}" in render_page(
+        page_of(with_client_path(state), terminal=False), terminal=False
+    )
