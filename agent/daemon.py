@@ -162,12 +162,14 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.reconfig.drift import HierarchyConflicts
     from agent.reconfig.forced_quorum import ForcedQuorum
     from agent.services.approvals import Approvals
+    from agent.services.conditions import ClusterConditions
     from agent.services.drill_store import DrillStore
     from agent.services.drills import DrillRunner, Faults
     from agent.services.explain import Explainer
     from agent.services.health_policies import HierarchyHealth
     from agent.services.inspection import Inspector
     from agent.services.name_collision import NameCollisionDetector
+    from agent.services.pools.coordinator import Coordinator
     from agent.services.scheduled_events import ScheduledEventMonitor
     from agent.services.sign_outs import SignOuts
     from agent.services.topology import TopologyCollector
@@ -196,6 +198,9 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         pools=pools,
         health=health,
         tasks=Approvals(context, announcements.pending_tasks, pools.pending_tasks, health.pending_tasks),
+        conditions=ClusterConditions(
+            context, pools.worker_conditions if isinstance(pools, Coordinator) else list
+        ),
         explainer=Explainer(context),
         inspector=Inspector(context, agent.activity, lambda: agent.kits),
         sign_outs=SignOuts(context),
@@ -241,9 +246,6 @@ def build_backend(agent: Agent, services: Services) -> Backend:
         client_paths=agent.client_paths,
         get_config=lambda: agent.config,
         progress_of=agent.progress_of,
-        missing_protections=lambda: agent.self_fence_timers.problems,
-        failing_tasks=agent.supervisor.failing,
-        path_faults=lambda: agent.path_monitor.faults,
     )
     core = CoreCommands(agent.context, agent.feed)
     return Backend(reports=Facade(source, services), core=core, services=services)

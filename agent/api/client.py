@@ -45,6 +45,7 @@ from agent.api.reports import (
     VersionView,
 )
 from agent.api.reports.balancers import PoolReport
+from agent.api.reports.evidence import Evidence, EvidenceReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.transport.caller import caller_headers
 from agent.decoding import decode_json
@@ -92,6 +93,10 @@ class AgentClient:
     def health(self) -> HealthReport:
         """Return the cluster's health state. Raise `NotOffered` if the agent is too old."""
         return self._get("/v1/health", HealthReport)
+
+    def evidence(self) -> Evidence:
+        """Return the health state's inputs from other nodes. Raise `NotOffered` if the agent is too old."""
+        return self._get("/v1/evidence", EvidenceReport).evidence
 
     def events(self, limit: int, after: int = 0) -> list[EventView]:
         """Return the local node's newest `limit` events, oldest first.

@@ -219,7 +219,9 @@ class Lasting:
     severity: Severity = Severity.ALARM  # the severity of the event that reports its start
     health: Literal["healthy", "degraded", "unknown", "down"] = "degraded"  # the health state that it causes
     ends_with: str = ""  # the kind of the event that reports its end, if that is another kind
-    on_owner: bool = False  # True if it ends when this node no longer owns the hierarchy
+    on_owner: bool = False  # True if it ends when this node no longer runs the hierarchy
+    on_change: bool = False  # True if the event is repeated when the text changes
+    daily: bool = False  # True if the event is repeated every day
 
 
 @dataclass(frozen=True)
@@ -281,7 +283,7 @@ class Kind(Enum):
     CLIENT_PATH_DROPPED = "client-path-dropped", 4, MOMENTARY
     CLIENT_PATH_OK = "client-path-ok", 4, MOMENTARY
     STOP_FORCED = "stop-forced", 3, MOMENTARY
-    STRAY_RESOURCE = "stray-resource", 3, Lasting()
+    STRAY_RESOURCE = "stray-resource", 3, Derived("standby-running")
     START_DELAYED = "start-delayed", 3, Derived()
     IN_SERVICE = "in-service", 1, MOMENTARY
     OUT_OF_SERVICE = "out-of-service", 1, MOMENTARY
@@ -302,9 +304,9 @@ class Kind(Enum):
     POOL_UP = "pool-up", 2, MOMENTARY
     CLASS_LATE = "class-late", 2, Lasting(Severity.WARNING, ends_with="class-in-time", on_owner=True)
     CLASS_IN_TIME = "class-in-time", 2, MOMENTARY
-    MEMBERS_EXCLUDED = "members-excluded", 3, Lasting(Severity.WARNING, on_owner=True)
-    CERTIFICATE_REJECTED = "certificate-rejected", 3, Lasting(Severity.WARNING)
-    CERTIFICATE_EXPIRING = "certificate-expiring", 3, Lasting(Severity.WARNING)
+    MEMBERS_EXCLUDED = "members-excluded", 3, Lasting(Severity.WARNING, on_change=True, on_owner=True)
+    CERTIFICATE_REJECTED = "certificate-rejected", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
+    CERTIFICATE_EXPIRING = "certificate-expiring", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
     POOL_CHANGED = "pool-changed", 2, Derived("roll-halted")
     POOL_SHORT = "pool-short", 2, Derived("pool-short")
     WORKER_LOST = "worker-lost", 2, Derived("worker-lost")
@@ -316,7 +318,7 @@ class Kind(Enum):
     STORE_FAILED = "store-failed", 1, Lasting(ends_with="store-mended")
     STORE_MENDED = "store-mended", 1, MOMENTARY
     CONFIG_LOADED = "config-loaded", 1, MOMENTARY
-    CONFIG_REFUSED = "config-refused", 1, Lasting(Severity.WARNING)
+    CONFIG_REFUSED = "config-refused", 1, Lasting(Severity.WARNING, on_change=True)
     CONFIG_APART = "config-apart", 2, Lasting()
     QUORUM_FORCED = "quorum-forced", 3, MOMENTARY
     NODE_REMOVED = "node-removed", 3, Lasting()

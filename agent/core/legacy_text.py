@@ -13,6 +13,18 @@ from __future__ import annotations
 _WRONG_RESPONSES = ("the status is", "the body of the response does not contain the text")
 
 
+def identify_warning(text: str, reporter: str) -> tuple[str, str, str]:
+    """Return the node, kind and subject of a status warning of 0.3.0 or earlier, as far as they matter."""
+    if text.startswith("the arbiter is unavailable"):
+        return reporter, "arbiter-trouble", "arbiter"
+    place, is_stray, _ = text.partition(", which is a standby for ")
+    for verb in (" is running on ", " passes on ") if is_stray else ():
+        tag, _, node = place.removeprefix("The check of ").partition(verb)
+        if node:
+            return node, "stray-resource", tag
+    return reporter, "other", ""
+
+
 def is_negative_check(reason: str, target: str, *, is_http: bool) -> bool:
     """Return whether 0.3.0 reports a failed health check of `target`. An HTTP server must have responded."""
     prefix = f"the health check of {target} failed: "

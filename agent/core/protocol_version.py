@@ -60,6 +60,7 @@ OVERRIDE_SYNC_VERSION = 3  # the first version with the RPC `balancer-overrides`
 POOL_MAINTENANCE_VERSION = 3  # the first version that stores the maintenance of a pool (`agent.pools.state`)
 OBSTACLES_VERSION = 4  # the first version with the RPC `stop-obstacles` (`agent.runtime.stop_obstacles`)
 CLIENT_PATH_VERSION = 4  # the first version that probes virtual addresses (`agent.runtime.client_paths`)
+CONDITIONS_VERSION = 4  # the first version with the RPC `conditions` (`agent.services.conditions`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
 RESTART_VERSION = 4  # the first version with the command `Restart`
 START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)

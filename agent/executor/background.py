@@ -23,15 +23,19 @@ from typing import Any
 from weakref import WeakSet
 
 from agent.core.context import NodeContext
+from agent.core.effects import Kind, Severity
 from agent.core.enums import Action
 from agent.core.ids import Tag
+from agent.core.phrases import message
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, ResourceRecord
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.standby_records import StandbyRecords
+from agent.system.conditions import Conditions
 from recovery_kits.contract import Kit, KitError
 
 RETRY_BACKOFF_S = (1.0, 2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
+STABLE_S = 30.0  # A restarted task counts as failing until it has run for this long.
 CANCEL_TIMEOUT_S = 10.0  # How long an action waits for a cancelled background task before it starts anyway.
 
 _log = logging.getLogger(__name__)
@@ -60,12 +64,12 @@ class BackgroundTasks:
     def __init__(
         self,
         group: asyncio.TaskGroup,
-        on_failure: Callable[[Tag, str], None],
+        conditions: Conditions,
         records: StandbyRecords,
         *,
         monitor_of: Callable[[Tag], HealthMonitor | None] = lambda _tag: None,
     ) -> None:
-        self._group, self._on_failure, self._records = group, on_failure, records
+        self._group, self._conditions, self._records = group, conditions, records
         self._kits: dict[Tag, Kit[Any]] = {}
         self._current: dict[_Resource, tuple[TaskKind, Kit[Any]]] = {}
         self._tasks: dict[_Resource, asyncio.Task[None]] = {}
@@ -125,6 +129,7 @@ class BackgroundTasks:
         if (previous := self._tasks.pop(resource, None)) is not None and previous.cancel():
             cancelled.add(previous)
             previous.add_done_callback(cancelled.discard)
+        self._conditions.clear(Kind.DUTY_BROKE, f"{tag}/task")
         is_first = resource not in self._current
         if desired is None:
             last, kit = self._current.pop(resource)
@@ -163,10 +168,19 @@ class BackgroundTasks:
                 _log.warning(
                     "%s: the background task %s failed and will be retried: %s", tag, task_kind.value, reason
                 )
-                if failures == 0:
-                    self._on_failure(tag, f"{task_kind.value}: {reason}")
-                await asyncio.sleep(RETRY_BACKOFF_S[min(failures, len(RETRY_BACKOFF_S) - 1)])
+                delay_s = RETRY_BACKOFF_S[min(failures, len(RETRY_BACKOFF_S) - 1)]
+                self._conditions.set(
+                    Kind.DUTY_BROKE,
+                    f"{tag}/task",
+                    message("kit-task-failed", tag=tag, task=task_kind.value, why=reason),
+                    tag=tag,
+                    severity=Severity.WARNING,
+                    announce=failures == 0,
+                    lifetime_s=delay_s + STABLE_S,
+                )
+                await asyncio.sleep(delay_s)
             else:
+                self._conditions.clear(Kind.DUTY_BROKE, f"{tag}/task")
                 if task_kind is TaskKind.WITHDRAW:
                     self._records.discard(tag, kit)
                 return

@@ -20,6 +20,7 @@ from agent.executor.probe import Probe
 from agent.executor.reachability import ReachabilityMonitor
 from agent.executor.standby_records import StandbyRecords
 from agent.system.clock import boottime_ms
+from agent.system.conditions import Conditions
 from recovery_kits.contract import Kit
 
 
@@ -34,7 +35,7 @@ class KitExecutor:
         self,
         group: asyncio.TaskGroup,
         feed: Callable[[Event], None],
-        on_task_failure: Callable[[Tag, str], None],
+        conditions: Conditions,
         standbys: StandbyRecords,
         *,
         fault_injector: FaultInjector | None = None,
@@ -45,7 +46,7 @@ class KitExecutor:
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
         self._health_checks = HealthChecks(group, feed, redact)
         self.background_tasks = BackgroundTasks(
-            group, on_task_failure, standbys, monitor_of=self._health_checks.monitor_of
+            group, conditions, standbys, monitor_of=self._health_checks.monitor_of
         )
         self.actions = ActionRunner(
             group,

@@ -14,13 +14,15 @@ from typing import Any
 from agent.aws.errors import AwsError
 from agent.aws.session import AwsSession
 from agent.config.model import Config
-from agent.core.effects import Kind, Severity
+from agent.core.effects import MOMENTARY, Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Limits
+from agent.executor.kit_conditions import ResourceConditions
 from agent.process.app_cgroup import AppCgroupMover
 from agent.process.resource_cgroup import ResourceGroup
 from agent.process.runner import Runner
+from agent.system.conditions import Conditions
 from recovery_kits.contract import NOT_REPLICATED, Kit, PoolEvent, Replicas, Site, Tools
 from recovery_kits.registry import kits
 
@@ -80,7 +82,9 @@ class KitFactory:
         secrets: Callable[[str], tuple[bytes, ...]] = no_secrets,
         emit: Callable[[Kind, Severity, str, Tag], None] = lambda _kind, _severity, _text, _tag: None,
         progress: Callable[[Tag, str], None] = lambda _tag, _text: None,
+        conditions: Conditions | None = None,
     ) -> None:
+        self._conditions = conditions or Conditions(lambda _notice: None)
         self._me, self._log_line, self._time_left_ms = me, log_line, time_left_ms
         self._replicas_of, self._state_dir, self._runtime_dir = replicas_of, state_dir, runtime_dir
         self._secrets, self._emit, self._progress = secrets, emit, progress
@@ -108,6 +112,9 @@ class KitFactory:
 
     def use(self, new_kits: Mapping[Tag, Kit[Any]]) -> Mapping[Tag, Kit[Any]]:
         """Make the given kits active, trigger the preloading of their AWS clients, and return them."""
+        # A new kit reports its own conditions, and may not know the subjects of its predecessor.
+        replaced = {tag for tag, kit in self.kits.items() if new_kits.get(tag) is not kit}
+        self._conditions.drop(lambda condition: condition.tag in replaced)
         self.kits = new_kits
         self._kits_changed.set()
         return new_kits
@@ -183,6 +190,7 @@ class KitFactory:
             report_forced_stop=lambda text: self._emit(Kind.STOP_FORCED, Severity.WARNING, text, tag),
             tell_pool=partial(self._emit_pool_event, tag),
             progress=partial(self._progress, tag),
+            conditions=ResourceConditions(self._conditions, hierarchy.name, tag),
         )
         parameters, previous = setup.parameters[self._me], self.kits.get(tag)
         if (
@@ -201,18 +209,7 @@ class KitFactory:
         if event == "pool-down":
             self._emit(Kind.POOL_DOWN, Severity.ALARM, text, tag)
         else:
-            severity = (
-                Severity.WARNING
-                if event
-                in {
-                    "member-down",
-                    "class-late",
-                    "members-excluded",
-                    "certificate-rejected",
-                    "certificate-expiring",
-                }
-                else Severity.INFO
-            )
+            severity = Severity.INFO if Kind(event).course is MOMENTARY else Severity.WARNING
             self._emit(Kind(event), severity, text, tag)
 
     def _site(self, config: Config, hierarchy: Hierarchy) -> Site:

@@ -497,18 +497,18 @@ class ConfigCoordinator:
             if (query_all or not is_same) and not self._busy_with():
                 await self._catch_up(peer)
         for peer in self._drift.drifted_peers(matches, at_s):
-            should_report = self._drift.should_report(peer, matches)
+            is_reported = self._context.conditions.get(Kind.CONFIG_APART, peer) is not None
+            should_report = self._drift.is_reporter(matches) and not is_reported
             if should_report or not self._conflicts.has_config(peer, infos[peer].config_digest):
                 await self._inspect_drift(peer, should_report=should_report)
         for peer, is_same in matches.items():
             if is_same:
                 self._conflicts.discard_config(peer)
+                text = message("config-same", peer=peer, node=self._context.me)
+                self._context.conditions.clear(Kind.CONFIG_APART, peer, text)
         self._conflicts.report_changes()
         if self._reloader.rolling_restart.pending_config is None:
             await self._arbiter_migration.advance(matches, at_s)
-        for peer in self._drift.pop_resolved(matches):
-            text = message("config-same", peer=peer, node=self._context.me)
-            self._context.emit(Kind.CONFIG_APART, Severity.INFO, text)
 
     async def _inspect_drift(self, peer: NodeId, *, should_report: bool) -> None:
         """Fetch the configuration of a drifted peer, and raise the alarm if `should_report` is set."""
@@ -523,8 +523,7 @@ class ConfigCoordinator:
             local = ActiveVersion(self._context.me, newest.number, newest.text, newest.time)
             remote = ActiveVersion(peer, response.number, response.text, response.time)
             text = describe_drift(local, remote, self._conflicts.conflicts_with(peer))
-            self._context.emit(Kind.CONFIG_APART, Severity.ALARM, text)
-            self._drift.mark_reported(peer)
+            self._context.conditions.set(Kind.CONFIG_APART, peer, text)
 
     async def _catch_up(self, peer: NodeId) -> None:
         """Adopt the peer's configuration if it was applied cluster-wide and this node's is older."""

@@ -20,7 +20,7 @@ from agent.config.model import Config
 from agent.config.resolve.membership import arbiter_identity
 from agent.config.schema.arbiter import ArbiterParameters
 from agent.config.toml.editor import ConfigEditError
-from agent.core.effects import Kind, Severity
+from agent.core.effects import Kind
 from agent.core.ids import NodeId
 from agent.core.phrases import message
 from agent.reconfig.validation import ChangeValidator, ConfigRejectedError
@@ -45,7 +45,6 @@ class ArbiterMigration:
         self._ready_since_s: float | None = (
             None  # the time at which the migration was first ready to complete
         )
-        self._last_warning = ""  # the last rejection that was reported
 
     async def add_former_arbiter(self, text: str, name: str) -> str:
         """Return `text` with the active arbiter added as the former arbiter, if `text` replaces it.
@@ -75,7 +74,8 @@ class ArbiterMigration:
         config = self._context.config
         first, *others = config.cluster.nodes
         if config.former_arbiter is None:
-            self._ready_since_s, self._last_warning = None, ""
+            self._ready_since_s = None
+            self._context.conditions.clear(Kind.CONFIG_REFUSED, "arbiter migration")
         elif first == self._context.me and all(map(matches.get, others)):
             self._ready_since_s = at_s if self._ready_since_s is None else self._ready_since_s
             try:
@@ -85,15 +85,9 @@ class ArbiterMigration:
                 result = await self._apply(text)
             except ConfigEditError as error:
                 result = Result.rejected(str(error))
-            if (
-                not result.accepted
-                and at_s - self._ready_since_s > WARN_AFTER_S
-                and result.text != self._last_warning
-            ):
-                self._last_warning = result.text
-                self._context.emit(
-                    Kind.CONFIG_REFUSED, Severity.WARNING, message("old-arbiter", why=result.message)
-                )
+            if not result.accepted and at_s - self._ready_since_s > WARN_AFTER_S:
+                warning = message("old-arbiter", why=result.message)
+                self._context.conditions.set(Kind.CONFIG_REFUSED, "arbiter migration", warning)
 
 
 async def check_new_arbiters(before: Config, after: Config) -> Rejection | None:

@@ -41,7 +41,7 @@ class ActiveVersion:
 
 
 class DriftDetector:
-    """Tracks how long each peer's configuration has differed from this node's, and which alarms are raised.
+    """Tracks how long each peer's configuration has differed from this node's.
 
     In every method, `matches` maps each reachable peer to whether its configuration equals this node's.
     """
@@ -50,29 +50,15 @@ class DriftDetector:
         # If one of these nodes is reachable, it raises the alarms instead of this node.
         self._preceding_nodes = frozenset(nodes[: nodes.index(me)])
         self._since: dict[NodeId, float] = {}
-        self._reported = set[NodeId]()
 
     def drifted_peers(self, matches: Mapping[NodeId, bool], at_s: float) -> list[NodeId]:
         """Update the drift timers, and return the peers that have differed for `DRIFT_AFTER_S`."""
         self._since = {peer: self._since.get(peer, at_s) for peer, is_same in matches.items() if not is_same}
         return [peer for peer, since in self._since.items() if at_s - since >= DRIFT_AFTER_S]
 
-    def should_report(self, peer: NodeId, matches: Mapping[NodeId, bool]) -> bool:
-        """Return whether this node should raise the drift alarm for `peer`.
-
-        It should if it has not done so yet and no node that precedes it in the configuration is reachable.
-        """
-        return peer not in self._reported and self._preceding_nodes.isdisjoint(matches)
-
-    def mark_reported(self, peer: NodeId) -> None:
-        """Record that the drift alarm for `peer` has been raised."""
-        self._reported.add(peer)
-
-    def pop_resolved(self, matches: Mapping[NodeId, bool]) -> list[NodeId]:
-        """Clear and return the peers that had a drift alarm and now have this node's configuration again."""
-        resolved = [peer for peer in sorted(self._reported) if matches.get(peer)]
-        self._reported.difference_update(resolved)
-        return resolved
+    def is_reporter(self, matches: Mapping[NodeId, bool]) -> bool:
+        """Return whether this node raises the drift alarms, because no node that precedes it is reachable."""
+        return self._preceding_nodes.isdisjoint(matches)
 
 
 def describe_drift(local: ActiveVersion, remote: ActiveVersion, conflicting: Sequence[HierarchyId]) -> Phrase:

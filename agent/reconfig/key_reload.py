@@ -12,7 +12,7 @@ from agent.comm.keys import Keyring
 from agent.core.effects import Kind, Severity
 from agent.core.phrases import message
 from agent.reconfig.active import SAVED_KEYS_FILE
-from agent.reconfig.rejected_file import FileRejection, report_rejection
+from agent.reconfig.rejected_file import KEY_FILE, FileRejection, report_rejection
 from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
@@ -42,12 +42,12 @@ class KeyFile:
             keyring = await self._activate()
         except ConfigRejectedError as error:
             self.needs_retry = error.is_transient
-            consequence, reason = message("keys-stay"), error.message
             self.rejection = report_rejection(
-                self._context.emit, consequence, reason, self.rejection, repeat=explicit
+                self._context.conditions, KEY_FILE, error.message, self.rejection, repeat=explicit
             )
-            return Result.rejected(reason)
+            return Result.rejected(error.message)
         self.rejection, self.needs_retry = None, False
+        self._context.conditions.clear(Kind.CONFIG_REFUSED, KEY_FILE)
         if keyring is None:
             return None
         self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, message("keys-in-force", keys=str(keyring)))

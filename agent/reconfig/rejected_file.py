@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from agent.core.effects import Kind, Severity
-from agent.core.phrases import Phrase, Text, message
+from agent.core.effects import Kind
+from agent.core.phrases import Text, message
 from agent.i18n import in_english
-from agent.runtime.context import Emit
+from agent.system.conditions import Conditions
+
+CONFIG_FILE, KEY_FILE = "configuration file", "key file"  # The subjects of the conditions.
 
 
 @dataclass(frozen=True)
@@ -21,15 +23,16 @@ class FileRejection:
 
 
 def report_rejection(
-    emit: Emit, consequence: Phrase, reason: Text, previous: FileRejection | None, *, repeat: bool
+    conditions: Conditions, file: str, reason: Text, previous: FileRejection | None, *, repeat: bool
 ) -> FileRejection:
-    """Emit a warning that a file was rejected, and return the record of the rejection.
+    """Set the condition that `CONFIG_FILE` or `KEY_FILE` was rejected, and return the record of it.
 
-    `consequence` states which configuration or keys remain active. If `previous` has the same reason, that
-    record is returned, and the warning is emitted only if `repeat` is set.
+    If `previous` has the same reason, that record is returned, and the warning is emitted only if `repeat` is
+    set.
     """
     text = in_english(reason)
     is_known = previous is not None and previous.reason == text
-    if repeat or not is_known:
-        emit(Kind.CONFIG_REFUSED, Severity.WARNING, message("about", what=consequence, why=reason))
+    consequence = message("keys-stay") if file == KEY_FILE else message("config-stays")
+    warning = message("about", what=consequence, why=reason)
+    conditions.set(Kind.CONFIG_REFUSED, file, warning, announce=repeat or not is_known)
     return previous if previous is not None and is_known else FileRejection(text, time.time())

@@ -46,7 +46,7 @@ from agent.reconfig.active import (
 from agent.reconfig.history import ConfigHistory, PendingVersion, read_pending_restart, save_pending_restart
 from agent.reconfig.impact import altered_resources, describe_moves, describe_stopped_pools, stop_timeout_s
 from agent.reconfig.key_reload import KeyFile
-from agent.reconfig.rejected_file import FileRejection, report_rejection
+from agent.reconfig.rejected_file import CONFIG_FILE, FileRejection, report_rejection
 from agent.reconfig.rolling_restart import RollingRestart
 from agent.reconfig.startup import StartupConfig
 from agent.reconfig.validation import ChangeValidator, ConfigRejectedError, RestartRequiredError
@@ -68,6 +68,8 @@ SETTLE_TIMEOUT_S = (
     5.0  # the time that a reload waits for a starting agent to learn which resources are running
 )
 POLL_INTERVAL_S = 0.05
+
+_EXPOSED, _UNSAVED = (Kind.UNGUARDED, "fencing secrets"), (Kind.STORE_FAILED, "configuration")
 
 
 class ConfigTarget(Protocol):
@@ -122,12 +124,11 @@ class Reloader:
         )
         self.loaded_time = time.time()  # the Unix time at which the active configuration was loaded
         self.rejection: FileRejection | None = None  # set while the current configuration file is rejected
-        self.save_error = ""  # the reason why the active configuration could not be saved, or ""
         if startup is not None and startup.rejection_reason:
             self.rejection = FileRejection(startup.rejection_reason, time.time(), startup.rejected_digest)
         self._backoff = dict[str, int]()  # the factor of the latest change that stopped resources, by digest
         self._needs_retry = False  # whether the disk kept the file from being activated or restored
-        self._started = self._secrets_checked = False
+        self._started = False
         self._lock = asyncio.Lock()
         self._tasks = set[asyncio.Task[Result]]()
         self._latest_reload: asyncio.Task[Result] | None = None
@@ -141,50 +142,45 @@ class Reloader:
         if self.rejection is not None and is_first:
             self._report_rejection(self.rejection.reason, self.rejection.digest)
         await self.save_active()
-        if not self._secrets_checked:
-            self._secrets_checked = True
-            await self._report_exposed_secrets()
+        await self._report_exposed_secrets()
         await self._wait_until_settled(
             self._context.config.cluster.startup_grace_ms / 1_000 + SETTLE_TIMEOUT_S
         )
         await self.handle_file_change()
 
     async def _report_exposed_secrets(self) -> None:
-        """Raise an alarm for each fencing secret file that other users can read.
+        """Raise an alarm while other users can read a fencing secret file.
 
         The agent continues to use such a secret, because it is part of the configuration that was already
         active.
         """
         levels = self._context.config.fencing_levels
         with suppress(OSError):
-            for exposed in await self._disk.run(lambda: all_exposed_secrets(levels)):
-                self._context.emit(
-                    Kind.UNGUARDED, Severity.ALARM, message("secret-exposed", file=str(exposed))
-                )
+            if exposed := await self._disk.run(lambda: all_exposed_secrets(levels)):
+                self._context.conditions.set(*_EXPOSED, message("secret-exposed", file="; ".join(exposed)))
+            else:
+                self._context.conditions.clear(*_EXPOSED)
 
     async def save_active(self) -> None:
         """Save the active configuration and keys for the next start, unless they are already saved.
 
-        A failure sets `save_error` and raises an alarm, which the next successful call clears.
+        A failure raises an alarm, which the next successful call clears.
         """
         async with self._lock:
-            config, keyring, previous_error = self._context.config, self.key_file.active, self.save_error
+            config, keyring = self._context.config, self.key_file.active
             try:
                 await self._disk.run(lambda: self._save_if_changed(config, keyring))
             except OSError as error:
-                self.save_error = f"{self._context.state_dir}: {error.strerror}"
+                reason = f"{self._context.state_dir}: {error.strerror}"
+                self._context.conditions.set(*_UNSAVED, message("config-not-saved", why=reason))
             else:
-                self.save_error = ""
-        if self.save_error and not previous_error:
-            self._context.emit(
-                Kind.STORE_FAILED, Severity.ALARM, message("config-not-saved", why=self.save_error)
-            )
-        elif previous_error and not self.save_error:
-            self._context.emit(Kind.STORE_MENDED, Severity.INFO, message("config-saved"))
+                self._context.conditions.clear(*_UNSAVED, message("config-saved"))
 
     async def retry_after_disk_error(self) -> None:
-        """Repeat the save or the reload that a disk error or timeout has interrupted, if there is one."""
-        if self.save_error:
+        """Repeat a save or a reload that the disk has interrupted, and check exposed secret files again."""
+        if self._context.conditions.get(*_EXPOSED):
+            await self._report_exposed_secrets()
+        if self._context.conditions.get(*_UNSAVED):
             await self.save_active()
         if self._needs_retry or self.key_file.needs_retry:
             await self.handle_file_change()
@@ -294,10 +290,10 @@ class Reloader:
                 return
             awaiting_restart = self.rolling_restart.pending_config
             if awaiting_restart is not None and text == awaiting_restart.text:
-                self.rejection = None
+                self._clear_rejection()
                 return
             if text == self._context.config.text:
-                self.rejection = None
+                self._clear_rejection()
                 await self._settle_pending_version()
             elif interrupted is not None:
                 await self._resume_commit(interrupted)
@@ -338,7 +334,7 @@ class Reloader:
         except OSError:
             self._needs_retry = True
         else:
-            self.rejection = None
+            self._clear_rejection()
             await self.history.sync()
 
     async def _reload_all(self) -> Result:
@@ -439,7 +435,7 @@ class Reloader:
             self._needs_retry |= error.is_transient
             self._report_rejection(error.message, digest, repeat=explicit)
             return Result.rejected(error.message)
-        self.rejection = None
+        self._clear_rejection()
         return Result(status, summary, _new_warnings(before, config))
 
     async def _settle_pending_version(self) -> None:
@@ -452,10 +448,13 @@ class Reloader:
             self.history.pending = None
         await self.history.sync()
 
+    def _clear_rejection(self) -> None:
+        self.rejection = None
+        self._context.conditions.clear(Kind.CONFIG_REFUSED, CONFIG_FILE)
+
     def _report_rejection(self, reason: Text, digest: str, *, repeat: bool = True) -> None:
-        consequence = message("config-stays")
         self.rejection = replace(
-            report_rejection(self._context.emit, consequence, reason, self.rejection, repeat=repeat),
+            report_rejection(self._context.conditions, CONFIG_FILE, reason, self.rejection, repeat=repeat),
             digest=digest,
         )
 

@@ -114,11 +114,11 @@ class RollingRestart:
     async def run(self) -> None:
         """Wait for a scheduled restart and for this node's turn, then stop the agent and return."""
         quiet_since = self._context.clock.monotonic()
-        reported: Rejection | None = None
         while True:
             if self.pending_config is None:
+                self._context.conditions.clear(Kind.CONFIG_REFUSED, "rolling restart")
                 await self._scheduled.wait()
-                quiet_since, reported = self._context.clock.monotonic(), None
+                quiet_since = self._context.clock.monotonic()
             self._scheduled.clear()
             await asyncio.sleep(POLL_INTERVAL_S)
             if (config := self.pending_config) is None or self._joint_restart.follows is not None:
@@ -128,10 +128,10 @@ class RollingRestart:
                     Kind.CONFIG_LOADED, Severity.INFO, message("restarts", digest=config.digest)
                 )
                 return
-            if blocker != reported and self._context.clock.monotonic() - quiet_since > WARN_AFTER_S:
-                quiet_since, reported = self._context.clock.monotonic(), blocker
+            if self._context.clock.monotonic() - quiet_since > WARN_AFTER_S:
+                quiet_since = self._context.clock.monotonic()
                 text = message("restart-waits", digest=config.digest, why=blocker.message)
-                self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, text)
+                self._context.conditions.set(Kind.CONFIG_REFUSED, "rolling restart", text)
 
     def finish(self) -> None:
         """Save the pending configuration for the next start. Call this after the agent has stopped.

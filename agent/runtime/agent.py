@@ -24,6 +24,7 @@ from agent.comm.keys import Keyring
 from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
 from agent.config.redaction import longest_first, redact
+from agent.core.conditions import Condition
 from agent.core.context import NodeContext
 from agent.core.effects import (
     Answer,
@@ -49,6 +50,7 @@ from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Command
 from agent.core.node import Node
 from agent.core.phrases import Text, message
+from agent.core.policy.conditions import is_obsolete
 from agent.executor.activity import ActivityLog
 from agent.executor.executor import KitExecutor
 from agent.executor.factory import KitFactory
@@ -158,10 +160,10 @@ class Agent:
             stored.previous_run_end,
         )
         self.comm = self._make_comm()
-        self.conditions = Conditions(self.notices.add)
-        self.supervisor = Supervisor(self.emit)
+        self.conditions = Conditions(self.notices.add, self.redact)
+        self.supervisor = Supervisor(self.conditions)
         self.rpc = PeerRpc(self.comm, self.supervisor.report)
-        self.path_monitor = PathMonitor(self.comm, lambda: self.config, self.emit)
+        self.path_monitor = PathMonitor(self.comm, lambda: self.config, self.conditions)
         self.history = NoticeReplicator(
             me,
             [node for node in config.cluster.nodes if node != me],
@@ -177,7 +179,7 @@ class Agent:
         self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
         self.external = ExternalRequests(me, config, boottime_ms, self.feed, platform=platform)
         self.self_fence_timers = SelfFenceTimers(
-            config, runtime_dir, boottime_ms, self.emit, platform=platform
+            config, runtime_dir, boottime_ms, self.conditions, platform=platform
         )
         self._may_act_until: dict[HierarchyId, Instant] = {}
         self._journal = platform.open_journal(state_dir / "journal", version)
@@ -270,6 +272,7 @@ class Agent:
             secrets=self.keyring.secrets,
             emit=self.emit,
             progress=self._record_progress,
+            conditions=self.conditions,
         )
 
     def _make_readiness(self) -> Readiness:
@@ -298,11 +301,10 @@ class Agent:
             self.feed(await self.self_fence_timers.start())
             async with asyncio.TaskGroup() as group:
                 self._tasks = group
-                warn = partial(self._emit_kit_warning, Kind.DUTY_BROKE)
                 self._executor = executor = KitExecutor(
                     group,
                     self.feed,
-                    warn,
+                    self.conditions,
                     self._standbys,
                     fault_injector=self.fault_injector,
                     activity=self.activity,
@@ -452,6 +454,7 @@ class Agent:
         self.comm.config_digest, self.comm.text_digest = config.digest, config.text_digest
         self.external.update_config(config)
         self.feed(ConfigLoaded(boottime_ms(), config.cluster, changed, grown, altered))
+        self.conditions.drop(self._is_obsolete)
         if self._notifier is not None:
             try:
                 self._notifier.reconfigure(config)
@@ -515,9 +518,10 @@ class Agent:
         for name in node_context.machines:
             self._may_act_until[name] = node_context.may_act_until(name, node_context.state.stepped_at)
 
-    def _emit_kit_warning(self, kind: Kind, tag: Tag, text: str) -> None:
-        """Emit a warning that a resource's kit raised between two quick checks."""
-        self.emit(kind, Severity.WARNING, text, tag)
+    def _is_obsolete(self, condition: Condition) -> bool:
+        """Return whether the subject of a condition was deleted from the configuration or has moved away."""
+        services = {None, *self.node.context.machines, *(pool.name for pool in self.config.pools)}
+        return condition.hierarchy not in services or is_obsolete(self.node.context, condition)
 
     def _record_progress(self, tag: Tag, text: str) -> None:
         if self._executor is not None:
@@ -539,6 +543,7 @@ class Agent:
                 self._state_writer.enqueue(effect)
             case Publish(report):
                 self.comm.publish(report)
+                self.conditions.drop(self._is_obsolete)
                 self.report_changed.set()
             case Send(to, message):
                 self.comm.send(to, message)

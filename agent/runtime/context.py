@@ -22,7 +22,8 @@ from agent.core.protocol_version import CURRENT_VERSION
 from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
-from agent.system.conditions import Conditions
+from agent.system.condition_view import ConditionView
+from agent.system.conditions import Conditions, condition_view
 
 Emit = Callable[[Kind, Severity, Text], None]
 
@@ -56,6 +57,13 @@ class ServiceContext:
     def config(self) -> Config:
         """Return the active configuration, which may change at any `await`."""
         return self.get_config()
+
+    def local_conditions(self) -> list[ConditionView]:
+        """Return the active conditions of this node's services, kits and core."""
+        return [
+            condition_view(found, self.me)
+            for found in (*self.conditions.active(), *self.cluster.conditions())
+        ]
 
     async def check_stop(self, *names: HierarchyId) -> str:
         """Return the reason why the owner of the hierarchies `names` could not stop them, or ""."""

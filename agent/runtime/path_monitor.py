@@ -17,9 +17,10 @@ from typing import NamedTuple
 
 from agent.comm.comm import Comm
 from agent.config.model import Config
-from agent.core.effects import Kind, Severity
+from agent.core.effects import Kind
 from agent.core.ids import NodeId, PathId
 from agent.core.phrases import Phrase, message
+from agent.system.conditions import Conditions
 
 INITIAL_DELAY_S = 10.0
 INTERVAL_S = 60.0
@@ -36,24 +37,17 @@ class _Target(NamedTuple):
     port: int | None
     mirror: str = ""  # The tag of the mirror that uses the port.
 
+    @property
+    def subject(self) -> str:
+        return f"{self.peer}/{self.path}/{self.port or 'mtu'}"
+
 
 class PathMonitor:
     """Probes every comm path to every peer periodically, and after a message could not be sent over TCP."""
 
-    def __init__(
-        self,
-        comm: Comm,
-        get_config: Callable[[], Config],
-        emit: Callable[[Kind, Severity, Phrase], None],
-    ) -> None:
-        self._comm, self._get_config, self._emit = comm, get_config, emit
+    def __init__(self, comm: Comm, get_config: Callable[[], Config], conditions: Conditions) -> None:
+        self._comm, self._get_config, self._conditions = comm, get_config, conditions
         self._failures = dict[_Target, int]()
-        self._alarms = dict[_Target, Phrase]()
-
-    @property
-    def faults(self) -> list[Phrase]:
-        """Return the text of every active alarm."""
-        return list(self._alarms.values())
 
     async def run(self) -> None:
         """Probe the comm paths until cancelled."""
@@ -70,7 +64,7 @@ class PathMonitor:
     async def check(self) -> None:
         """Probe all targets once, and raise or end their alarms."""
         targets = list(self._targets())
-        self._alarms = {target: text for target, text in self._alarms.items() if target in targets}
+        self._conditions.retain(Kind.PATH_IMPAIRED, {target.subject for target in targets})
         previous, self._failures = self._failures, {}
         async with asyncio.TaskGroup() as group:
             for target in targets:
@@ -95,17 +89,15 @@ class PathMonitor:
         if works is None:
             return
         if works:
-            if self._alarms.pop(target, None) is not None:
-                self._emit(Kind.PATH_UP, Severity.INFO, _describe_recovery(target))
+            self._conditions.clear(Kind.PATH_IMPAIRED, target.subject, _describe_recovery(target))
             return
         before = self._comm.last_heartbeat_at(target.peer, target.path)
         await asyncio.sleep(2 * self._get_config().cluster.heartbeat.interval_ms / 1_000)
         if self._comm.last_heartbeat_at(target.peer, target.path) in {None, before}:
             return
         self._failures[target] = failures + 1
-        if failures + 1 >= CONFIRMATIONS and target not in self._alarms:
-            self._alarms[target] = fault
-            self._emit(Kind.PATH_IMPAIRED, Severity.ALARM, fault)
+        if failures + 1 >= CONFIRMATIONS:
+            self._conditions.set(Kind.PATH_IMPAIRED, target.subject, fault)
 
     async def _probe(self, target: _Target) -> tuple[bool | None, Phrase]:
         """Probe one target. Return whether it works (None if unknown), and the alarm text for a failure."""

@@ -23,12 +23,12 @@ import msgspec
 from agent.config.model import Config
 from agent.config.schema.watchdog import MIN_TIMEOUT_MS, SLACK_MS, timeouts_for
 from agent.core.context import NodeContext
-from agent.core.effects import Kind, Severity
+from agent.core.effects import Kind
 from agent.core.enums import Quorum
 from agent.core.events import SelfFenceTimersReady
 from agent.core.ids import FOREVER, Instant, later
 from agent.core.messages import Register
-from agent.core.phrases import Text, message
+from agent.core.phrases import message
 from agent.core.policy.shutdown import unattended_registers
 from agent.decoding import decode_json
 from agent.fencing import reset_scope
@@ -36,6 +36,7 @@ from agent.fencing.guardian_supervisor import GuardianError, GuardianSupervisor
 from agent.fencing.reset_scope import ResetScope
 from agent.fencing.watchdog import Watchdog, WatchdogError
 from agent.runtime.platform import REAL_PLATFORM, Platform
+from agent.system.conditions import Conditions
 
 RETRY_INTERVAL_S = 5.0
 
@@ -53,28 +54,22 @@ class SelfFenceTimers:
         config: Config,
         directory: Path,
         clock_ms: Callable[[], Instant],
-        emit: Callable[[Kind, Severity, Text], None],
+        conditions: Conditions,
         *,
         platform: Platform = REAL_PLATFORM,
     ) -> None:
-        self._config, self._clock_ms, self._emit = config, clock_ms, emit
+        self._config, self._clock_ms, self._conditions = config, clock_ms, conditions
         self._platform = platform
         self._guardian: GuardianSupervisor | None = None
         self._watchdog: Watchdog | None = None
         self._deadline: Instant = FOREVER
         self._feed_timer: asyncio.TimerHandle | None = None
-        self._problems: dict[str, str] = {}
         self._is_idle = False
         self._left_running = LeftRunningFile(directory / "left-running.json")
         if config.cluster.quorum is Quorum.MAJORITY:
             self._guardian = platform.open_guardian(
                 directory / "guard", config.self_fence, config.cluster.takeover_margin_ms
             )
-
-    @property
-    def problems(self) -> list[str]:
-        """Return a description of each self-fencing mechanism that should protect this node but does not."""
-        return list(self._problems.values())
 
     async def start(self) -> SelfFenceTimersReady:
         """Start the guardian, open the watchdog, and return an event that reports their state.
@@ -182,8 +177,7 @@ class SelfFenceTimers:
         """Check what a self-fence would reset on this host, and report if that is inadequate or unknown."""
         scope = reset_scope.detect(self._config.self_fence)
         if scope.is_unsafe:
-            self._problems["reach"] = scope.value
-            self._emit(Kind.UNGUARDED, Severity.ALARM, scope.value)
+            self._conditions.set(Kind.UNGUARDED, "reset", scope.value)
         elif scope is ResetScope.UNKNOWN:
             _log.warning("%s", scope.value)
 
@@ -223,13 +217,10 @@ class SelfFenceTimers:
 
         Raise an alarm when the mechanism first fails, and emit a notice when it recovers.
         """
-        previous = self._problems.pop(mechanism, "")
         if problem:
-            self._problems[mechanism] = f"{mechanism}: {problem}"
-        if problem and not previous:
-            self._emit(Kind.UNGUARDED, Severity.ALARM, message("unguarded", what=mechanism, why=problem))
-        elif previous and not problem:
-            self._emit(Kind.UNGUARDED, Severity.INFO, message("guarded", what=mechanism))
+            self._conditions.set(Kind.UNGUARDED, mechanism, message("unguarded", what=mechanism, why=problem))
+        else:
+            self._conditions.clear(Kind.UNGUARDED, mechanism, message("guarded", what=mechanism))
 
 
 _log = logging.getLogger(__name__)

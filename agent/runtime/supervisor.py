@@ -15,9 +15,9 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from agent.core.effects import Kind, Severity
+from agent.core.effects import Kind
 from agent.core.phrases import message
-from agent.runtime.context import Emit
+from agent.system.conditions import Conditions
 
 BACKOFF_S = (1.0, 2.0, 5.0, 15.0, 60.0)  # the delays before successive restarts; the last one repeats
 SERIES_GAP_S = 600.0  # A failure starts a new series if the previous failure is older than this.
@@ -58,12 +58,10 @@ def restartable(name: str, run: Run) -> Job:
 class Supervisor:
     """Starts the agent's long-lived tasks, restarts the restartable ones, and reports their failures."""
 
-    def __init__(self, emit: Emit) -> None:
-        self._emit = emit
+    def __init__(self, conditions: Conditions) -> None:
+        self._conditions = conditions
         # For each job: the number of failures in the current series, and the time of the last one.
         self._failures: dict[str, tuple[int, float]] = {}
-        # For each job: its last error, and the time at which it counts as recovered.
-        self._failing: dict[str, tuple[str, float]] = {}
 
     def start(self, group: asyncio.TaskGroup, *jobs: Job) -> list[asyncio.Task[None]]:
         """Start `jobs` in `group`, in order, and return their tasks."""
@@ -92,14 +90,9 @@ class Supervisor:
         self._failures[name] = earlier + 1, now
         cause = _describe(error)
         _log.error("The task %s failed: %s", name, cause, exc_info=None if earlier else error)
-        if not earlier:
-            self._emit(Kind.DUTY_BROKE, Severity.ALARM, message("task-failed", task=name, why=cause))
+        text, lifetime_s = message("task-failed", task=name, why=cause), _backoff_s(earlier) + STABLE_S
+        self._conditions.set(Kind.DUTY_BROKE, name, text, announce=not earlier, lifetime_s=lifetime_s)
         return earlier
-
-    def failing(self) -> dict[str, str]:
-        """Return the last error of each job that awaits a restart or restarted within `STABLE_S`."""
-        now = time.monotonic()
-        return {name: cause for name, (cause, until) in self._failing.items() if now < until}
 
     async def _keep_running(self, job: Job, attempt: asyncio.Task[None]) -> None:
         """Restart `job` with backoff after each failure, until it returns normally.
@@ -113,16 +106,18 @@ class Supervisor:
             try:
                 await attempt
             except Exception as error:  # noqa: BLE001 (a defect in a feature must not stop the heartbeats)
-                earlier, cause = self.report(job.name, error), _describe(error)
+                earlier = self.report(job.name, error)
             else:
-                self._failing.pop(job.name, None)
+                self._conditions.clear(Kind.DUTY_BROKE, job.name)
                 return
             if supervising.cancelling():  # The job failed while it was being cancelled.
                 raise asyncio.CancelledError
-            delay_s = BACKOFF_S[min(earlier, len(BACKOFF_S) - 1)]
-            self._failing[job.name] = cause, time.monotonic() + delay_s + STABLE_S
-            await asyncio.sleep(delay_s)
+            await asyncio.sleep(_backoff_s(earlier))
             attempt = asyncio.create_task(job.run(), name=job.name)
+
+
+def _backoff_s(earlier_failures: int) -> float:
+    return BACKOFF_S[min(earlier_failures, len(BACKOFF_S) - 1)]
 
 
 def _describe(error: Exception) -> str:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import msgspec
 
 from agent.comm.stats import PeerInfo
+from agent.core.conditions import Condition
 from agent.core.context import NodeContext
 from agent.core.enums import REMOVALS, OnShutdown, PeerStanding, Phase, Reason
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
@@ -20,6 +21,7 @@ from agent.core.messages import Maintenance, Register
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.policy import maintenance, preconditions, vote_count
+from agent.core.policy.conditions import find_conditions
 from agent.core.policy.eligibility import best_successor, ineligibility_reason
 from agent.core.policy.explanation import NodeExplanation, explain
 from agent.core.policy.reconcile import restart_rejection
@@ -73,6 +75,10 @@ class ClusterView:
     def protocol_version(self, peer: NodeId) -> int:
         """Return the last known protocol version of `peer`, even if the peer is down."""
         return self._node_context.state.peers[peer].vocabulary
+
+    def conditions(self) -> list[Condition]:
+        """Return the core's active conditions."""
+        return list(find_conditions(self._node_context))
 
     def has_majority(self, at: Instant) -> bool:
         """Return whether this node has quorum, so that the unreachable nodes cannot form a majority."""

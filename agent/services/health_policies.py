@@ -120,10 +120,19 @@ class HealthMonitor:
                 if mode is PolicyMode.AUTOMATIC:
                     await self._restart_subject(setup, subject, violation)
         self._pending, self._breached = pending, breached
+        self._clear_conditions()
 
     def reset(self) -> None:
-        """Discard the pending restart approvals, because another node has taken over the monitoring."""
+        """Discard the approvals and violations, because another node has taken over the monitoring."""
         self._pending.clear()
+        self._breached.clear()
+        self._clear_conditions()
+
+    def _clear_conditions(self) -> None:
+        """End the reported violations that the latest evaluation did not find."""
+        for key in [key for key in self._reported if not self._breached.get(key)]:
+            del self._reported[key]
+            self._context.conditions.clear(Kind.UNWELL, _condition_subject(*key))
 
     def unsuccessful_restarts(self, policy: Policy, subject: PolicySubject) -> int:
         """Return the number of consecutive restarts by a policy that have not helped a subject."""
@@ -215,7 +224,14 @@ class HealthMonitor:
                 policy=policy.name,
                 then=follow_up or "",
             )
-            self._context.emit(Kind.UNWELL, Severity.ALARM if gives_up else Severity.WARNING, text)
+            self._context.conditions.set(
+                Kind.UNWELL,
+                _condition_subject(*key),
+                text,
+                hierarchy=subject.name,
+                severity=Severity.ALARM if gives_up else Severity.WARNING,
+                announce=True,
+            )
 
     async def _check_blockers(self, setup: HealthSetup, subject: PolicySubject) -> Rejection | None:
         """Return the problem that prevents the restart of a subject that violates a policy, if any."""
@@ -271,6 +287,10 @@ class HealthMonitor:
         )
 
 
+def _condition_subject(policy: str, subject: PolicySubject) -> str:
+    return f"{policy}/{subject.name}/{subject.node}"
+
+
 class HierarchyHealth:
     """Applies the health policies to the hierarchies that are in service on this node."""
 
@@ -298,6 +318,8 @@ class HierarchyHealth:
             local = local_metrics(self._context, self._usage_meter)
             by_subject = {subject: metrics for subject, metrics in local if subject.name in hierarchies}
             await self._monitor.evaluate(by_subject)
+        else:
+            self._monitor.reset()  # The last policy may have been deleted during a violation.
 
     def _is_exempt(self, policy: Policy, subject: PolicySubject) -> bool:
         """Return whether a hierarchy is currently exempt from health policy restarts.

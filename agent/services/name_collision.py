@@ -12,9 +12,9 @@ import logging
 import time
 from collections.abc import Callable
 
-from agent.arbiters.cluster_identity import NameCollision, cluster_fingerprint, find_name_collision
+from agent.arbiters.cluster_identity import cluster_fingerprint, find_name_collision
 from agent.arbiters.contract import Arbiter, ArbiterRefusedError, ArbiterUnavailableError, Version
-from agent.core.effects import Kind, Severity
+from agent.core.effects import Kind
 from agent.core.phrases import message
 from agent.runtime.context import ServiceContext
 
@@ -42,7 +42,6 @@ class NameCollisionDetector:
         keys.
         """
         self._context, self._arbiter, self._warm, self._key_ids = context, arbiter, warm, key_ids
-        self.collision: NameCollision | None = None  # The other cluster, while it is known to be running.
         self._version: Version | None = None
         self._unchanged = 0  # The number of consecutive polls without a change.
         # The error of the last poll, and the start of the outage. In a cluster without hierarchies, nothing
@@ -79,17 +78,12 @@ class NameCollisionDetector:
         self._unchanged = self._unchanged + 1 if version == self._version else 0
         self._version = version
         collision = find_name_collision(config.cluster.name, own, fingerprints)
-        self._report(collision if collision is not None and collision.is_running else None)
+        if collision is not None and collision.is_running:
+            self._context.conditions.set(Kind.UNGUARDED, "cluster name", collision.warning)
+        else:
+            self._context.conditions.clear(
+                Kind.UNGUARDED, "cluster name", message("only-cluster", name=config.cluster.name)
+            )
         updated = fingerprints.after_poll(own, settled=self._unchanged >= SETTLED_POLLS)
         if updated != fingerprints:
             await arbiter.write_fingerprints(updated, version)
-
-    def _report(self, collision: NameCollision | None) -> None:
-        """Raise an alarm when a name collision is first detected, and emit a notice when it is resolved."""
-        if collision is not None and self.collision is None:
-            self._context.emit(Kind.UNGUARDED, Severity.ALARM, collision.warning)
-        elif collision is None and self.collision is not None:
-            self._context.emit(
-                Kind.UNGUARDED, Severity.INFO, message("only-cluster", name=self.collision.name)
-            )
-        self.collision = collision

@@ -70,7 +70,6 @@ class ScheduledEventMonitor:
         self._decisions: dict[str, bool | None] = {}
         # Events for which maintenance was started. It is not started again if an operator ends it.
         self._maintenance_started = set[str]()
-        self._is_postponed = False  # Whether a due move waits for its target.
         self._last_error = ""
 
     async def run(self) -> None:
@@ -122,10 +121,11 @@ class ScheduledEventMonitor:
         ]
         has_time = now < min(starts, default=now) - LAST_CHANCE_S
         problem = await self._context.check_successors(self._context.me) if has_time else ""
-        if problem and not self._is_postponed:
-            self._context.emit(Kind.ANNOUNCED, Severity.WARNING, message("announced-postponed", why=problem))
-        self._is_postponed = bool(problem)
-        return self._is_postponed
+        if problem:
+            self._context.conditions.set(Kind.ANNOUNCED, "move", message("announced-postponed", why=problem))
+        else:
+            self._context.conditions.clear(Kind.ANNOUNCED, "move")
+        return bool(problem)
 
     def pending_tasks(self) -> Iterator[PendingTask]:
         """Yield an approval task for each scheduled event on which no operator has decided yet."""

@@ -10,29 +10,45 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
+from typing import Any, NamedTuple
+
+import msgspec
 
 from agent.core.conditions import Condition
 from agent.core.effects import Kind, Notice, Severity, notify
-from agent.core.ids import HierarchyId, Tag
+from agent.core.ids import FOREVER, HierarchyId, Tag
 from agent.core.phrases import Text
+from agent.i18n import in_english
 from agent.system.clock import boottime_ms
+from agent.system.condition_view import ConditionView
+
+DAY_MS = 86_400_000
+MAX_TEXT_CHARS = 1_000  # The limit for each string in a view. The event has the whole text.
+MAX_SHARED_BYTES = 64 << 10
+
+
+class _Entry(NamedTuple):
+    condition: Condition
+    announced_at: int
+    expires_at: int
 
 
 class Conditions:
     """The active conditions of this node, other than those of the core. Use it only on the event loop."""
 
-    def __init__(self, log: Callable[[Notice], object]) -> None:
-        self._log = log
-        self._active = dict[tuple[Kind, str], Condition]()
+    def __init__(self, log: Callable[[Notice], object], redact: Callable[[str], str] = str) -> None:
+        self._log, self._redact = log, redact
+        self._entries = dict[tuple[Kind, str], _Entry]()
 
     def active(self) -> list[Condition]:
         """Return the active conditions, oldest first."""
-        return list(self._active.values())
+        return [entry.condition for entry in self._entries.values() if boottime_ms() < entry.expires_at]
 
     def get(self, kind: Kind, subject: str) -> Condition | None:
         """Return a condition, or None if it is not active."""
-        return self._active.get((kind, subject))
+        entry = self._entries.get((kind, subject))
+        return entry.condition if entry is not None and boottime_ms() < entry.expires_at else None
 
     def set(
         self,
@@ -44,20 +60,34 @@ class Conditions:
         tag: Tag | None = None,
         severity: Severity | None = None,
         announce: bool | None = None,
+        lifetime_s: float | None = None,
     ) -> None:
         """Activate a condition and emit its event, or only update its text if it is already active.
 
         The agent drops the condition when `hierarchy` or `tag` is deleted from the configuration. `severity`
-        overrides the declared one. `announce` forces the event if true, and suppresses it if false.
+        overrides the declared one. `announce` forces the event if true, and suppresses it if false. With
+        `lifetime_s`, the condition ends by itself unless it is set again within that time.
         """
-        severity, is_new = severity or kind.lasting.severity, (kind, subject) not in self._active
-        self._active[kind, subject] = condition = Condition(kind, subject, text, hierarchy, tag)
-        if is_new if announce is None else announce:
-            self._emit(condition, kind, severity, text)
+        # The text is masked now, because the condition may outlast the configuration that has the secret.
+        condition = Condition(kind, subject, _map_strings(text, self._redact), hierarchy, tag)
+        lasting, now, previous = kind.lasting, boottime_ms(), self.get(kind, subject)
+        announced_at = now if previous is None else self._entries[kind, subject].announced_at
+        if announce is None:
+            announce = (
+                previous is None
+                or (lasting.on_change and previous.text != condition.text)
+                or (lasting.daily and now - announced_at >= DAY_MS)
+            )
+        expires_at = FOREVER if lifetime_s is None else now + round(lifetime_s * 1_000)
+        self._entries[kind, subject] = _Entry(condition, now if announce else announced_at, expires_at)
+        if announce:
+            self._emit(condition, kind, severity or lasting.severity, text)
 
     def clear(self, kind: Kind, subject: str, text: Text | None = None) -> None:
         """End a condition if it is active, and then emit the closing event with `text`, if that is given."""
-        if (condition := self._active.pop((kind, subject), None)) is not None and text is not None:
+        condition = self.get(kind, subject)
+        self._entries.pop((kind, subject), None)
+        if condition is not None and text is not None:
             self._emit(condition, Kind(kind.lasting.ends_with or kind.value), Severity.INFO, text)
 
     def retain(self, kind: Kind, subjects: Container[str]) -> None:
@@ -66,9 +96,45 @@ class Conditions:
 
     def drop(self, is_obsolete: Callable[[Condition], bool]) -> None:
         """Drop the conditions for which `is_obsolete` is true, without an event."""
-        self._active = {key: active for key, active in self._active.items() if not is_obsolete(active)}
+        self._entries = {
+            key: entry for key, entry in self._entries.items() if not is_obsolete(entry.condition)
+        }
 
     def _emit(self, about: Condition, kind: Kind, severity: Severity, text: Text) -> None:
         self._log(
             notify(boottime_ms(), kind, severity, text, hierarchy=about.hierarchy, tag=about.tag).notice
         )
+
+
+def condition_view(condition: Condition, node: str) -> ConditionView:
+    """Return a condition of `node` in the form that peers and clients read."""
+    text = _map_strings(
+        condition.text, lambda string: string[:MAX_TEXT_CHARS].encode(errors="replace").decode()
+    )
+    return ConditionView(
+        node=node,
+        kind=condition.kind.value,
+        subject=condition.subject,
+        state=condition.kind.lasting.health,
+        service=condition.hierarchy or "",
+        text=in_english(text),
+        phrase=None if isinstance(text, str) else text,
+    )
+
+
+def limit_for_peers(views: Iterable[ConditionView]) -> list[ConditionView]:
+    """Return as many of the conditions that lower the health state as fit into one message, worst first."""
+    selected, size = list[ConditionView](), 0
+    for view in sorted(views, key=lambda view: (view.state != "down", view.state != "unknown")):
+        if view.state != "healthy" and (size := size + len(msgspec.json.encode(view))) <= MAX_SHARED_BYTES:
+            selected.append(view)
+    return selected
+
+
+def _map_strings(value: Any, convert: Callable[[str], str]) -> Any:
+    """Apply `convert` to a plain text, or to every string value of a phrase."""
+    if isinstance(value, dict):
+        return {key: item if key == "id" else _map_strings(item, convert) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_map_strings(item, convert) for item in value]
+    return convert(value) if isinstance(value, str) else value

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from agent.config.schema.balancer_pools import Pool
 from agent.config.schema.request_classes import ClassTable
-from recovery_kits.contract import PoolEvent
 from recovery_kits.haproxy.requests import UNCLASSIFIED
+from recovery_kits.sdk.tools import KitConditions
 
 WINDOW_S = 300.0  # The length of the sliding window over which goals are evaluated.
 _SAMPLE_INTERVAL_S = 10.0  # The minimum interval between stored samples of the counters.
@@ -67,7 +67,6 @@ class ClassTracker:
 
     def __init__(self) -> None:
         self._samples = deque[tuple[float, Mapping[str, RequestCounts]]]()
-        self._late = frozenset[str]()
 
     def update(self, pool: Pool, counts: Mapping[str, RequestCounts], now_s: float) -> Sequence[ClassStats]:
         """Record the current counters, and return each request class's statistics in configuration order.
@@ -98,26 +97,20 @@ class ClassTracker:
         """Return whether the stored samples cover the whole five-minute window."""
         return now_s - self._samples[0][0] >= WINDOW_S
 
-    def events(
-        self, pool: str, classes: Sequence[ClassStats], now_s: float
-    ) -> Iterator[tuple[PoolEvent, str]]:
-        """Yield an event for each request class that starts or stops missing its response time goal."""
-        if not self._has_full_window(now_s):
-            return
-        on_time_percent = {stats.name: stats.lately_percent for stats in classes}
-        late = frozenset(stats.name for stats in classes if stats.is_late)
-        previously_late, self._late = self._late, late
-        for name in sorted(late - previously_late):
-            requests = (
-                f"{on_time_percent[name]} % of the class's requests in the "
-                "last 5 minutes were answered on time"
-            )
-            yield (
-                "class-late",
-                f"Request class {name} of {pool} is missing its response time goal: {requests}.",
-            )
-        for name in sorted(previously_late - late):
-            yield "class-in-time", f"Request class {name} of {pool} is meeting its response time goal again."
+    def report(
+        self, conditions: KitConditions, pool: str, classes: Sequence[ClassStats], now_s: float
+    ) -> None:
+        """Set a condition for each request class that misses its response time goal, and clear the others."""
+        for stats in classes if self._has_full_window(now_s) else ():
+            subject, name = f"{pool}/{stats.name}", f"Request class {stats.name} of {pool}"
+            if stats.is_late:
+                text = (
+                    f"{name} is missing its response time goal: {stats.lately_percent} % of the class's "
+                    "requests in the last 5 minutes were answered on time."
+                )
+                conditions.set("class-late", subject, text)
+            else:
+                conditions.clear("class-late", subject, f"{name} is meeting its response time goal again.")
 
 
 def _were_reset(before: Mapping[str, RequestCounts], now: Mapping[str, RequestCounts]) -> bool:

@@ -13,7 +13,6 @@ import msgspec
 
 from agent.config.schema.balancer_pools import Pool
 from agent.pools.drain import DrainProgress, Stage, Traffic
-from recovery_kits.contract import Finding
 from recovery_kits.haproxy.classes import ClassStats, ClassTracker
 from recovery_kits.haproxy.classes import parse_counts as read_counts
 from recovery_kits.haproxy.discovery import BackendDiscovery
@@ -70,7 +69,6 @@ class PoolMonitor:
         self._pool, self._proxy, self._tools = pool, proxy, tools
         self._drains, self._placements = drains, placements
         self.discovery = BackendDiscovery(pool, tools)
-        self._emitted_warning: Finding | None = None  # The last warning of `discovery` that was emitted.
         self._drain_lock = asyncio.Lock()
         self._stats = PoolStats()
         self._polled_ms = 0  # The monotonic time at which `_stats` was read.
@@ -90,10 +88,13 @@ class PoolMonitor:
         If `emit_events` is true, also emit events for changes in the health of backends and request classes.
         """
         self._is_serving = emit_events
-        if emit_events and (warning := self.discovery.warning) != self._emitted_warning:
-            self._emitted_warning = warning
-            if warning is not None:
-                self._tools.tell_pool("members-excluded", f"Discovery: {warning.problem}; {warning.remedy}.")
+        conditions = self._tools.conditions
+        if emit_events and (warning := self.discovery.warning) is not None:
+            conditions.set(
+                "members-excluded", self._pool.name, f"Discovery: {warning.problem}; {warning.remedy}."
+            )
+        else:
+            conditions.clear("members-excluded", self._pool.name)
         if not await self.apply_drains():
             return  # The pool was renamed, and HAProxy has not loaded the new configuration yet.
         await self._adapt(time.monotonic())
@@ -109,7 +110,8 @@ class PoolMonitor:
             table_output = await self._proxy.execute(f"show table {counter_table_name(self._pool)}")
             now = time.monotonic()
             self._classes = self._class_tracker.update(self._pool, read_counts(table_output), now)
-            events += self._class_tracker.events(name, self._classes, now)
+            if emit_events:
+                self._class_tracker.report(conditions, name, self._classes, now)
         for event, text in events if emit_events else ():
             self._tools.tell_pool(event, text)
 

@@ -11,6 +11,7 @@ from typing import Any, Literal, Protocol
 
 from agent.core.ids import FOREVER
 from agent.core.model import Limits
+from agent.core.phrases import Text
 from recovery_kits.sdk.replicas import NOT_REPLICATED, Replicas
 
 # The load balancer events that `Tools.tell_pool` emits: a backend ("member") or a whole pool has gone down or
@@ -207,6 +208,20 @@ class Site:
     quorum_was_forced: bool = False  # whether `kage quorum force` has removed voters, so `nodes` may be few
 
 
+class KitConditions:
+    """The lasting faults of a resource that lower the health state without failing its check.
+
+    This base class ignores all calls, which suits a kit that runs without an agent. `kind` must be one that
+    the event reference marks as a condition. Call the methods on the event loop, as often as is convenient.
+    """
+
+    def set(self, kind: str, subject: str, text: Text) -> None:
+        """Report a fault of `subject`, a short and stable name. An event is emitted if the fault is new."""
+
+    def clear(self, kind: str, subject: str, text: Text | None = None) -> None:
+        """End a fault if it is active, and then emit a closing event with `text`, if that is given."""
+
+
 @dataclass(frozen=True)
 class Tools:
     """The facilities that the agent passes to a kit as `self.tools`. Tests can substitute fakes for them."""
@@ -241,6 +256,8 @@ class Tools:
     # Emits a `stop-forced` warning to operators. Use it when the application did not stop gracefully and the
     # kit has to escalate or leaves a process running, and say why.
     report_forced_stop: Callable[[str], None] = field(default=lambda _text: None)
+    # The resource's lasting faults. The agent ends them when the resource is deleted or reconfigured.
+    conditions: KitConditions = field(default_factory=KitConditions, compare=False)
 
     @property
     def start(self) -> Run:

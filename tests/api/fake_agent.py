@@ -31,6 +31,7 @@ from agent.api.reports import (
     TimelinesReport,
 )
 from agent.api.reports.topology import TopologyReport
+from agent.api.routes.evidence import EvidenceCache
 from agent.api.server import serve
 from agent.api.transport.caller import current_caller
 from agent.api.views.facade import ClusterHistory
@@ -47,6 +48,7 @@ from agent.runtime.result import Rejection, Result, Status
 from agent.services.approvals import Task
 from agent.services.explain import Explanation
 from agent.services.inspection import Activity, KitSample
+from agent.system.condition_view import ConditionView
 from tests.api.example_reports import move_plan, status
 
 TEXT = '[cluster]\nname = "garoon"\n'
@@ -94,13 +96,16 @@ class FakeAgent:
         self.call_started = threading.Event()  # Set when an asynchronous call has started.
         # The successive results of a change, or errors to raise instead. The last one repeats.
         self.change_results = list[ChangeResult | Exception]()
+        self.peer_conditions = list[ConditionView]()
         self.reports = self.core = self
+        self.evidence = EvidenceCache(self)
         self.services = Services(
             reloader=_Reloader(self),
             config_coordinator=_ConfigCoordinator(self),
             forced_quorum=_ForcedQuorum(self),
             pools=_Pools(self),
             tasks=_Tasks(self),
+            conditions=_Conditions(self),
             explainer=_Explainer(self),
             inspector=_Inspector(self),
             drills=_Drills(self),
@@ -287,6 +292,14 @@ class _ConfigCoordinator(_Service):
 
     async def fetch_text(self, node: str) -> str | Rejection:
         return TEXT.replace("a", "b") if node == "db-02" else Rejection(f"no node is named {node}")
+
+
+class _Conditions:
+    def __init__(self, agent: FakeAgent) -> None:
+        self._agent = agent
+
+    async def collect(self) -> tuple[list[ConditionView], list[str]]:
+        return list(self._agent.peer_conditions), []
 
 
 class _SignOuts:

@@ -57,7 +57,7 @@ class CollisionPoller:
     async def poll(self) -> str:
         """Poll the arbiter once and return the warning that `kage status` would show, or an empty string."""
         await self._detector.poll(self._arbiter)
-        return in_english(self._detector.collision.warning) if self._detector.collision else ""
+        return "".join(in_english(found.text) for found in self._detector._context.conditions.active())
 
 
 @pytest.fixture

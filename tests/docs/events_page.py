@@ -4,7 +4,7 @@ text.
 
 from __future__ import annotations
 
-from agent.core.effects import Kind
+from agent.core.effects import Kind, Lasting
 from agent.i18n import texts
 from tests.docs.alarms import alarm_kinds
 
@@ -17,8 +17,11 @@ The table lists every kind of notice. The kinds appear in `kage events` and in
 [notifications](../how-to/notifications.md), and can be used in `notices = […]` filters. A kind with a link
 can be raised as an alarm; [Alarms](alarms.md) explains how to respond to each alarm.
 
-| kind | description | automatic action |
-|---|---|---|
+A *condition* [stays active](alarms.md#active-conditions) until its cause is gone. A *derived* fault lasts
+too, and each node derives it from the nodes' reports. The other kinds record a moment.
+
+| kind | course | description | automatic action |
+|---|---|---|---|
 """
 
 
@@ -32,4 +35,5 @@ def _row(kind: Kind) -> str:
     if kind in alarm_kinds():
         name = f"[{name}](alarms.md#{kind.value})"
     description = texts().notice[kind.value]
-    return f"| {name} | {description.happened} | {description.did} |"
+    course = "condition" if isinstance(kind.course, Lasting) else "derived" if kind.course else ""
+    return f"| {name} | {course} | {description.happened} | {description.did} |"

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.messages import BringInService, TakeOutOfService
+from agent.core.phrases import message
 from agent.daemon import build_reloader
 from agent.executor.preflight import preflight_errors
 from recovery_kits.generic import GenericKit
@@ -154,7 +155,9 @@ async def test_failing_background_task_is_reported_once_and_restarted(
         notices = [
             each.notice for each in agent.notices.newest(100) if each.notice.kind.value == "duty-broke"
         ]
-    assert [each.text for each in notices] == ["attend: RuntimeError: the disk is on fire"]
+    assert [each.phrase for each in notices] == [
+        message("kit-task-failed", tag="db", task="attend", why="RuntimeError: the disk is on fire")
+    ]
 
 
 @on_loop

@@ -13,6 +13,7 @@ import pytest
 
 from agent.config.load import parse, read_text
 from agent.config.model import Config
+from agent.core.effects import Kind
 from agent.core.events import Stopping
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.phrases import message
@@ -438,9 +439,11 @@ async def test_full_disk_warning_lasts_until_active_configuration_is_saved(
             patched.setattr("agent.reconfig.active.replace_file", raise_disk_full)
             for _ in range(2):
                 await reloader.start()
-            assert f"{tmp_path}/state: No space left" in reloader.save_error
+            assert f"{tmp_path}/state: No space left" in str(
+                agent.conditions.get(Kind.STORE_FAILED, "configuration")
+            )
             assert len(notices_of_kind(agent, "store-failed")) == 1
         await reloader.save_active()
-        assert reloader.save_error == ""
+        assert not agent.conditions.get(Kind.STORE_FAILED, "configuration")
         assert len(notices_of_kind(agent, "store-mended")) == 1
         assert read_saved_config(tmp_path / "state") is not None

@@ -12,6 +12,7 @@ from typing import NoReturn
 import pytest
 
 from agent.config.model import Config
+from agent.core.effects import Kind
 from agent.daemon import build_reloader
 from agent.notify.notifier import Notifier
 from agent.reconfig import reload
@@ -144,3 +145,7 @@ async def test_second_begin_reloads_file_and_repeats_no_startup_notice(
         agent.config.source.write_text(f"{text}# edited\n")
         await reloader.start()
         assert agent.config.text.endswith("# edited\n")
+        assert agent.conditions.get(Kind.UNGUARDED, "fencing secrets")
+        monkeypatch.setattr(reload, "all_exposed_secrets", lambda _levels: [])
+        await reloader.retry_after_disk_error()
+        assert not agent.conditions.get(Kind.UNGUARDED, "fencing secrets")

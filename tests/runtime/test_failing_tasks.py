@@ -8,11 +8,13 @@ from pathlib import Path
 import pytest
 
 from agent.comm.rpc import EMPTY, Method, PeerUnavailableError
+from agent.core.effects import Kind
+from agent.core.phrases import message
 from agent.runtime import supervisor
 from agent.runtime.supervisor import STABLE_S, Supervisor, restartable
 from tests.support.in_process_agent import PEER, make_agent, make_backend, running, write_config
 from tests.support.in_process_pair import DEAD_AFTER, running_pair
-from tests.support.services import FakeClock
+from tests.support.services import FakeClock, make_conditions
 from tests.support.virtual_time import VirtualTime
 from tests.support.waiting import on_loop, until
 
@@ -25,7 +27,9 @@ async def fail(_request: None = None) -> None:
 def test_task_is_failing_until_it_runs_stably_or_returns(
     returns: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    virtual, watched, repaired = VirtualTime(), Supervisor(lambda *_: None), list[bool]()
+    conditions = make_conditions()
+    virtual, watched, repaired = VirtualTime(), Supervisor(conditions), list[bool]()
+    monkeypatch.setattr("agent.system.conditions.boottime_ms", lambda: round(virtual.now_s * 1_000))
     monkeypatch.setattr(supervisor, "time", FakeClock(lambda: virtual.now_s))
 
     async def run() -> None:
@@ -38,13 +42,15 @@ def test_task_is_failing_until_it_runs_stably_or_returns(
     async def story() -> None:
         async with asyncio.TaskGroup() as group:
             (task,) = watched.start(group, restartable("job", run))
-            assert watched.failing() == {}
+            assert conditions.active() == []
             for _ in range(200):
                 await asyncio.sleep(7)
-                assert watched.failing() == {"job": "RuntimeError: injected"}
+                assert [found.text for found in conditions.active()] == [
+                    message("task-failed", task="job", why="RuntimeError: injected")
+                ]
             repaired.append(True)
             await asyncio.sleep(supervisor.BACKOFF_S[-1] + (6 if returns else STABLE_S + 1))
-            assert watched.failing() == {}
+            assert conditions.active() == []
             task.cancel()
 
     with asyncio.Runner(loop_factory=virtual.loop) as runner:
@@ -57,7 +63,7 @@ async def test_status_warns_of_failing_task(tmp_path: Path) -> None:
     async with running(agent), asyncio.TaskGroup() as group:
         reports = make_backend(agent).reports
         (task,) = agent.supervisor.start(group, restartable("pools", fail))
-        await until(agent.supervisor.failing)
+        await until(lambda: agent.conditions.get(Kind.DUTY_BROKE, "pools"))
         task.cancel()
         (warning,) = (warning for warning in reports.status().warnings if '"pools"' in warning)
         assert "RuntimeError: injected" in warning

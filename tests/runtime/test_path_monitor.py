@@ -30,6 +30,7 @@ from tests.comm.harness import (
     two_paths,
 )
 from tests.kits.ip.conftest import NetworkNamespace, network_namespace
+from tests.support.services import make_conditions
 from tests.support.waiting import until
 
 PORT, MIRROR_PORT = 7_400, 7_500
@@ -105,22 +106,21 @@ def test_fault_raises_one_alarm_that_ends_after_repair(
 
     async def monitor_paths() -> None:
         (a, b), kinds = create_pair(), list[Kind]()
-        monitor = PathMonitor(
-            a.comm, lambda: cast(Config, config), lambda kind, _severity, _text: kinds.append(kind)
-        )
+        conditions = make_conditions(lambda kind, _severity, _text: kinds.append(kind))
+        monitor = PathMonitor(a.comm, lambda: cast(Config, config), conditions)
         async with running(a, b):
             await until(lambda: live_paths(a) == live_paths(b) == {ENI_0, ENI_1})
             for _ in range(CONFIRMATIONS - 1):
                 await monitor.check()
             assert not kinds
-            while not monitor.faults:
+            while not conditions.active():
                 await monitor.check()
             await monitor.check()
-            (text,) = map(in_english, monitor.faults)
+            (text,) = (in_english(found.text) for found in conditions.active())
             assert text.startswith(f"Comm path {ENI_1} to {B} ")
             assert expected in text
             await asyncio.to_thread(namespace.sh, "nft delete table inet t")
-            while monitor.faults:
+            while conditions.active():
                 await monitor.check()
         assert kinds == [Kind.PATH_IMPAIRED, Kind.PATH_UP]
 

@@ -18,6 +18,7 @@ from agent.runtime.self_fencing import LeftRunningFile, SelfFenceTimers
 from agent.system.clock import boottime_ms
 from tests.simulation.directed import CLUSTER, GRANT_MS, OWNER, SERVICE, Scenario
 from tests.support.in_process_agent import ME, NAME, read_config, write_config
+from tests.support.services import make_conditions
 from tests.support.waiting import on_loop
 
 UNATTENDED_REGISTERS = (Register(hierarchy=NAME, term=3, owner=ME, unattended=True),)
@@ -32,7 +33,9 @@ async def test_timers_sleep_when_there_is_nothing_to_guard(
     def tell(kind: Kind, severity: Severity, text: str) -> None:
         said.append(f"{kind.value} {severity.value} {text}")
 
-    lifeline = SelfFenceTimers(read_config(write_config(tmp_path)), tmp_path, boottime_ms, tell)
+    lifeline = SelfFenceTimers(
+        read_config(write_config(tmp_path)), tmp_path, boottime_ms, make_conditions(tell)
+    )
     sleep = asyncio.sleep
 
     async def counted(delay_s: float) -> None:
@@ -62,10 +65,11 @@ async def test_startup_raises_alarm_if_reset_would_hit_host_or_nothing(
         ResetScope.UNKNOWN: 0,
     }.items():
         monkeypatch.setattr(reset_scope, "detect", lambda setup, found=found: found)
-        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *notice: said.append(notice))
+        lifeline = SelfFenceTimers(
+            config, tmp_path, boottime_ms, make_conditions(lambda *notice: said.append(notice))
+        )
         await lifeline.start()
         assert said == [(Kind.UNGUARDED, Severity.ALARM, found.value)] * alarms
-        assert lifeline.problems == [found.value] * alarms
         said.clear()
 
 
@@ -75,7 +79,7 @@ async def test_startup_detects_guardian_countdown_from_previous_run(tmp_path: Pa
     config = replace(config, cluster=replace(config.cluster, quorum=Quorum.MAJORITY))
     found = list[bool]()
     for harmless_by in (later(boottime_ms(), 600_000), FOREVER, FOREVER):
-        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *_: None)
+        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, make_conditions())
         found.append((await lifeline.start()).is_counting)
         lifeline.set_deadline(harmless_by)
         await lifeline.close(disarm=False)
@@ -94,7 +98,7 @@ async def test_startup_reads_unattended_hierarchies_only_with_majority_quorum(
     scene.stop(OWNER)
     scene.run(GRANT_MS)
     for _ in range(2):
-        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *_: None)
+        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, make_conditions())
         found = await lifeline.start()
         lifeline.update(node_context)
         await lifeline.close(disarm=True)
@@ -112,7 +116,7 @@ class RecordingGuardian:
 
 
 def test_agent_with_lost_state_does_not_disarm_guardian(tmp_path: Path) -> None:
-    lifeline = SelfFenceTimers(read_config(write_config(tmp_path)), tmp_path, boottime_ms, lambda *_: None)
+    lifeline = SelfFenceTimers(read_config(write_config(tmp_path)), tmp_path, boottime_ms, make_conditions())
     lifeline._guardian = told = RecordingGuardian()  # type: ignore[assignment]
     lifeline.set_deadline(FOREVER, state_known=False)
     assert told.deadlines == []

@@ -53,7 +53,7 @@ from tests.support.in_process_agent import (
     write_config,
 )
 from tests.support.in_process_pair import DEAD_AFTER, running_pair
-from tests.support.services import FakeClock
+from tests.support.services import FakeClock, make_conditions
 from tests.support.virtual_time import VirtualTime
 from tests.support.waiting import on_loop, until
 
@@ -213,7 +213,9 @@ def test_repeated_failures_back_off_and_raise_one_alarm_per_series(monkeypatch: 
 
     async def supervise() -> None:
         async with asyncio.TaskGroup() as group:
-            Supervisor(lambda *_: alarms.append(virtual.now_s)).start(group, restartable("job", run))
+            Supervisor(make_conditions(lambda *_: alarms.append(virtual.now_s))).start(
+                group, restartable("job", run)
+            )
 
     with asyncio.Runner(loop_factory=virtual.loop) as runner:
         runner.run(supervise())
@@ -233,7 +235,7 @@ async def test_task_that_fails_while_cancelled_is_not_restarted() -> None:
             raise RuntimeError("injected")
 
     async with asyncio.TaskGroup() as group:
-        (task,) = Supervisor(lambda *_: None).start(group, restartable("job", run))
+        (task,) = Supervisor(make_conditions()).start(group, restartable("job", run))
         await until(lambda: starts)
         task.cancel()
     assert task.cancelled()

@@ -22,6 +22,7 @@ from agent.runtime import self_fencing
 from agent.runtime.platform import Platform
 from tests.fencing.watchdog_model import WatchdogModel
 from tests.support.in_process_agent import read_config, write_config
+from tests.support.services import make_conditions
 from tests.support.virtual_time import VirtualTime
 
 MARGIN_MS = 100
@@ -91,7 +92,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         monkeypatch.setattr(watchdog, "ThreadPoolExecutor", lambda *_: InlineExecutor())
         platform = Platform(open_watchdog=partial(watchdog.Watchdog, opener=owner.open))
         owner.timers = self_fencing.SelfFenceTimers(
-            config, tmp_path, owner.clock, lambda *_: None, platform=platform
+            config, tmp_path, owner.clock, make_conditions(), platform=platform
         )
         with asyncio.Runner(loop_factory=time.loop) as runner:
             owner.clock()

@@ -9,8 +9,9 @@ from typing import Any, NoReturn
 
 from agent.config.model import AwsSetup, Config, SelfFence
 from agent.core.context import NodeContext
-from agent.core.ids import Instant, NodeId
+from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.model import Cluster, Hierarchy
+from agent.executor.kit_conditions import ResourceConditions
 from agent.executor.usage import UsageMeter
 from agent.runtime.context import Emit, ServiceContext
 from agent.runtime.view import ClusterView
@@ -51,6 +52,12 @@ def make_config(cluster: Cluster | None = None, **fields: Any) -> Config:
 def make_conditions(emit: Emit = lambda _kind, _severity, _text: None) -> Conditions:
     """Return an empty table of conditions that passes its events to `emit`."""
     return Conditions(lambda notice: emit(notice.kind, notice.severity, notice.phrase or notice.text))
+
+
+def make_kit_conditions(record: Callable[[str, str], object]) -> ResourceConditions:
+    """Return a kit's conditions, which pass the kind and the text of each event to `record`."""
+    table = Conditions(lambda notice: record(notice.kind.value, notice.text))
+    return ResourceConditions(table, HierarchyId("web"), Tag("lb"))
 
 
 def make_context(me: str, config: Config | None = None, **fields: Any) -> ServiceContext:

@@ -20,6 +20,7 @@ import pytest
 from agent.comm.rpc import PeerRpc, PeerUnavailableError, _Handler
 from agent.config.model import Config
 from agent.config.schema.health import HealthSetup
+from agent.core.conditions import Condition
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, Instant, NodeId
@@ -60,6 +61,9 @@ class _View(ClusterView):
 
     def __init__(self, farm: PoolSimulation, me: NodeId) -> None:
         self._farm, self._me = farm, me
+
+    def conditions(self) -> list[Condition]:
+        return []
 
     def peer_status(self, node: NodeId) -> PeerStanding | None:
         if node == self._me:

@@ -1,9 +1,8 @@
 """Computes the one health state that `kage status`, the web console, `kage report` and the metrics show.
 
-The state combines each hierarchy's verdict with the problems that a verdict does not cover. An alarm is
-active for as long as the condition that raised it appears in the current reports. The event log is not
-consulted, so an alarm needs neither an acknowledgement nor a closing event. A new kind of alarm counts as
-soon as it adds a status warning or leaves a resource in an abnormal state on any node.
+The state combines each hierarchy's verdict with the problems that a verdict does not cover. Those are the
+active conditions of all nodes, and the faults that the reports show directly. The event log is not consulted,
+so an alarm needs neither an acknowledgement nor a closing event.
 
 Invariants:
 - Missing evidence about a load balancer or a pool makes its state unknown, never healthy.
@@ -12,7 +11,6 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -38,23 +36,14 @@ from agent.api.reports import (
     Values,
 )
 from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport
-from agent.api.reports.mirrors import MirrorReport
-from agent.core.phrases import message
-from agent.i18n import in_english, texts
+from agent.api.reports.evidence import Evidence as Evidence  # noqa: PLC0414 (part of this interface)
+from agent.core.legacy_text import identify_warning
+from agent.i18n import texts
 from agent.pools.reports import PoolShown
+from agent.system.condition_view import ConditionView
 
 HEALTHY, DEGRADED, UNKNOWN, DOWN = STATES = ("healthy", "degraded", "unknown", "down")  # From best to worst.
 _SHOW_POOLS, _SHOW_NODES = "kage pools", "kage node list"
-ARBITER_WARNING = "the arbiter is unavailable"  # The start of the status warning about an arbiter outage.
-
-
-class Evidence(NamedTuple):
-    """The reports that the health state needs besides the status, and that other nodes must be asked for."""
-
-    balancers: Sequence[PoolReport] = ()
-    pools: Sequence[PoolShown] = ()
-    tasks: Sequence[TaskView] = ()
-    mirrors: Sequence[MirrorReport] = ()  # Only the details of each source are needed.
 
 
 def with_health(status: StatusReport, evidence: Evidence) -> StatusReport:
@@ -75,7 +64,9 @@ def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
         *on_standbys,
         *_readiness_problems(status),
         *_policy_problems(status),
-        *_node_problems(_without_repeated_strays(status, on_standbys)),
+        *_node_problems(status),
+        *_condition_problems(status, on_standbys),
+        *_peer_problems(status, evidence),
         *_approval_problems(evidence.tasks),
     ]
     services = {hierarchy.name: hierarchy_health(status, hierarchy) for hierarchy in status.hierarchies}
@@ -99,7 +90,10 @@ def worst(states: Iterable[str]) -> str:
 def problem_sentence(problem: Problem, language: str = "en") -> str:
     """Return the text of a problem, followed by the command that shows its details, if there is one."""
     catalogue = texts(language)
-    text = catalogue.fill(catalogue.problem.get(problem.id, problem.id), problem.values)
+    values = problem.values
+    if problem.condition is not None:
+        values = {**values, "text": catalogue.render_event(problem.condition.phrase, problem.condition.text)}
+    text = catalogue.fill(catalogue.problem.get(problem.id, problem.id), values)
     if not problem.command:
         return text
     return catalogue.fill(catalogue.page["see"], {"text": text, "command": problem.command})
@@ -110,6 +104,17 @@ def further_advice(status: StatusReport) -> list[Advice]:
     given = [advice for view in status.hierarchies if view.verdict for advice in view.verdict.advice]
     problems = status.health.problems if status.health is not None else []
     return [problem.advice for problem in problems if problem.advice and problem.advice not in given]
+
+
+def warning_conditions(status: StatusReport) -> Iterator[ConditionView]:
+    """Yield the condition of each warning. A note describes a choice in the configuration, and has none."""
+    by_text = {view.text: view for view in status.conditions}
+    for text in status.warnings:
+        if text in by_text:
+            yield by_text[text]
+        elif text not in status.notes:
+            node, kind, subject = identify_warning(text, status.node)
+            yield ConditionView(node=node, kind=kind, subject=subject, text=text)
 
 
 def active_balancers(status: StatusReport) -> Iterator[tuple[HierarchyView, ResourceView]]:
@@ -212,23 +217,6 @@ def _standby_problems(hierarchy: HierarchyView) -> Iterator[Problem]:
                 )
 
 
-def _without_repeated_strays(status: StatusReport, problems: Sequence[Problem]) -> StatusReport:
-    """Return a copy of the status report without the warnings about strays that are among `problems`."""
-    repeated = {
-        in_english(
-            message(
-                "stray-found",
-                tag=problem.values["tag"],
-                node=problem.values["node"],
-                hierarchy=problem.service,
-            )
-        )
-        for problem in problems
-        if problem.id == "standby-running"
-    }
-    return replace(status, warnings=[warning for warning in status.warnings if warning not in repeated])
-
-
 def _readiness_problems(status: StatusReport) -> Iterator[Problem]:
     """Yield a problem for each reachable standby whose last readiness check found a shortfall."""
     for hierarchy in status.hierarchies:
@@ -250,7 +238,7 @@ def _policy_problems(status: StatusReport) -> Iterator[Problem]:
 
 
 def _node_problems(status: StatusReport) -> Iterator[Problem]:
-    """Yield the problems of the voters and the comm paths, and the reporting node's warnings."""
+    """Yield the problems of the voters, the comm paths and the reporting node's files."""
     for node in status.nodes:
         values: Values = {"node": node.name}
         if node.standing not in REACHABLE:
@@ -266,10 +254,45 @@ def _node_problems(status: StatusReport) -> Iterator[Problem]:
     for rejection in filter(None, (status.config_refused, status.keys_refused)):
         values = {"file": rejection.source, "node": status.node}
         yield Problem(id="rejected", values=values, state=DEGRADED, command="kage status")
-    for warning in status.warnings:
-        # A note describes a choice in the configuration, and never clears.
-        if warning not in status.notes and not (arbiter_error and warning.startswith(ARBITER_WARNING)):
-            yield Problem(id="warning", values={"text": warning}, state=DEGRADED)
+
+
+def _condition_problems(status: StatusReport, on_standbys: Sequence[Problem]) -> Iterator[Problem]:
+    """Yield a problem for each of the reporting node's warnings that has no more specific problem."""
+    covered = {
+        (problem.values["node"], "stray-resource", problem.values["tag"])
+        for problem in on_standbys
+        if problem.id == "standby-running"
+    }
+    if status.arbiter is not None and status.arbiter.trouble:
+        covered.add((status.node, "arbiter-trouble", "arbiter"))
+    for view in warning_conditions(status):
+        if (view.node, view.kind, view.subject) not in covered and _is_in_scope(status, view):
+            yield _condition_problem("warning", view)
+
+
+def _peer_problems(status: StatusReport, evidence: Evidence) -> Iterator[Problem]:
+    """Yield the conditions of the other nodes, with one problem for all nodes that have the same text."""
+    absent = {node.name for node in status.nodes if node.standing not in REACHABLE}
+    groups = dict[tuple[str, str], list[ConditionView]]()
+    for view in evidence.conditions:
+        if view.node not in absent and _is_in_scope(status, view):
+            groups.setdefault((view.service, view.text), []).append(view)
+    for views in groups.values():
+        yield _condition_problem("peer-warning", views[0], nodes=sorted({view.node for view in views}))
+    if silent := [node for node in evidence.unreported if node not in absent]:
+        yield Problem(id="conditions-unknown", values={"nodes": silent}, state=DEGRADED)
+
+
+def _is_in_scope(status: StatusReport, view: ConditionView) -> bool:
+    """Return whether a condition concerns a node or one of the services to which the status is restricted."""
+    return view.service in {"", *status.pools, *(hierarchy.name for hierarchy in status.hierarchies)}
+
+
+def _condition_problem(id_: str, view: ConditionView, **values: list[str]) -> Problem:
+    state = view.state if view.state in STATES else UNKNOWN  # A later release may have further states.
+    return Problem(
+        id=id_, values={"text": view.text, **values}, state=state, service=view.service, condition=view
+    )
 
 
 def _approval_problems(tasks: Sequence[TaskView]) -> Iterator[Problem]:

@@ -39,6 +39,7 @@ METRICS = {
     "health_state": Metric("gauge", "1 for the cluster's health state: healthy, degraded, unknown or down."),
     "service_health_state": Metric("gauge", "1 for the health state of the hierarchy or managed pool."),
     "warnings": Metric("gauge", "Number of warnings shown by kage status."),
+    "condition": Metric("gauge", "1 for each lasting fault that this node has or observes."),
     "peer_standing": Metric("gauge", "1 for the peer's current status: alive, lost, left or never-heard."),
     "peer_config_same": Metric("gauge", "1 if the peer has the same active configuration as this node."),
     "path_up": Metric("gauge", "1 while the comm path to the peer is up."),
@@ -166,6 +167,9 @@ def samples(status: StatusReport, mirrors: Iterable[MirrorReport]) -> Iterator[S
     if status.health is not None:
         yield from _health_samples(status.health)
     yield Sample("warnings", {}, len(status.warnings))
+    for view in status.conditions:
+        labels = {"node": view.node, "kind": view.kind, "subject": view.subject, "service": view.service}
+        yield Sample("condition", labels, 1)
     yield Sample("heartbeats_sent_total", {}, status.counters.heartbeats_sent)
     yield Sample("heartbeats_heard_total", {}, status.counters.heartbeats_heard)
     for reason, count in status.counters.dropped.items():

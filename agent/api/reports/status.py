@@ -8,6 +8,7 @@ import msgspec
 
 from agent.api.reports.commands import TaskView
 from agent.pools.reports import PolicyStatus, PoolShown
+from agent.system.condition_view import ConditionView
 
 Values = dict[str, str | list[str]]  # Placeholder values of a message, by placeholder name.
 
@@ -173,6 +174,7 @@ class Problem(Saying, frozen=True, kw_only=True):
     service: str = ""  # The affected hierarchy or managed pool. Empty if it concerns a node or the cluster.
     command: str = ""  # The command that shows the details.
     advice: Advice | None = None  # The next step. None if the problem's text or `command` gives it.
+    condition: ConditionView | None = None  # The source of the value `text`, with its translatable form.
 
 
 class QuorumView(msgspec.Struct, frozen=True, kw_only=True):
@@ -324,6 +326,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     workers: list[str] = []  # Names of the workers (non-voting nodes). Only voting nodes report them.
     notes: list[str] = []  # Those of `warnings` that comment on the configuration rather than on a fault.
     breaches: list[PolicyStatus] = []  # Current violations of the health policies that this node supervises.
+    conditions: list[ConditionView] = []  # The lasting faults that this node knows of without a query.
     closing_rules: list[str] = []  # Load balancer rules that, while enabled, reject every request.
     removed_by: str = ""  # The peer that reported the removal of this node from the cluster, if any.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.

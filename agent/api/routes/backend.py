@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 
 from agent.api.routes.core_commands import CoreCommands
+from agent.api.routes.evidence import EvidenceCache
 from agent.api.views.facade import Facade
 from agent.api.views.services import Services
 
@@ -19,3 +21,8 @@ class Backend:
     reports: Facade
     core: CoreCommands
     services: Services
+
+    @cached_property
+    def evidence(self) -> EvidenceCache:
+        """Return the cache of the evidence for the health state."""
+        return EvidenceCache(self)

@@ -16,7 +16,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.analysis.event_filter import MAX_LIMIT
-from agent.api.analysis.health import Evidence, with_health
+from agent.api.analysis.health import with_health
 from agent.api.analysis.lookup import (
     find_hierarchy,
     hierarchy_of_resource,
@@ -36,11 +36,12 @@ from agent.api.reports import (
     StatusReport,
     TimelineReport,
 )
+from agent.api.reports.evidence import EvidenceReport
 from agent.api.reports.topology import TopologyReport
 from agent.api.routes.backend import Backend
 from agent.api.routes.balancers import query_pools
 from agent.api.routes.core_commands import answer_report
-from agent.api.routes.evidence import EvidenceCache, current_health
+from agent.api.routes.evidence import current_health
 from agent.api.routes.kit_queries import local_mirrors
 from agent.api.routes.openapi import Endpoint, Operation, console_get, console_post, post
 from agent.api.routes.stream import stream
@@ -63,6 +64,7 @@ from agent.runtime.move_targets import CHECK_ACCESS
 
 T = TypeVar("T")
 
+SCRAPE_WAIT_S = 0.5  # The longest time for which a scrape of the metrics waits for other nodes.
 REQUEST_TIMEOUT_S = 10.0
 _HIERARCHY_SUBCOMMANDS = {
     STOP: "out-of-service",
@@ -146,7 +148,6 @@ class ClusterEndpoints:
         self.privileged = privileged  # The callers are root, so they may confirm that a host is powered off.
         self._timeouts: set[asyncio.Timeout] = set()
         self._stopping = asyncio.Event()
-        self._evidence = EvidenceCache(backend)
 
     def operations(self) -> tuple[Operation, ...]:
         """Return the API operations for the cluster status, hierarchies and resources."""
@@ -155,6 +156,12 @@ class ClusterEndpoints:
         return (
             get("/v1/status", self.status, "Get the cluster status as this node sees it", StatusReport),
             get("/v1/health", with_timeout(self.health), "Get the cluster's health state", HealthReport),
+            Operation(
+                "/v1/evidence",
+                with_timeout(self.evidence),
+                "Get the inputs of the health state that come from other nodes",
+                EvidenceReport,
+            ),
             get(
                 "/v1/stream",
                 self.stream,
@@ -227,6 +234,10 @@ class ClusterEndpoints:
 
     async def health(self, _request: Request) -> Response:
         return to_json(await current_health(self._backend, self._reports.status()))
+
+    async def evidence(self, _request: Request) -> Response:
+        status = self._reports.status()
+        return to_json(EvidenceReport(node=status.node, evidence=await self._backend.evidence.get(status)))
 
     async def stream(self, request: Request) -> Response:
         return stream(self._backend, request, self._stopping)
@@ -385,12 +396,17 @@ class ClusterEndpoints:
 
     async def metrics(self, _request: Request) -> Response:
         status = self._reports.status()
-        cached, watched = self._evidence.read_and_refresh(status), self._reports.watched()
+        cached, watched = (
+            await self._backend.evidence.get(status, wait_s=SCRAPE_WAIT_S),
+            self._reports.watched(),
+        )
         own_pools = await query_pools(self._core, status, status.node)
         mirrors = await local_mirrors(self._reports, self._core, status)
-        # A scrape waits for no peer. It uses the cache only for what this node cannot know by itself.
+        # The evidence is old if a peer is slow, so it is used only for what this node cannot know by itself.
         remote_pools = [report for report in cached.balancers if status.node not in report.nodes]
-        evidence = Evidence([*own_pools, *remote_pools], watched.pools or cached.pools, cached.tasks)
+        evidence = msgspec.structs.replace(
+            cached, balancers=[*own_pools, *remote_pools], pools=watched.pools or cached.pools
+        )
         text = render_metrics(with_health(status, evidence), mirrors, own_pools, watched)
         return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 

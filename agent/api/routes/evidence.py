@@ -3,14 +3,15 @@
 Invariants:
 - The collection ends within `TIMEOUT_S`. A source that has not responded by then is left out, and does not
   hide the others.
+- Nothing is collected without a reader.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
+import math
 from collections.abc import Awaitable
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -19,8 +20,9 @@ from agent.api.analysis.health import Evidence, active_balancers, compute_health
 from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import HealthReport, StatusReport, TaskView
 from agent.api.reports.balancers import PoolReport
-from agent.api.routes.backend import Backend
 from agent.api.routes.balancers import query_pools
+from agent.api.routes.core_commands import CoreCommands
+from agent.api.views.services import Services
 from agent.pools.reports import PoolShown
 
 T = TypeVar("T")
@@ -29,55 +31,104 @@ TIMEOUT_S = 3.0
 MAX_AGE_S = 330.0  # Cached evidence is discarded after this time, which exceeds the usual scrape intervals.
 
 
+class Sources(Protocol):
+    """The parts of the API's backend from which the evidence is collected."""
+
+    @property
+    def core(self) -> CoreCommands:
+        """Return the interface for queries to the kits."""
+
+    @property
+    def services(self) -> Services:
+        """Return the agent's services."""
+
+    @property
+    def evidence(self) -> EvidenceCache:
+        """Return the cache that all readers share."""
+
+
 class EvidenceCache:
-    """The most recently collected evidence, for callers that must not wait for other nodes.
+    """The most recently collected evidence, which serves every reader of the health state.
 
     A collection ends within `TIMEOUT_S`, so it needs no cancellation when the server stops.
     """
 
-    def __init__(self, backend: Backend) -> None:
-        self._backend, self._latest, self._collected_at = backend, Evidence(), 0.0
-        self._collection: asyncio.Task[None] | None = None
+    def __init__(self, backend: Sources) -> None:
+        self._backend = backend
+        self._latest, self._latest_at = Evidence(), -math.inf
+        self._collection: asyncio.Task[Evidence] | None = None
+        self._started_at, self._layout = -math.inf, object()
 
-    def read_and_refresh(self, status: StatusReport) -> Evidence:
-        """Return the cached evidence at once, and collect it in the background for the next call."""
-        if self._collection is None or self._collection.done():
-            self._collection = asyncio.create_task(self._collect(status))
-        return self._latest if time.monotonic() - self._collected_at <= MAX_AGE_S else Evidence()
+    async def get(
+        self, status: StatusReport, *, max_age_s: float = 0.0, wait_s: float | None = None
+    ) -> Evidence:
+        """Return evidence that is younger than `max_age_s`, and that was collected since the last move.
 
-    async def _collect(self, status: StatusReport) -> None:
-        self._latest = await collect_evidence(self._backend, status)
-        self._collected_at = time.monotonic()
+        If the collection takes longer than `wait_s`, let it continue, and return the previous evidence.
+        """
+        now = asyncio.get_running_loop().time()
+        peers = [node.name for node in status.nodes if node.standing == "alive"]
+        layout = (
+            peers,
+            [view.owner for view in status.hierarchies],
+            [found.tag for _, found in active_balancers(status)],
+        )
+        if self._collection is None or now - self._started_at >= max_age_s or layout != self._layout:
+            self._started_at, self._layout = now, layout
+            self._collection = asyncio.create_task(self._collect(status, now))
+        collection = self._collection
+        if not collection.done():  # Unlike `await`, `wait` does not pass a reader's cancellation on.
+            await asyncio.wait(
+                [collection], timeout=None if wait_s is None else self._started_at + wait_s - now
+            )
+        if collection.done():
+            return collection.result()
+        return self._latest if now - self._latest_at <= MAX_AGE_S else Evidence(unreported=peers)
+
+    async def _collect(self, status: StatusReport, started_at: float) -> Evidence:
+        evidence = await collect_evidence(self._backend, status)
+        if started_at >= self._latest_at:
+            self._latest, self._latest_at = evidence, started_at
+        return evidence
 
 
-async def current_health(backend: Backend, status: StatusReport) -> HealthReport:
+async def current_health(backend: Sources, status: StatusReport) -> HealthReport:
     """Collect the evidence for `status`, and return the health state."""
-    return compute_health(with_verdicts(status), await collect_evidence(backend, status))
+    return compute_health(with_verdicts(status), await backend.evidence.get(status))
 
 
-async def collect_evidence(backend: Backend, status: StatusReport) -> Evidence:
-    """Query the active load balancers, the pool coordinator and the approval tasks concurrently."""
+async def collect_evidence(backend: Sources, status: StatusReport) -> Evidence:
+    """Query the active load balancers, the pool coordinator and the peers concurrently."""
     balancers = asyncio.gather(
         *(
             _or_nothing(_owner_pools(backend, replace(status, hierarchies=[hierarchy])))
             for hierarchy in {view.name: view for view, _ in active_balancers(status)}.values()
         )
     )
-    reports, pools, tasks = await asyncio.gather(
-        balancers, _or_nothing(_managed_pools(backend, status)), _or_nothing(_approvals(backend))
+    reports, pools, tasks, (conditions, unreported) = await asyncio.gather(
+        balancers,
+        _or_nothing(_managed_pools(backend, status)),
+        _or_nothing(_approvals(backend)),
+        backend.services.conditions.collect(),
     )
-    return Evidence([report for of_hierarchy in reports for report in of_hierarchy], pools, tasks)
+    return Evidence(
+        [report for of_hierarchy in reports for report in of_hierarchy],
+        pools,
+        tasks,
+        conditions=conditions,
+        unreported=unreported,
+    )
 
 
-async def _owner_pools(backend: Backend, status: StatusReport) -> list[PoolReport]:
+async def _owner_pools(backend: Sources, status: StatusReport) -> list[PoolReport]:
     return await query_pools(backend.core, status, status.hierarchies[0].owner)
 
 
-async def _managed_pools(backend: Backend, status: StatusReport) -> list[PoolShown]:
+async def _managed_pools(backend: Sources, status: StatusReport) -> list[PoolShown]:
     return await backend.services.pools.show() if status.pools else []
 
 
-async def _approvals(backend: Backend) -> list[TaskView]:
+async def _approvals(backend: Sources) -> list[TaskView]:
     tasks, _ = await backend.services.tasks.collect()
     return [TaskView(**msgspec.structs.asdict(task)) for task in tasks]
 

@@ -25,10 +25,9 @@ from starlette.requests import Request
 from starlette.responses import StreamingResponse
 from starlette.types import Message, Send
 
-from agent.api.analysis.health import Evidence, active_balancers, with_health
+from agent.api.analysis.health import Evidence, with_health
 from agent.api.reports import StatusReport
 from agent.api.routes.backend import Backend
-from agent.api.routes.evidence import collect_evidence
 from agent.api.transport.responses import MAX_EVENT_ID, HttpError
 
 POLL_INTERVAL_S = 0.25
@@ -68,31 +67,6 @@ class _Stream(StreamingResponse):
             _log.warning("disconnected a client of /v1/stream that read no data for %g s", SEND_TIMEOUT_S)
 
 
-class _EvidencePoller:
-    """The latest evidence for the health state of one stream, which is refreshed in the background.
-
-    A collection ends within its own timeout, so it needs no cancellation when the stream ends.
-    """
-
-    def __init__(self, backend: Backend) -> None:
-        self._backend, self._latest = backend, Evidence()
-        self._collection: asyncio.Task[Evidence] | None = None
-        self._due_at, self._balancers = 0.0, list[object]()
-
-    async def poll(self, status: StatusReport) -> Evidence:
-        """Return the latest evidence, and collect it again if it is old or a load balancer has moved."""
-        now = time.monotonic()
-        balancers: list[object] = [(view.owner, balancer.tag) for view, balancer in active_balancers(status)]
-        if self._collection is None and (now >= self._due_at or balancers != self._balancers):
-            self._due_at, self._balancers = now + EVIDENCE_INTERVAL_S, balancers
-            self._collection = asyncio.create_task(collect_evidence(self._backend, status))
-            # The responses usually arrive at once, and waiting for them avoids a brief unknown state.
-            await asyncio.wait([self._collection], timeout=EVIDENCE_WAIT_S)
-        if self._collection is not None and self._collection.done():
-            self._latest, self._collection = self._collection.result(), None
-        return self._latest
-
-
 async def _generate_events(
     backend: Backend, after: int | None, stopping: asyncio.Event
 ) -> AsyncIterator[bytes]:
@@ -101,7 +75,7 @@ async def _generate_events(
     `after` is the ID of the last event that the client has received, or None to send only future events.
     """
     reports, clock = backend.reports, asyncio.get_running_loop().time
-    poller, status = _EvidencePoller(backend), reports.status()
+    status = reports.status()
     last_changes, last_summary = reports.changes(), object()
     evidence: Evidence | None = None
     beat_at = refresh_at = clock()
@@ -113,7 +87,8 @@ async def _generate_events(
         outdated = changes != last_changes or (evidence is not None and now >= refresh_at)
         if outdated:
             last_changes, status = changes, reports.status()
-        previous, evidence = evidence, await poller.poll(status)
+        previous = evidence
+        evidence = await backend.evidence.get(status, max_age_s=EVIDENCE_INTERVAL_S, wait_s=EVIDENCE_WAIT_S)
         if outdated or evidence is not previous:
             report = with_health(status, evidence)
             if (summary := _significant_fields(report)) != last_summary or now >= refresh_at:

@@ -35,14 +35,13 @@ from agent.api.views.services import Services
 from agent.api.views.source import ReportSource
 from agent.api.views.topology import topology_report
 from agent.api.views.upgrade_plan import plan_upgrade
-from agent.api.views.warnings import status_warnings
+from agent.api.views.warnings import status_conditions, status_warnings
 from agent.comm.rpc import PeerUnavailableError
 from agent.config.model import Config
 from agent.config.redaction import resource_parameters
 from agent.config.resolve.workers import is_worker
 from agent.config.schema.rules import RuleTable
 from agent.core.ids import HierarchyId, NodeId, Tag
-from agent.i18n import in_english
 from agent.pools.reports import MonitoringStatus
 from agent.reconfig.rejected_file import FileRejection
 from agent.reconfig.validation import ConfigRejectedError
@@ -70,6 +69,7 @@ class Facade:
         agent, node = self._agent, self._agent.node
         cluster, counters = node.state.cluster, agent.comm.counters()
         arbiter = arbiter_view(agent, node, self._services.collision_detector)
+        conditions = status_conditions(agent, self._services, arbiter)
         return StatusReport(
             cluster=cluster.name,
             node=agent.me,
@@ -77,20 +77,8 @@ class Facade:
             config_digest=agent.config.digest,
             quorum=cluster.quorum.value,
             time=time.time(),
-            warnings=[
-                *(
-                    in_english(collision.warning)
-                    for collision in [self._services.collision_detector.collision]
-                    if collision
-                ),
-                *status_warnings(
-                    agent,
-                    self._services.reloader,
-                    node,
-                    arbiter,
-                    is_changing=self._services.config_coordinator.is_changing,
-                ),
-            ],
+            warnings=status_warnings(conditions, agent.config.notes),
+            conditions=conditions,
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
             hierarchies=[hierarchy_view(agent, node, spec) for spec in cluster.hierarchies],
             arbiter=arbiter,

@@ -19,6 +19,7 @@ from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import HierarchyReport, Register
 from agent.core.model import Cluster, Hierarchy
 from agent.core.node import Node
+from agent.core.phrases import Phrase, message
 from agent.core.policy import preconditions
 from agent.core.policy.vote_count import (
     VoteCount,
@@ -28,6 +29,7 @@ from agent.core.policy.vote_count import (
     count_votes,
     quorum_loss,
 )
+from agent.i18n import in_english
 from agent.services.name_collision import NameCollisionDetector
 
 
@@ -65,25 +67,34 @@ def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView 
 
 
 def votes_warning(count: VoteCount, me: NodeId, *, is_pinned: bool = False, is_owner: bool = True) -> str:
+    """Return the warning of `describe_votes` in English, or "" if there is none."""
+    return in_english(describe_votes(count, me, is_pinned=is_pinned, is_owner=is_owner) or "")
+
+
+def describe_votes(count: VoteCount, me: NodeId, *, is_pinned: bool, is_owner: bool) -> Phrase | None:
     """Return a warning if missing votes have cost the cluster its quorum, or if one more loss would.
 
-    Return "" otherwise. `is_pinned` means that the services on this node run without a lease, and `is_owner`
+    `is_pinned` means that the services on this node run without a lease, and `is_owner`
     that this node runs any.
     """
     if not count.needed or not count.absent or count.spare > 0:
-        return ""
+        return None
     if not is_owner and count.has_quorum:
-        consequence = "if one more vote is lost, the cluster loses quorum"
+        consequence = message("votes-last")
     elif not is_owner:
-        consequence = f"{me} cannot start services until quorum is back"
+        consequence = message("votes-no-start", node=me)
     elif count.has_quorum:
-        consequence = f"if one more vote is lost, services on {me} must stop"
+        consequence = message("votes-last-on-owner", node=me)
     elif is_pinned:
-        consequence = f"services on {me} keep running, but are not recovered or moved until quorum is back"
+        consequence = message("votes-pinned", node=me)
     else:
-        consequence = f"services on {me} must stop as soon as their leases expire"
-    return (
-        f"{len(count.present)} of {count.total} votes are available (missing: {count.missing}): {consequence}"
+        consequence = message("votes-must-stop", node=me)
+    return message(
+        "votes-available",
+        count=len(count.present),
+        total=count.total,
+        missing=count.missing,
+        then=consequence,
     )
 
 

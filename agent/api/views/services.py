@@ -9,6 +9,7 @@ from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.forced_quorum import ForcedQuorum
 from agent.reconfig.reload import Reloader
 from agent.services.approvals import Approvals
+from agent.services.conditions import ClusterConditions
 from agent.services.explain import Explainer
 from agent.services.health_policies import HierarchyHealth
 from agent.services.inspection import Inspector
@@ -33,6 +34,7 @@ class Services:
     pools: Coordinator | PoolWorker
     health: HierarchyHealth
     tasks: Approvals
+    conditions: ClusterConditions
     explainer: Explainer
     inspector: Inspector
     topology: TopologyCollector

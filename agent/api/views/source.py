@@ -9,7 +9,6 @@ from agent.comm.comm import Comm
 from agent.config.model import Config
 from agent.core.ids import NodeId, Tag
 from agent.core.node import Node
-from agent.core.phrases import Phrase
 from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.readiness import Readiness
@@ -33,9 +32,6 @@ class ReportSource:
     client_paths: ClientPathMonitor
     get_config: Callable[[], Config]
     progress_of: Callable[[Tag], str]  # Returns the progress of a resource's running action.
-    missing_protections: Callable[[], list[str]]  # Returns the self-fence timers that are unavailable.
-    failing_tasks: Callable[[], dict[str, str]]  # Returns the last error of each failing background task.
-    path_faults: Callable[[], list[Phrase]]  # Returns the alarms for comm paths that drop some packets.
 
     @property
     def config(self) -> Config:

@@ -133,7 +133,7 @@ def _with_health_of(report: StatusReport, evidence: Evidence, name: str | None) 
         breaches=[breach for breach in report.breaches if breach.name == service],
     )
     pools = [pool for pool in evidence.pools if pool.name == service]
-    return replace(report, health=compute_health(scope, Evidence(evidence.balancers, pools)))
+    return replace(report, health=compute_health(scope, replace(evidence, pools=pools, tasks=())))
 
 
 def explain(options: Namespace) -> int:

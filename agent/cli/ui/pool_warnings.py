@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from agent.api.analysis.health import Evidence, active_balancers
 from agent.api.client import AgentClient
-from agent.api.errors import ApiError
+from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import StatusReport
 from agent.pools.reports import PoolShown
 
@@ -20,6 +20,15 @@ NO_COORDINATOR = (
 
 def fetch_evidence(client: AgentClient, report: StatusReport) -> Evidence:
     """Fetch the evidence for the health state, leaving out what the agent cannot provide."""
+    try:
+        return client.evidence()
+    except NotOffered:
+        return _fetch_from_older_agent(client, report)
+    except ApiError:
+        return Evidence(unreported=[node.name for node in report.nodes if node.standing == "alive"])
+
+
+def _fetch_from_older_agent(client: AgentClient, report: StatusReport) -> Evidence:
     return Evidence(
         balancers=_or_nothing(client.pools) if any(active_balancers(report)) else [],
         pools=fetch_managed_pools(client) if report.pools else [],

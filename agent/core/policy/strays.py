@@ -22,6 +22,8 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity
@@ -180,14 +182,19 @@ def is_unswept(machine: HierarchyMachine) -> bool:
 
 def describe_all(context: NodeContext) -> list[Phrase]:
     """Return a message for each stray on this node or on a live peer."""
-    texts = list[Phrase]()
+    return [text for _, _, _, text in find_all(context)]
+
+
+def find_all(context: NodeContext) -> Iterator[tuple[NodeId, HierarchyId, Tag, Phrase]]:
+    """Yield the node, hierarchy, tag and message of each stray on this node or on a live peer."""
     for name, machine in context.machines.items():
-        texts += [_describe_own(context, machine, tag) for tag in machine.strays]
+        for tag in machine.strays:
+            yield context.state.me, name, tag, _describe_own(context, machine, tag)
         for node in context.state.peers:
             if (report := live_report(context, node, name)) is not None:
                 running = {resource.tag for resource in report.resources if resource.state in RUNS}
-                texts += [_describe(node, name, tag, is_confirmed=tag in running) for tag in report.strays]
-    return texts
+                for tag in report.strays:
+                    yield node, name, tag, _describe(node, name, tag, is_confirmed=tag in running)
 
 
 def describe_delay(machine: HierarchyMachine) -> str:

@@ -275,17 +275,19 @@ class ClientPathMonitor:
             return
         self._results[path] = report
         self._changed.set()
-        conditions, kind, tag = self._context.conditions, Kind.CLIENT_PATH_FAILED, path.target.tag
+        conditions, tag = self._context.conditions, path.target.tag
         address, node = str(path.target.endpoint), path.prober
         if result == OK:
             conditions.clear(
-                kind, path.subject, message("client-path-ok", tag=tag, address=address, node=node)
+                Kind.CLIENT_PATH_FAILED,
+                path.subject,
+                message("client-path-ok", tag=tag, address=address, node=node),
             )
         elif result == FAILED:
             text = message(
                 "client-path-failed", tag=tag, address=address, node=node, owner=path.owner, why=report.why
             )
-            conditions.set(kind, path.subject, text, hierarchy=path.hierarchy, tag=tag)
+            conditions.set(Kind.CLIENT_PATH_FAILED, path.subject, text, hierarchy=path.hierarchy, tag=tag)
         if result == UNKNOWN:
             text = message("client-path-unknown", tag=tag, address=address, node=node, why=report.why)
             conditions.set(Kind.CLIENT_PATH_UNKNOWN, path.subject, text, hierarchy=path.hierarchy, tag=tag)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from agent.core.effects import Kind, Severity
+from agent.core.effects import Kind, Lasting, Severity
 from agent.core.phrases import Phrase, message
 from agent.runtime.context import ServiceContext
 
@@ -16,7 +16,8 @@ DEBOUNCE_S = (
 class DebouncedAlarm:
     """Emits one notice for each problem of one kind that has persisted for `DEBOUNCE_S`.
 
-    `resolved` is the kind and text of the notice to emit when a reported problem ends, if any.
+    `resolved` is the kind and text of the notice to emit when a reported problem ends, if any. A problem of a
+    `Lasting` kind is also an active condition.
     """
 
     def __init__(
@@ -35,6 +36,8 @@ class DebouncedAlarm:
 
     def reset(self) -> None:
         """Discard all tracked problems, for example because another node has become the pool planner."""
+        for name in self._reported or ():
+            self._context.conditions.clear(self._kind, name)
         self._since.clear()
         self._reported = None
 
@@ -50,11 +53,15 @@ class DebouncedAlarm:
         self._since = {name: self._since.get(name, now) for name, problem in problems.items() if problem}
         for name in sorted(self._reported - self._since.keys()):
             self._reported.remove(name)
+            self._context.conditions.clear(self._kind, name)
             if self._resolved is not None and name in problems:
                 kind, text = self._resolved
                 self._context.emit(kind, Severity.INFO, message("about", what=name, why=text))
         for name, since in self._since.items():
             if now - since >= DEBOUNCE_S and name not in self._reported and (problem := problems[name]):
                 self._reported.add(name)
-                self._context.emit(self._kind, self._severity, problem)
+                if isinstance(self._kind.course, Lasting):
+                    self._context.conditions.set(self._kind, name, problem)
+                else:
+                    self._context.emit(self._kind, self._severity, problem)
         return tuple(sorted(self._reported))

@@ -57,6 +57,7 @@ from agent.services.pools.replication import StateReplicator
 from agent.services.pools.stop_all import HIERARCHY_OUT, StopAllTracker
 from agent.services.pools.views import PoolStatusBuilder
 from agent.services.pools.worker_registry import WorkerRegistry
+from agent.system.condition_view import ConditionView
 
 POLL_INTERVAL_S = 0.5
 SYNC_INTERVAL_S = (
@@ -151,6 +152,10 @@ class Coordinator:
         has_all_reports = self._ready_at is not None and self._context.clock.monotonic() >= self._ready_at
         return self._views.build(self._loads, has_all_reports=has_all_reports)
 
+    def worker_conditions(self) -> list[ConditionView]:
+        """Return the active conditions of the workers that report to this node."""
+        return self._registry.conditions()
+
     def monitoring_report(self) -> MonitoringStatus:
         """Return the pool and health policy status, or an empty report if this node is not the planner."""
         if self._ready_at is None:
@@ -202,6 +207,7 @@ class Coordinator:
                 self._shortages,
                 self._losses,
                 self._config_delays,
+                self._registry,
             ):
                 component.reset()
             return

@@ -15,6 +15,7 @@ from agent.pools.model import InstanceState, Worker
 from agent.pools.reports import Order, PoolShown
 from agent.pools.state import PoolState
 from agent.runtime.result import RESULT
+from agent.system.condition_view import ConditionView
 
 
 class UpdateHook(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +54,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     answers_ms: dict[str, int] = {}  # pool -> the duration of its slowest quick check
     starts_ms: dict[str, int] = {}  # pool -> the duration of its instance's most recent start
     ran: dict[str, HookResult] = {}  # pool -> the result of its most recent update program
+    conditions: list[ConditionView] = []
 
     def to_worker(self) -> Worker:
         """Convert the report to the planner's `Worker` model.

@@ -34,6 +34,7 @@ from agent.services.pools.commands import maintenance_after
 from agent.services.pools.cpu_usage import CpuSampler
 from agent.services.pools.hooks import HookRunner, RunProgram
 from agent.services.pools.messages import MAINTAIN, ORDER, POLL, REPORT, SHOW, Assignment, WorkerReport
+from agent.system.conditions import limit_for_peers
 
 REPORTS_PER_DEAD_AFTER = 2  # The number of reports per `dead_after` period.
 MIB = 1 << 20
@@ -249,6 +250,7 @@ class PoolWorker:
             shares=self._cpu_sampler.shares,
             memory_free_mib=psutil.virtual_memory().available // MIB,
             zone=self._zone,
+            conditions=limit_for_peers(self._context.local_conditions()),
             resting=maintenance is not None,
             vacates=maintenance is not None and maintenance.moves,
             ages_ms={

@@ -8,7 +8,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from agent.comm.rpc import PeerUnavailableError
-from agent.core.effects import Kind, Severity
+from agent.core.conditions import Condition
+from agent.core.effects import Kind
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import Phrase, message
 from agent.pools.health import HealthMetrics
@@ -18,6 +19,8 @@ from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.services.health_policies import PolicySubject
 from agent.services.pools.messages import POLL, HookResult, WorkerReport
+from agent.system.condition_view import ConditionView
+from agent.system.conditions import condition_view
 
 _CHANGING = (InstanceState.STARTING, InstanceState.STOPPING)
 _NOT_RUNNING = (None, InstanceState.DOWN, InstanceState.FAILED)
@@ -39,8 +42,22 @@ class WorkerRegistry:
         self._reports: dict[NodeId, _LastReport] = {}
         # Why a configuration's rollout to workers is waiting, by digest.
         self.rollout_delays: Mapping[str, Phrase] = {}
-        # The digest of the last configuration that was reported to have broken an instance.
-        self._broken_digest = ""
+
+    def reset(self) -> None:
+        """End the condition about a halted rollout, because it has resumed or another node is the planner."""
+        self._context.conditions.clear(Kind.CONFIG_REFUSED, "rollout")
+
+    def conditions(self) -> list[ConditionView]:
+        """Return the active conditions of the workers that report to this node."""
+        views, digest = list[ConditionView](), self._context.config.digest
+        for report in filter(None, map(self.report, self._context.config.guests)):
+            views += report.conditions
+            if report.refused == digest:  # Only the planner knows whether that is still the current one.
+                rejection = Condition(
+                    Kind.CONFIG_REFUSED, "rollout", message("worker-rejects", digest=digest)
+                )
+                views.append(condition_view(rejection, report.node))
+        return views
 
     def record(self, report: WorkerReport) -> bool:
         """Store a worker's report. Return False and ignore it if the node is not a worker of this cluster."""
@@ -140,6 +157,7 @@ class WorkerRegistry:
         """
         digest, outdated, self.rollout_delays = self._context.config.digest, list[NodeId](), {}
         if all(entry.report.digest == digest for entry in self._reports.values()):
+            self.reset()
             return None  # This is the usual case, and it must be fast because it runs for every report.
         reports = [
             latest for node in self._context.config.guests if (latest := self.report(node)) is not None
@@ -160,8 +178,10 @@ class WorkerRegistry:
             if failed_with == digest
         ]
         if outdated and broken:
-            self._report_broken_config(digest, *broken[0])
+            text = message("config-broke", pool=broken[0][0], node=broken[0][1])
+            self._context.conditions.set(Kind.CONFIG_REFUSED, "rollout", text)
             return None
+        self.reset()
         candidates = [
             node
             for node in outdated
@@ -206,12 +226,6 @@ class WorkerRegistry:
         breaks.
         """
         return InstanceState.UP not in self.worker(node).instances.values()
-
-    def _report_broken_config(self, digest: str, pool: str, node: str) -> None:
-        if self._broken_digest != digest:
-            self._broken_digest = digest
-            text = message("config-broke", pool=pool, node=node)
-            self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
     def _last_report(self, node: NodeId) -> _LastReport | None:
         return self._reports.get(node) if node in self._context.config.guests else None

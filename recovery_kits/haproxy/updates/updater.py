@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -28,8 +27,6 @@ from recovery_kits.haproxy.updates.certificates import update_certificates
 from recovery_kits.haproxy.updates.server_state import render_restart_state
 from recovery_kits.haproxy.updates.servers import ServerUpdater
 
-_REMINDER_INTERVAL_S = 86_400.0  # A warning about a certificate is repeated daily.
-
 
 class ProxyUpdater:
     """Starts, updates and reloads HAProxy. Methods raise OSError, or CommandFailed if HAProxy fails."""
@@ -44,7 +41,6 @@ class ProxyUpdater:
         self._servers = ServerUpdater(proxy, parameters.reload_grace_ms / 1_000)
         self._built: tuple[object, ProxySetup] | None = None  # The last setup, with its inputs.
         self._applied: ProxySetup | None = None
-        self._warned_at_s = dict[Finding, float]()
 
     async def update(
         self,
@@ -114,14 +110,21 @@ class ProxyUpdater:
         return certificates.entries
 
     def _warn(self, certificates: CertificateSet) -> None:
-        """Emit each problem when it appears, and then daily. Each node reports on its own files."""
-        previous, self._warned_at_s, now_s = self._warned_at_s, {}, time.monotonic()
-        for event, finding in certificates.problems:
-            warned_at_s = previous.get(finding)
-            if warned_at_s is None or now_s - warned_at_s >= _REMINDER_INTERVAL_S:
-                warned_at_s = now_s
-                self._tools.tell_pool(event, f"On {self._tools.node}, {finding.problem}; {finding.remedy}.")
-            self._warned_at_s[finding] = warned_at_s
+        """Report the problems of this node's certificate files as conditions."""
+        conditions, tag = self._tools.conditions, self._tools.tag
+
+        def describe(kind: str) -> str:
+            findings = (finding for event, finding in certificates.problems if event == kind)
+            return " ".join(f"{tag}: {finding.problem}; {finding.remedy}." for finding in findings)
+
+        if text := describe("certificate-rejected"):
+            conditions.set("certificate-rejected", "certificates", text)
+        else:
+            conditions.clear("certificate-rejected", "certificates")
+        if text := describe("certificate-expiring"):
+            conditions.set("certificate-expiring", "certificates", text)
+        else:
+            conditions.clear("certificate-expiring", "certificates")
 
     def _build(
         self,

@@ -16,6 +16,7 @@ from agent.core.phrases import message
 from agent.i18n import LANGUAGES, in_english, texts
 from agent.pools.reports import InstanceView, PolicyStatus, PoolShown
 from agent.pools.state import PoolMaintenance
+from agent.system.condition_view import ConditionView
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import with_balancer
 from tests.api.verdict_cases import CASES as VERDICT_CASES
@@ -76,6 +77,8 @@ STARTING = hierarchy(phases=("starting", "stopped"), tree=resources("OSU", "OSU"
 CLOSABLE = replace(BALANCED, closing_rules=["closed"])
 BREACH = PolicyStatus(policy="leak", name="groupware", node="db-01", breached=True, restarts=0)
 STRAY = in_english(message("stray-found", tag="cyde_5_0", node="db-02", hierarchy="groupware"))
+REWORDED = ConditionView(node="db-02", kind="stray-resource", subject="cyde_5_0", text="any wording")
+UNGUARDED = ConditionView(node="db-02", kind="unguarded", subject="watchdog", text="no watchdog")
 CASES = {
     "all is well": Case(status(), "healthy"),
     "configuration note": Case(replace(status(warnings=["no quorum"]), notes=["no quorum"]), "healthy"),
@@ -114,6 +117,26 @@ CASES = {
     "running on standby": Case(on_standby("ISU"), "degraded", ("standby-running",)),
     "stray with its warning": Case(
         replace(on_standby("ISU"), warnings=[STRAY]), "degraded", ("standby-running",)
+    ),
+    "stray with its condition": Case(
+        replace(on_standby("ISU"), warnings=[REWORDED.text], conditions=[REWORDED]),
+        "degraded",
+        ("standby-running",),
+    ),
+    "one condition on two nodes": Case(
+        status(),
+        "degraded",
+        ("peer-warning",),
+        Evidence(conditions=[UNGUARDED, replace(UNGUARDED, node="w")]),
+    ),
+    "condition of a later release": Case(
+        status(),
+        "unknown",
+        ("peer-warning",),
+        Evidence(conditions=[replace(UNGUARDED, kind="new", state="new")]),
+    ),
+    "conditions not reported": Case(
+        status(), "degraded", ("conditions-unknown",), Evidence(unreported=["db-02"])
     ),
     "stray warning alone": Case(status(warnings=[STRAY]), "degraded", ("warning",)),
     "failed on standby": Case(on_standby("OSF", "gone"), "degraded", ("standby-failed",)),
@@ -171,7 +194,7 @@ def test_health_has_expected_state_and_problems(name: str) -> None:
 
 
 def test_problem_lowers_only_the_state_of_its_own_service() -> None:
-    evidence = backends("down")._replace(pools=instances("up", "up").pools)
+    evidence = replace(backends("down"), pools=instances("up", "up").pools)
     health = health_of(replace(BALANCED, pools=["shop"], warnings=["no watchdog"]), evidence)
     assert health.services == {"groupware": "down", "shop": "healthy"}
 

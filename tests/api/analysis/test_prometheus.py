@@ -18,6 +18,7 @@ from agent.api.reports import ArbiterView, Counters, StatusReport, TaskView
 from agent.api.reports.mirrors import LEG_STATES
 from agent.api.routes import evidence
 from agent.pools.reports import InstanceView, MonitoringStatus, PolicyStatus, PoolShown
+from agent.system.condition_view import ConditionView
 from tests.api import pool_reports
 from tests.api.example_reports import path, peer
 from tests.api.exposition import Family, parse_exposition
@@ -35,7 +36,6 @@ from tests.api.mirror_reports import (
 )
 from tests.api.mirror_reports import kit_details as response_from_kit
 from tests.api.pool_reports import with_balancer
-from tests.support.waiting import wait_until
 
 DOCS = Path(__file__).parents[3] / "docs" / "reference" / "metrics.md"
 MIRROR = {"hierarchy": "groupware", "resource": TAG}
@@ -84,8 +84,10 @@ def families(client: AgentClient) -> dict[str, Family]:
 
 
 def test_every_metric_is_exported_and_documented_with_type_and_labels(
-    client: AgentClient,
+    agent: FakeAgent, client: AgentClient
 ) -> None:
+    condition = ConditionView(node="db-01", kind="unguarded", subject="watchdog", text="no watchdog")
+    agent.statuses = [structs.replace(agent.status(), conditions=[condition])]
     told = families(client)
     assert list(told) == list(METRICS)
     assert {name: (each.type, each.help) for name, each in told.items()} == METRICS
@@ -174,7 +176,7 @@ def test_metrics_do_not_query_peers(agent: FakeAgent, client: AgentClient) -> No
     assert "mirror_leg_state" in families(client)
 
 
-def test_scrape_uses_earlier_evidence_instead_of_waiting_for_peers(
+def test_scrape_uses_earlier_evidence_if_a_peer_is_slow(
     agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def is_degraded() -> bool:
@@ -182,12 +184,14 @@ def test_scrape_uses_earlier_evidence_instead_of_waiting_for_peers(
 
     assert not is_degraded()
     agent.pending_tasks = [TaskView(number=1, node="db-02", question="Move?")]
-    wait_until(is_degraded)
+    assert is_degraded(), "the first scrape after a change has it"
+    agent.pending_tasks = []
+    assert not is_degraded()
     monkeypatch.setattr(evidence, "TIMEOUT_S", 3_600.0)
     agent.hangs = True
-    assert is_degraded()
-    monkeypatch.setattr(evidence, "MAX_AGE_S", 0.0)
     assert not is_degraded()
+    monkeypatch.setattr(evidence, "MAX_AGE_S", 0.0)
+    assert is_degraded(), "without evidence, the conditions of the peer are unknown"
 
 
 def test_metrics_omit_legs_on_target_and_unknown_peer_config(agent: FakeAgent, client: AgentClient) -> None:

@@ -36,7 +36,6 @@ from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, count_votes
 from agent.daemon import build_backend, build_reloader, build_services
 from agent.runtime.agent import Agent
 from agent.runtime.readiness import NO_ARBITER
-from agent.runtime.self_fencing import SelfFenceTimers
 from agent.system.clock import boottime_ms
 from tests.api.example_reports import peer, status
 from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware, running
@@ -286,10 +285,10 @@ def test_authority_view_includes_arbiter_vote(agent: Agent) -> None:
     assert view.votes[ARBITER] == VoteView(candidate="b", term=4)
 
 
-def test_missing_self_fence_timer_is_status_warning(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SelfFenceTimers, "problems", ["watchdog: no such device"])
+def test_missing_self_fence_timer_is_status_warning(agent: Agent) -> None:
+    agent.self_fence_timers._report("watchdog", "no such device")
     warnings = make_backend(agent).reports.status().warnings
-    assert "self-fencing on a is degraded: watchdog: no such device" in warnings
+    assert any(shows(warning, "unguarded", what="watchdog", why="no such device") for warning in warnings)
 
 
 def test_arbiter_outage_degrades_a_cluster_without_hierarchies() -> None:
@@ -314,6 +313,8 @@ def test_cluster_name_collision_is_first_warning(agent: Agent) -> None:
         cluster_fingerprint(agent.config, agent.keyring.ids),
     )
     its = ClusterFingerprint(("0badc0de",), {"app-1": ("10.9.0.1",)})
-    services.collision_detector.collision = NameCollision("shop", mine, its, is_running=True)
+    agent.conditions.set(
+        Kind.UNGUARDED, "cluster name", NameCollision("shop", mine, its, is_running=True).warning
+    )
     assert shows(facade.status().warnings[0], "namesake-runs", name="shop")
     assert "app-1 (10.9.0.1)" in facade.status().warnings[0]

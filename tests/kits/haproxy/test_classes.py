@@ -9,6 +9,7 @@ import pytest
 from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.schema.request_classes import ClassTable, RequestClass
 from recovery_kits.haproxy.classes import ClassTracker, RequestCounts
+from tests.support.services import make_kit_conditions
 
 ORDERS = RequestClass("orders", ClassTable(importance=1, paths=("/orders/*",), goal_ms=1_000))
 SHOP = Pool("shop", PoolTable(members=("10.0.3.21:80",)), (), (ORDERS,))
@@ -42,10 +43,13 @@ def test_counter_reset_does_not_lower_on_time_percentage() -> None:
 
 def test_class_missing_goal_emits_one_late_and_one_recovery_notice() -> None:
     fared, told, in_time = ClassTracker(), list[tuple[int, str]](), 0
+    events = list[tuple[str, str]]()
+    conditions = make_kit_conditions(lambda *event: events.append(event))
     for minute in range(30):
         in_time += 90 if 4 <= minute < 11 else 100
         classes = fared.update(SHOP, {"orders": RequestCounts(100 * (minute + 1), 0, in_time)}, minute * 60.0)
-        for event, text in fared.events("shop", classes, minute * 60.0):
+        fared.report(conditions, "shop", classes, minute * 60.0)
+        for event, text in events[len(told) :]:
             assert "Request class orders of shop" in text, "each pool of a balancer has this class"
             told.append((minute, event))
         assert classes[0].is_late is (len(told) == 1)

@@ -23,6 +23,7 @@ from tests.aws_server.world import IMAGE
 from tests.kits.aws_harness import Agent, no_command
 from tests.kits.haproxy.clients import free_address, http_get, run_until
 from tests.kits.haproxy.conftest import FakeBackend
+from tests.support.services import make_kit_conditions
 
 BY_TAG = Pool("shop", PoolTable(members_by="tag:pool=shop", port=8080))
 
@@ -155,7 +156,7 @@ def test_balancer_forwards_to_discovered_backend(
     table = PoolTable(members_by="tag:pool=shop", port=member.server_port, vpcs=("vpc-1",))
     events = list[tuple[str, str]]()
     own = replace(tools, aws=Fleet())  # type: ignore[arg-type]
-    own = replace(own, tell_pool=lambda event, text: events.append((event, text)))
+    own = replace(own, conditions=make_kit_conditions(lambda event, text: events.append((event, text))))
     kit = HaproxyKit(HaproxyParameters(listen=(at,), pool=Pool("shop", table)), own)
 
     async def serve() -> None:

@@ -35,6 +35,7 @@ from tests.kits.haproxy.clients import (
     run_until,
 )
 from tests.kits.haproxy.conftest import FakeBackend, running
+from tests.support.services import make_kit_conditions
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -48,6 +49,7 @@ class Balancer:
         self.events, self.at = list[str](), free_address()
         self.tools = replace(
             tools,
+            conditions=make_kit_conditions(lambda event, _text: self.events.append(event)),
             tell_pool=lambda event, _text: self.events.append(event),
             site=replace(
                 tools.site, nodes={tools.node: ("127.0.0.1",)}, state_dir=tools.site.state_dir / "state"
@@ -313,6 +315,9 @@ def test_certificates_change_without_reload_and_survive_reboot(balancer: Balance
         worker,
         ["certificate-expiring", "certificate-rejected"],
     )
+    assert [found.kind.value for found in balancer.tools.conditions.table.active()] == [
+        "certificate-rejected"
+    ]
     assert ["c.pem is empty" in finding.problem for finding in asyncio.run(balancer.kit.validate())] == [True]
 
     asyncio.run(balancer.kit.force_remove())

@@ -36,6 +36,7 @@ from agent.services import (
 from agent.services.pools import messages, override_sync
 from agent.services.pools.hooks import HookRecord
 from agent.storage.notice_log import LoggedNotice
+from agent.system.condition_view import ConditionView
 from recovery_kits.container.kit import MainProcess
 from recovery_kits.haproxy import runtime_state
 from recovery_kits.haproxy.discovery import DiscoveredBackend
@@ -114,6 +115,7 @@ FORMATS: dict[str, Any] = {
     "shortfalls request": known_shortfalls._Announcement,
     "sign-outs request": sign_outs._Entries,
     "sign-outs response": sign_outs._Entries,
+    "conditions response": list[ConditionView],
     "stop-obstacles request": list[str],
     "stop-obstacles response": list[stop_obstacles.Obstacle],
     "takeover-needs request": str,

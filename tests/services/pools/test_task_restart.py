@@ -36,7 +36,7 @@ class Worker:
             replace(config, cluster=replace(config.cluster, heartbeat=heartbeat)),
             state_dir=home,
             rpc=SimpleNamespace(register=lambda *_: None, call=self._call),
-            cluster=SimpleNamespace(local_hierarchies=dict, node_maintenance=lambda _: None),
+            cluster=SimpleNamespace(local_hierarchies=dict, conditions=list, node_maintenance=lambda _: None),
         )
         self.duty = PoolWorker(
             context,

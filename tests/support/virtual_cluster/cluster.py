@@ -13,6 +13,7 @@ from random import Random
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from agent.comm.keys import KEY_BYTES
+from agent.core.effects import Kind, Notice
 from agent.runtime.agent import Agent
 from tests.support.virtual_cluster.devices import ArbiterService
 from tests.support.virtual_cluster.host import Host
@@ -170,14 +171,15 @@ class VirtualCluster:
 
     def observe(self, host: Host, agent: Agent) -> None:
         """Fail the simulation if the agent's supervisor has to contain an exception."""
-        emit = agent.supervisor._emit
+        log = agent.conditions._log
 
-        def report(*notice: Any) -> None:
-            emit(*notice)
-            if host.process is not None and host.process.agent is agent:
-                self.fail(f"a task of the agent on {host.name} failed: {notice[2]}")
+        def report(notice: Notice) -> None:
+            log(notice)
+            is_contained = notice.kind is Kind.DUTY_BROKE and notice.tag is None
+            if is_contained and host.process is not None and host.process.agent is agent:
+                self.fail(f"a task of the agent on {host.name} failed: {notice.phrase}")
 
-        agent.supervisor._emit = report
+        agent.conditions._log = report
 
     def run(self, scenario: Callable[[VirtualCluster], Awaitable[T]]) -> T:
         async def bounded() -> T:

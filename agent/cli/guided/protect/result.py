@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from agent.api.analysis.health import warning_conditions
 from agent.api.reports import ShortfallView, StandbyView
 from agent.cli import exits
 from agent.cli.common.polling import Observation, Waiter
@@ -16,8 +17,6 @@ from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.steps import StepError
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.model import Address
-from agent.core.phrases import message
-from agent.i18n import in_english
 from agent.runtime.readiness import DELAY
 from agent.system.text import shell_word
 from recovery_kits.systemd.kit import SystemdKit
@@ -107,7 +106,9 @@ def _with_strays(cluster: Cluster, name: str, standby: StandbyView) -> StandbyVi
 
     The agent only suspects such a stray, because it has never seen the check fail on that node.
     """
-    warnings = cluster.client.status().warnings
+    conditions = {
+        (view.node, view.kind, view.subject) for view in warning_conditions(cluster.client.status())
+    }
     strays = [
         ShortfallView(
             about=tag,
@@ -115,7 +116,7 @@ def _with_strays(cluster: Cluster, name: str, standby: StandbyView) -> StandbyVi
             remedy=f"on {standby.node}, run `sudo kage protect {shell_word(resource.get('unit'))} --standby`",
         )
         for _, tag, resource in cluster.resources("systemd", of=name)
-        if in_english(message("stray-suspected", tag=tag, node=standby.node, hierarchy=name)) in warnings
+        if (standby.node, "stray-resource", tag) in conditions
     ]
     return replace(standby, ready=False, shortfalls=[*strays, *standby.shortfalls]) if strays else standby
 

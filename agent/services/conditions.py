@@ -1,0 +1,41 @@
+"""Collects the active conditions of all nodes, so that every node gives the same health state.
+
+Voters are queried only when the health state is requested. A worker's conditions arrive with its periodic
+report, and the pool coordinator passes them on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from agent.comm.rpc import EMPTY, Method, json_of
+from agent.core.protocol_version import CONDITIONS_VERSION
+from agent.runtime.context import ServiceContext
+from agent.system.condition_view import ConditionView
+from agent.system.conditions import limit_for_peers
+
+LIST = Method("conditions", EMPTY, json_of(list[ConditionView]), 2.0)
+
+
+class ClusterConditions:
+    """The client and the server of the RPC that lists a node's conditions."""
+
+    def __init__(self, context: ServiceContext, of_workers: Callable[[], Iterable[ConditionView]]) -> None:
+        self._context, self._of_workers = context, of_workers
+        context.rpc.register(LIST, self._handle_list)
+
+    def local(self) -> list[ConditionView]:
+        """Return the conditions of this node."""
+        return self._context.local_conditions()
+
+    async def collect(self) -> tuple[list[ConditionView], list[str]]:
+        """Return the conditions of the other nodes, and the live peers that did not respond."""
+        cluster = self._context.cluster
+        peers = [
+            peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) >= CONDITIONS_VERSION
+        ]
+        replies, failures = await self._context.rpc.call_all(peers, LIST, None)
+        return [*(view for views in replies.values() for view in views), *self._of_workers()], [*failures]
+
+    async def _handle_list(self, _request: None) -> list[ConditionView]:
+        return limit_for_peers([*self.local(), *self._of_workers()])

@@ -1,0 +1,19 @@
+"""The form in which an active condition is sent to peers and returned by the API."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+
+class ConditionView(msgspec.Struct, frozen=True, kw_only=True):
+    """A lasting fault on one node. It is complete, so that the reader does not have to know its kind."""
+
+    node: str
+    kind: str
+    subject: str  # The faulty object, such as a notification destination.
+    state: str = "degraded"  # The health state that the condition causes.
+    service: str = ""  # The affected hierarchy or managed pool. Empty if it concerns the node.
+    text: str  # In English.
+    phrase: dict[str, Any] | None = None  # The translatable form of `text`. None if a kit wrote the text.
