@@ -33,6 +33,7 @@ from agent.core.events import (
     Persisted,
     PersistFailed,
     ReachFound,
+    ReadinessChecked,
     RemovalReported,
     ReplicasChanged,
     ReportHeard,
@@ -55,6 +56,7 @@ from agent.core.policy import (
     maintenance_timers,
     preconditions,
     reachability,
+    readiness,
     removal,
     rollback,
     shared_faults,
@@ -132,6 +134,8 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
             rollback.record_assessment(context, event)
         case ReachFound():
             reachability.handle_probe_result(context, event)
+        case ReadinessChecked():
+            readiness.handle_results(context, event)
         case PeerConfigDiverged(peer=peer, unlike=diverged):
             context.state.peers[peer].unlike = diverged
         case SelfFenceTimersReady():

@@ -156,6 +156,14 @@ class Holds(Enum):
     UNKNOWN = "unknown"  # not reported
 
 
+class ReadinessState(Enum):
+    """The result of a standby's comparison with the owner of a hierarchy."""
+
+    READY = "ready"
+    UNKNOWN = "unknown"  # the check was inconclusive
+    NOT_READY = "not-ready"
+
+
 class Reason(Enum):
     """The reason why a node does or does not take over a hierarchy.
 

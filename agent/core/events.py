@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from agent.core.enums import ArbiterOutcome, Fault, Outcome
+from agent.core.enums import ArbiterOutcome, Fault, Outcome, ReadinessState
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
 from agent.core.messages import (
     ArbiterRecord,
@@ -227,6 +227,14 @@ class ReachFound:
 
 
 @dataclass(frozen=True)
+class ReadinessChecked:
+    """This node's readiness to take over some hierarchies has changed, or was restored after a restart."""
+
+    at: Instant
+    results: tuple[tuple[HierarchyId, ReadinessState], ...]
+
+
+@dataclass(frozen=True)
 class SwitchbackCleared:
     """The nodes that have just proved their access to AWS, so that a hierarchy may switch back to them."""
 
@@ -357,6 +365,7 @@ Event = (
     | ReplicasChanged
     | CopyFound
     | ReachFound
+    | ReadinessChecked
     | Suspected
     | Responding
     | ClientPathsProbed

@@ -21,11 +21,13 @@ from collections.abc import Collection, Iterable
 from functools import cache
 from typing import NamedTuple
 
-from agent.core.authority.forced_quorum import way_out
+from agent.core.authority.forced_quorum import force_advice
 from agent.core.enums import RUNS, PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.ineligibility import describe
 from agent.core.messages import HierarchyReport, Report
 from agent.core.model import Cluster, Hierarchy, Thing
+from agent.core.phrases import Phrase, message
 from agent.core.state import NodeState, PeerState
 
 
@@ -83,8 +85,8 @@ def find_renames(before: Cluster, after: Cluster) -> list[tuple[HierarchyId, Hie
     ]
 
 
-def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection[NodeId]) -> str:
-    """Return why an identity conflict forbids starting the hierarchy on this node, or "" if none does.
+def ineligibility(state: NodeState, spec: Hierarchy, confirmed_off: Collection[NodeId]) -> Phrase | None:
+    """Return why an identity conflict forbids starting the hierarchy on this node, or None.
 
     Conflicts with the nodes in `confirmed_off`, which an operator has confirmed to be powered off, are
     ignored.
@@ -92,12 +94,9 @@ def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection
     if is_new(state, spec.name):
         for name, peer in state.peers.items():
             if name not in confirmed_off and (peer.standing is not PeerStanding.ALIVE or peer.report is None):
-                problem = f"{spec.name} is new, and {name} may run it under another name. Start {name}"
-                if force := way_out(state.cluster, state.peers, state.quorum):
-                    return f"{problem}. {force}"
-                return (
-                    f"{problem}, or if it is powered off, "
-                    f"run on {state.me}: kage start {spec.name} --owner-is-off {name}"
+                problem = message("unfit-new", name=spec.name, peer=name)
+                return force_advice(problem, state.cluster, state.peers, state.quorum) or message(
+                    "unfit-peer-off", why=problem, peer=name, node=state.me, name=spec.name
                 )
     for name, peer in state.peers.items():
         for other in peer.has_alone:
@@ -106,7 +105,7 @@ def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection
                 and _may_run(name, peer, other)
                 and _is_same_service(spec, name, other)
             ):
-                return _describe_name_conflict(name, other.register.hierarchy)
+                return message("unfit-renamed", name=other.register.hierarchy, peer=name)
     register = state.ownership.registers[spec.name]
     last_owner = register.owner or register.previous
     if (
@@ -114,15 +113,16 @@ def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection
         and last_owner not in confirmed_off
         and spec.name in state.peers[last_owner].unlike
     ):
-        advice = way_out(state.cluster, state.peers, state.quorum) or (
-            f"If {last_owner} is powered off, "
-            f"run on {state.me}: kage start {spec.name} --owner-is-off {last_owner}"
+        problem = message("unfit-diverged", name=spec.name, peer=last_owner)
+        return force_advice(problem, state.cluster, state.peers, state.quorum) or message(
+            "unfit-owner-off", why=problem, peer=last_owner, node=state.me, name=spec.name
         )
-        return (
-            f"the resources of {spec.name} are configured differently on {last_owner} "
-            f"(see `kage config diff {last_owner}`). {advice}"
-        )
-    return ""
+    return None
+
+
+def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection[NodeId]) -> str:
+    """Return the English text of `ineligibility`, or "" if there is no reason."""
+    return describe(ineligibility(state, spec, confirmed_off))
 
 
 def is_new(state: NodeState, name: HierarchyId) -> bool:
@@ -163,13 +163,6 @@ def _identifiers(spec: Hierarchy) -> set[Tag | Thing]:
     """Return the tags and managed objects by which a hierarchy is recognized after it is renamed."""
     return {resource.tag for resource in spec.resources}.union(
         *(resource.touches for resource in spec.resources)
-    )
-
-
-def _describe_name_conflict(peer: NodeId, other: HierarchyId) -> str:
-    return (
-        f"the hierarchy is named {other} in the configuration of {peer}. Install the same configuration file "
-        "on both nodes, then run on both: kage config reload"
     )
 
 

@@ -25,6 +25,12 @@ def identify_warning(text: str, reporter: str) -> tuple[str, str, str]:
     return reporter, "other", ""
 
 
+def tracked_check_reason(why_not: str, tag: str) -> str:
+    """Return the result of the `track` resource `tag` if that makes a 0.3.0 node ineligible, or ""."""
+    subject, _, reason = why_not.partition(": ")
+    return reason if subject == tag else ""
+
+
 def is_negative_check(reason: str, target: str, *, is_http: bool) -> bool:
     """Return whether 0.3.0 reports a failed health check of `target`. An HTTP server must have responded."""
     prefix = f"the health check of {target} failed: "

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from agent.core.enums import Action, Holds, Phase, Reason, ResourceState
+from agent.core.enums import Action, Holds, Phase, ReadinessState, Reason, ResourceState
 from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.model import FIRST_VOTERS, VoterList
+from agent.core.phrases import Phrase
 
 MAX_REASON_LENGTH = 200  # characters
 
@@ -170,6 +171,8 @@ class HierarchyReport:
     probed: bool  # whether the node has checked which of the resources are running
     eligible: bool  # whether the node could take over the hierarchy now
     why_not: str = ""  # why the node is not eligible
+    phrase: Phrase | None = None  # the translatable form of `why_not`
+    ready: ReadinessState | None = None  # None until the node has checked its readiness
     waits_for: Reason | None = None  # why the node, although first in line, does not take over or start it
     resources: tuple[ResourceReport, ...] = ()  # dependencies first
     touches: tuple[str, ...] = ()  # fingerprints of the managed objects, for peers that do not know this name

@@ -5,7 +5,7 @@ A `Phrase` is plain JSON, so an agent of any version can store and forward it wi
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NewType
 
 Phrase = NewType("Phrase", dict[str, Any])
@@ -18,3 +18,12 @@ def message(id_: str, /, **facts: Text | int | Sequence[Text]) -> Phrase:
     tests/i18n checks each call against the catalogues.
     """
     return Phrase({"id": id_, **facts})
+
+
+def map_values(value: Any, convert: Callable[[str], str]) -> Any:
+    """Apply `convert` to every string among the placeholder values of a phrase, at any depth."""
+    if isinstance(value, dict):
+        return {key: fact if key == "id" else map_values(fact, convert) for key, fact in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(map_values(item, convert) for item in value)
+    return convert(value) if isinstance(value, str) else value

@@ -27,7 +27,7 @@ from enum import Enum
 from functools import cache
 from typing import Any, Final, TypeVar, cast
 
-from agent.core.enums import Action, Holds, Phase, Reason, ResourceState
+from agent.core.enums import Action, Holds, Phase, ReadinessState, Reason, ResourceState
 from agent.core.messages import (
     BringInService,
     Forward,
@@ -58,6 +58,7 @@ TARGET_CHECK_VERSION = 3  # the first version with the RPC `check-access` (`agen
 FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
 OVERRIDE_SYNC_VERSION = 3  # the first version with the RPC `balancer-overrides` (`pools.override_sync`)
 POOL_MAINTENANCE_VERSION = 3  # the first version that stores the maintenance of a pool (`agent.pools.state`)
+READINESS_VERSION = 4  # the first version that reports readiness and ranks by it (`policy.readiness`)
 OBSTACLES_VERSION = 4  # the first version with the RPC `stop-obstacles` (`agent.runtime.stop_obstacles`)
 CLIENT_PATH_VERSION = 4  # the first version that probes virtual addresses (`agent.runtime.client_paths`)
 CONDITIONS_VERSION = 4  # the first version with the RPC `conditions` (`agent.services.conditions`)
@@ -96,6 +97,8 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (HierarchyReport, "reach"): FIRST_VERSION,
     (HierarchyReport, "restart"): FIRST_VERSION,
     (HierarchyReport, "yielded"): FIRST_VERSION,
+    (HierarchyReport, "phrase"): FIRST_VERSION,
+    (HierarchyReport, "ready"): FIRST_VERSION,  # It orders a takeover only from `READINESS_VERSION` on.
     # An older standby reports no strays, and an older owner does not wait for them to stop.
     (HierarchyReport, "strays"): FIRST_VERSION,
     (HierarchyReport, "unswept"): FIRST_VERSION,
@@ -147,6 +150,7 @@ UNKNOWN_VALUE_FALLBACKS: Mapping[str, tuple[type[Enum], Enum | None]] = {
     "state": (ResourceState, ResourceState.UNKNOWN),  # implies neither running nor failed
     "action": (Action, None),  # only displayed
     "waits_for": (Reason, None),  # displayed, and used to route `kage confirm`
+    "ready": (ReadinessState, None),
     "holds": (Holds, Holds.UNKNOWN),
 }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from agent.core import identity_conflicts
 from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
+from agent.core.ineligibility import describe, shorten_values
 from agent.core.messages import HierarchyReport, Report, shorten_reason
 from agent.core.model import VoterList
 from agent.core.policy import (
@@ -16,7 +17,7 @@ from agent.core.policy import (
     shared_faults,
     strays,
 )
-from agent.core.policy.eligibility import active_failure, ineligibility_reason
+from agent.core.policy.eligibility import active_failure, ineligibility
 from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, arbiter_errors  # noqa: F401 (released here)
 from agent.core.protocol_version import VOTER_LIST_VERSION
 
@@ -53,7 +54,7 @@ def _voter_list(context: NodeContext) -> VoterList | None:
 
 def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant) -> HierarchyReport:
     """Return this node's status report for one hierarchy."""
-    ineligible_reason, failed = ineligibility_reason(context, name, at), active_failure(context, name, at)
+    ineligible_reason, failed = ineligibility(context, name, at), active_failure(context, name, at)
     machine = context.machines[name]
     replicas, epoch_ms = machine.state.copies, context.state.epoch_ms
     shared_tag, shared_on = shared_faults.shared_failure(context, machine)
@@ -63,7 +64,9 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         phase=machine.phase,
         probed=machine.probed,
         eligible=not ineligible_reason,
-        why_not=shorten_reason(ineligible_reason),
+        why_not=shorten_reason(describe(ineligible_reason)),
+        phrase=shorten_values(ineligible_reason) if ineligible_reason is not None else None,
+        ready=machine.state.readiness,
         waits_for=machine.state.candidacy.waits_for,
         resources=machine.reports(),
         touches=identity_conflicts.fingerprints_to_report(machine.spec, context.state.peers.values()),
@@ -86,5 +89,5 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         degraded_on=machine.state.shared_fault.degraded_on,
         responded=failed is not None
         and failed.responded
-        and not ineligibility_reason(context, name, at, ignore_failure=True),
+        and not ineligibility(context, name, at, ignore_failure=True),
     )

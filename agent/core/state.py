@@ -12,7 +12,7 @@ from enum import Enum
 
 from agent.core.authority.state import QuorumState
 from agent.core.effects import Failure, KnownDefinition, MaintenanceTimer, SelfFenceRecord
-from agent.core.enums import Action, Fault, PathState, PeerStanding, Reason, Trust
+from agent.core.enums import Action, Fault, PathState, PeerStanding, ReadinessState, Reason, Trust
 from agent.core.ids import NEVER, ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
 from agent.core.messages import (
     AskKit,
@@ -346,6 +346,7 @@ class HierarchyState:
     candidacy: Candidacy = field(default_factory=Candidacy)
     better_since: Instant | None = None  # since when a node of higher priority has been eligible
     reach: ReachabilityReport | None = None  # the latest count of reachable targets from the local kits
+    readiness: ReadinessState | None = None  # None until this node has a result; see `policy.readiness`
     # Eligible nodes that reach more targets than this node, and since when.
     outreached: dict[NodeId, Instant] = field(default_factory=dict)
     harmless_by: Instant | None = None  # after authority is lost: the deadline for stopping all its resources

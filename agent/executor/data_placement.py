@@ -19,6 +19,8 @@ from typing import Any, NamedTuple
 
 from agent.core.ids import Tag
 from agent.core.model import Cluster
+from agent.core.phrases import Phrase, message
+from agent.executor.check_runner import own_finding
 from agent.executor.preflight import dependencies_of
 from recovery_kits.contract import DataPath, Finding, Kit, ProvidesStorage
 from recovery_kits.filesystem.mounts import read_mounts
@@ -74,10 +76,11 @@ class StorageMap:
                 continue
             if fault := self._find_fault(real, placement.shared):
                 reported.append(real)
-                location = f"{data.path}" if real == data.path else f"{data.path}, which leads to {real},"
+                linked = message("data-linked", item=str(data.path), real=str(real))
+                location = str(real) if real == data.path else linked
                 placement.findings.append(
-                    Finding(
-                        f"{data.what} {location} {fault[0]}, so another node would not have this data",
+                    own_finding(
+                        message("shortfall-data", kind=data.what, item=location, fault=fault[0]),
                         f"{fault[1]}; to accept this, add {real} to the hierarchy's `unverified_paths`",
                     )
                 )
@@ -105,7 +108,7 @@ class StorageMap:
     def _moves(self, real: Path) -> bool:
         return self._provider(real) in self._dependencies
 
-    def _find_fault(self, real: Path, shared: set[Tag]) -> tuple[str, str] | None:
+    def _find_fault(self, real: Path, shared: set[Tag]) -> tuple[Phrase, str] | None:
         """Return why a resolved path does not follow the service and the remedy, or None if it follows.
 
         Add its storage resource to `shared` if no dependency brings that storage to the node.
@@ -113,20 +116,20 @@ class StorageMap:
         move = f"move it to a filesystem resource that {self._tag} depends on"
         provider = self._provider(real)
         if provider is None:
-            return "is not on storage that follows the service", move
+            return message("data-on-host"), move
         if provider not in self._dependencies:
-            fault = f"is on {provider}, which {self._tag} does not depend on"
+            fault = message("data-unrelated", name=provider, tag=self._tag)
             return fault, f"put {provider} in the same hierarchy, and add it to `depends_on` of {self._tag}"
         storage, below = self._storage[provider], dependencies_of(self._cluster, provider)
         if storage.volatile:
-            return f"is on {provider}, which is stored in memory", move
+            return message("data-in-memory", name=provider), move
         if storage.source is None:
             if not any("disks" in self._kits[other].brings for other in below):
                 shared.add(provider)
         elif self._provider(source := resolve(storage.source)) in below:
             return self._find_fault(source, shared)
         elif source.exists() and is_on_system_disk(source):
-            fault = f"is on {provider}, whose source {source} is on this node's system disk"
+            fault = message("data-on-system-disk", name=provider, item=str(source))
             return fault, f"put {provider} on a mirror, an EBS volume or shared storage"
         else:
             shared.add(provider)

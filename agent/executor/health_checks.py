@@ -235,7 +235,8 @@ class HealthChecks:
         """Give the core a tracked result that it lacks, and request a check if the health has changed."""
         check = monitor.verdict.check
         if monitor.probe.tracked:
-            result = TrackResult(check.health, shorten_reason(self._redact(check.why)))
+            is_negative = check.health is Health.FAILED and monitor.probe.failed_as_expected
+            result = TrackResult(check.health, shorten_reason(self._redact(check.why)), is_negative)
             if self._records[tag].track != result:
                 self._feed(Tracked(boottime_ms(), tag, result))
         if monitor.in_service and check.health is not (Health.OK if before is _NO_RESULT else before.health):

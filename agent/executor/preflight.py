@@ -1,30 +1,25 @@
 """Preflight checks of resources against this host, such as whether their scripts, devices and units exist.
 
-Invariants:
-- The checks change nothing on the host.
-- A check that raises an exception or times out yields an uncertain finding, which blocks no change.
+Invariant: the checks change nothing on the host.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from agent.aws.timeouts import CALLS_PER_ACTION, GROWTH, time_budget
 from agent.config.errors import Problem
 from agent.config.model import AwsSetup, Config
 from agent.config.toml.positions import KeyPath, find_lines, show_key
 from agent.core.ids import NodeId, Tag
 from agent.core.model import Cluster, Thing
+from agent.executor.check_runner import CHECK_TIMEOUT_S, check_timeout_s, run_check
 from agent.executor.probe import NO_PROBES, Probe
-from recovery_kits.contract import Finding, Kit, KitError, Part
+from recovery_kits.contract import EVERY_PART, Finding, Kit, KitError, Part
 
-CHECK_TIMEOUT_S = 5.0  # The timeout per resource. It is short because an operator waits for the result.
-MAX_CHECK_S = 55.0  # The API's clients wait longer than this for a request that checks access to AWS.
-CHECK_ATTEMPTS = 3  # The timeouts double after each attempt that times out.
 # The changes that AWS offers no dry run for. Their kits can only show that they may read the same objects.
 ACTIONS_WITHOUT_DRY_RUN = frozenset(
     {
@@ -36,34 +31,6 @@ ACTIONS_WITHOUT_DRY_RUN = frozenset(
 )
 
 _log = logging.getLogger(__name__)
-
-
-def check_timeout_s(aws: AwsSetup) -> float:
-    """Return the time limit of an access check, in which each call may take twice the read timeout."""
-    call_s = (aws.connect_timeout_ms + GROWTH * aws.read_timeout_ms) / 1_000
-    return min(max(CALLS_PER_ACTION * call_s, CHECK_TIMEOUT_S), MAX_CHECK_S)
-
-
-async def check_access(
-    check: Callable[[], Awaitable[list[Finding]]], aws: AwsSetup, limit_s: float | None = None
-) -> list[Finding]:
-    """Run a check that may call AWS, and repeat it with longer timeouts while its calls time out.
-
-    Raise TimeoutError if the attempts take longer than `limit_s`, which defaults to `check_timeout_s`.
-    """
-    limit_s, clock = limit_s or check_timeout_s(aws), asyncio.get_running_loop().time
-    deadline_s, call_s = clock() + limit_s, min(aws.connect_timeout_ms, aws.read_timeout_ms) / 1_000
-    async with asyncio.timeout_at(deadline_s):
-        with time_budget(limit_s, calls=2):
-            for _ in range(CHECK_ATTEMPTS - 1):
-                started_s = clock()
-                findings = await check()
-                problems = [finding for finding in findings if finding.access and not finding.note]
-                # Longer timeouts change neither a denial nor an error that was returned promptly.
-                is_inconclusive = bool(problems) and not any(finding.certain for finding in problems)
-                if not (is_inconclusive and started_s + call_s <= clock() < deadline_s - call_s):
-                    return findings
-            return await check()
 
 
 def with_location(config: Config, node: NodeId, tag: Tag, finding: Finding) -> Finding:
@@ -130,16 +97,42 @@ async def validation_findings(
     those about access that remains unproved. With `aws`, the checks that call AWS use `check_access`.
     """
     local_tags = [tag for tag in tags if tag in kits]
-    found = await asyncio.gather(*(_validate(tag, kits[tag], probes.get(tag), aws) for tag in local_tags))
+    found = await asyncio.gather(*(_validate(kits[tag], probes.get(tag), aws) for tag in local_tags))
     return [
         (tag, finding)
         for tag, tag_findings in zip(local_tags, found, strict=True)
         for finding in tag_findings
-        if finding.access
-        or unavailable_parts(cluster, kits, tag, active).isdisjoint(
-            [finding.of] if finding.of else kits[tag].looks_at
-        )
+        if provider_of(cluster, kits, tag, finding, active=active) is None
     ]
+
+
+async def validate_resource(kit: Kit[Any], probe: Probe | None) -> list[Finding]:
+    """Return the findings of a resource's kit and of its health check. Call it through `run_check`."""
+    return [*await kit.validate(), *(await probe.validate() if probe else ())]
+
+
+def provider_of(
+    cluster: Cluster,
+    kits: Mapping[Tag, Kit[Any]],
+    tag: Tag,
+    finding: Finding,
+    *,
+    active: Collection[Tag] | None,
+) -> Tag | None:
+    """Return an inactive dependency of the resource `tag` that may provide what `finding` misses, or None.
+
+    `active` is None if the caller cannot know which resources run. Both the finding and the dependency must
+    then name the part, or nothing above a dependency that may provide anything would ever be reported.
+    """
+    if finding.access or (active is None and not finding.of):
+        return None
+    parts = {finding.of} if finding.of else set(kits[tag].looks_at)
+    for dependency in sorted(dependencies_of(cluster, tag)):
+        brings = kits[dependency].brings
+        may_provide = brings != EVERY_PART if active is None else dependency not in active
+        if may_provide and not parts.isdisjoint(brings):
+            return dependency
+    return None
 
 
 async def find_alias_conflicts(
@@ -219,21 +212,10 @@ async def _managed_objects(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
         return ()
 
 
-async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None, aws: AwsSetup | None) -> list[Finding]:
-    async def check() -> list[Finding]:
-        findings = [*await kit.validate(), *(await probe.validate() if probe else ())]
-        return [finding for finding in findings if finding.access or not finding.note]
-
-    try:
-        if aws is not None and kit.aws_services:
-            return await check_access(check, aws)
-        async with asyncio.timeout(CHECK_TIMEOUT_S):
-            return await check()
-    except (KitError, TimeoutError) as error:
-        reason = str(error) or "the check timed out"
-        _log.info("Cannot validate the resource %s on this host: %s", tag, reason)
-    except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
-        reason = f"{type(error).__name__}: {error}"
-        _log.warning("Cannot validate the resource %s on this host: %s", tag, reason)
-    problem, calls_aws = f"cannot validate the resource: {reason}", bool(kit.aws_services)
-    return [Finding(problem, "run kage check on the node", certain=False, access=calls_aws)]
+async def _validate(kit: Kit[Any], probe: Probe | None, aws: AwsSetup | None) -> list[Finding]:
+    aws = aws if kit.aws_services else None
+    limit_s = CHECK_TIMEOUT_S if aws is None else check_timeout_s(aws)
+    findings = await run_check(
+        lambda: validate_resource(kit, probe), limit_s, aws, access=bool(kit.aws_services)
+    )
+    return [finding for finding in findings if finding.access or not finding.note]

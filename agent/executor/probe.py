@@ -24,8 +24,11 @@ from agent.config.model import Config
 from agent.config.schema.health_check import KEY, TRACK_KIT, HealthCheckTable
 from agent.config.toml.durations import format_duration
 from agent.config.toml.host_port import HostPort
+from agent.core import legacy_text
 from agent.core.enums import Health
 from agent.core.ids import NodeId, Tag
+from agent.core.phrases import message
+from agent.executor.check_runner import own_finding
 from agent.executor.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
 from agent.system.addresses import is_local
 from agent.system.blocking import BlockingRunner
@@ -37,7 +40,6 @@ from recovery_kits.linux.script_checks import script_findings
 
 _HEALTHY_STATUSES = range(200, 400)
 _DISK_TIMEOUT_S = 2.0
-_WRONG_STATUS, _WRONG_BODY = "the status is", "the body of the response does not contain the text"
 
 
 class Symptom(Enum):
@@ -75,6 +77,11 @@ class Probe:
         self._request = _http_request(settings) if settings.kind in {"http", "https"} else b""
         self._disk = BlockingRunner("the disk", timeout_s=_DISK_TIMEOUT_S)
         self._tls: ssl.SSLContext | None = None
+
+    @property
+    def failed_as_expected(self) -> bool:
+        """Return whether the last failure was a negative answer. An HTTP server must have responded."""
+        return self.symptom.is_response or not self._request
 
     def is_same_check(self, other: Probe) -> bool:
         """Return whether another probe of this resource has the same configuration."""
@@ -155,9 +162,9 @@ class Probe:
         symptom = Symptom.UNAVAILABLE if response.status == HTTPStatus.SERVICE_UNAVAILABLE else Symptom.ERROR
         if response.status not in (statuses or _HEALTHY_STATUSES):
             expected = " or ".join(map(str, statuses)) or "200 to 399"
-            return self._fail(f"{_WRONG_STATUS} {response.status} instead of {expected}", symptom)
+            return self._fail(f"the status is {response.status} instead of {expected}", symptom)
         if text is not None and text.encode() not in response.body:
-            return self._fail(f"{_WRONG_BODY} {text}", symptom)
+            return self._fail(f"the body of the response does not contain the text {text}", symptom)
         return Check.ok()
 
     async def _load_tls(self) -> str:
@@ -217,19 +224,14 @@ def address_findings(
             problem = f"cannot determine whether {ours} is an address of this standby: {error}"
             found.append((tag, Finding(problem, "", certain=False)))
         else:
-            problem = (
-                f"the health check connects to {ours}, which is not an address of this standby and which no "
-                "resource of the hierarchy adds"
-            )
-            found.append((tag, Finding(problem, f"set `node.{me}.{KEY}.address` to an address of {me}")))
+            remedy = f"set `node.{me}.{KEY}.address` to an address of {me}"
+            found.append((tag, own_finding(message("shortfall-address", item=str(ours)), remedy)))
     return found
 
 
 def is_negative_result(settings: HealthCheckTable, reason: str) -> bool:
-    """Return whether a reason from `Probe.run` is a failure. For HTTP, the server must have responded."""
-    prefix = _reason_prefix(settings, Health.FAILED)
-    is_http = settings.kind in {"http", "https"}
-    return reason.startswith((prefix + _WRONG_STATUS, prefix + _WRONG_BODY) if is_http else prefix)
+    """Return the equivalent of `Probe.failed_as_expected` for a reason that release 0.3.0 has reported."""
+    return legacy_text.is_negative_check(reason, settings.target, is_http=settings.kind in {"http", "https"})
 
 
 def _reason_prefix(settings: HealthCheckTable, health: Health) -> str:

@@ -18,20 +18,12 @@ from typing import Any, TypeVar
 
 from agent.core.ids import Tag
 from agent.core.model import Cluster
+from agent.core.phrases import Phrase, Text, message
+from agent.executor.check_runner import describe_error, own_finding
 from agent.executor.data_placement import Placement, StorageMap
 from agent.system.blocking import BlockingRunner
 from agent.system.text import shell_word
-from recovery_kits.contract import (
-    CommandFailed,
-    Finding,
-    Kit,
-    KitError,
-    NeededFile,
-    ProvidesStorage,
-    Run,
-    Same,
-    VerifiesTakeover,
-)
+from recovery_kits.contract import Finding, Kit, NeededFile, ProvidesStorage, Run, Same, VerifiesTakeover
 from recovery_kits.linux.sockets import conflicting_listeners
 from recovery_kits.linux.users import as_user
 
@@ -61,12 +53,8 @@ async def uncertain_on_error(findings: list[Finding], subject: str) -> AsyncIter
     try:
         async with asyncio.timeout(KIT_TIMEOUT_S):
             yield
-    except KitError as error:
-        reason = error.reason
-    except (CommandFailed, OSError) as error:
-        reason = str(error) or f"there was no result within {KIT_TIMEOUT_S:g} s"
     except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
-        reason = f"the kit has a defect: {type(error).__name__}: {error}"
+        reason = describe_error(error) or f"there was no result within {KIT_TIMEOUT_S:g} s"
     else:
         return
     remedy = "fix this error, then run the check again"
@@ -130,22 +118,22 @@ class TakeoverVerifier:
         """
         findings = list(expected.findings)
         async with uncertain_on_error(findings, f"whether this standby has what {owner} uses"):
-            findings += await self._check_files(expected.files, "this standby")
+            findings += await self._check_files(expected.files, message("this-standby"))
             if expected.listeners:
                 findings += await self._in_thread(lambda: _occupied_ports(expected.listeners))
             for other, theirs in expected.storage.items():
                 if (ours := await _storage_identity(kits.get(Tag(other)))) != theirs:
-                    problem = f"{other} is not the same storage on both nodes: {ours} on this standby"
+                    problem = message("shortfall-storage", tag=other, ours=ours, theirs=theirs, owner=owner)
                     remedy = f"put {other} on a mirror, an EBS volume or storage that both nodes share"
-                    findings.append(Finding(f"{problem}, {theirs} on {owner}", remedy))
+                    findings.append(own_finding(problem, remedy))
             identity = await _standby_identity(kits.get(tag))
             for name, theirs in expected.identity.items():
                 if (ours := identity.get(name, theirs if gets_data else "none")) != theirs:
-                    problem = f"{name} differs: {ours} on this standby, {theirs} on {owner}"
-                    findings.append(Finding(problem, f"set up this standby to use the same as {owner}"))
+                    problem = message("shortfall-differs", item=name, ours=ours, theirs=theirs, owner=owner)
+                    findings.append(own_finding(problem, f"set up this standby to use the same as {owner}"))
         return findings
 
-    async def _check_files(self, files: Collection[NeededFile], where: str) -> list[Finding]:
+    async def _check_files(self, files: Collection[NeededFile], where: Text) -> list[Finding]:
         """Return a finding for each file that its user could not use on this node, which `where` names."""
         findings = list[Finding]()
         for user in sorted({file.user for file in files}):
@@ -153,17 +141,21 @@ class TakeoverVerifier:
             findings += await self._check_files_of(user, opened, where)
         return findings
 
-    async def _check_files_of(self, user: str, files: list[NeededFile], where: str) -> list[Finding]:
+    async def _check_files_of(self, user: str, files: list[NeededFile], where: Text) -> list[Finding]:
         try:
             switch = await self._in_thread(lambda: as_user(user))
         except KeyError:
-            return [Finding(f"the user {user} does not exist on {where}", "create it with the owner's UID")]
+            problem = message("shortfall-no-user", item=user, where=where)
+            return [own_finding(problem, "create it with the owner's UID")]
         tests = [word for file in files for word in ("-w" if file.writable else "-r", file.path)]
         output = await self._run(*switch, "sh", "-c", _ACCESS_SCRIPT, "sh", *tests)
         access = list(zip(files, output.split(), strict=True))
         faults = await self._in_thread(lambda: [_file_fault(file, word == "yes") for file, word in access])
         return [
-            Finding(f"{file.path}, which is needed for {file.why}, {fault[0]} on {where}", fault[1])
+            own_finding(
+                message("shortfall-needed", item=file.path, why=file.why, fault=fault[0], where=where),
+                fault[1],
+            )
             for file, fault in zip(files, faults, strict=True)
             if fault
         ]
@@ -186,7 +178,9 @@ def _occupied_ports(listeners: Iterable[tuple[str, int]]) -> list[Finding]:
         (port, str(holder)) for host, port in listeners for holder in conflicting_listeners(host, port)
     }
     return [
-        Finding(f"port {port} is in use by {holder} on this standby", "stop that program, or change its port")
+        own_finding(
+            message("shortfall-port", port=port, holder=holder), "stop that program, or change its port"
+        )
         for port, holder in sorted(occupied)
     ]
 
@@ -216,22 +210,24 @@ def _split_files(
     return on_host, moving
 
 
-def _file_fault(file: NeededFile, is_accessible: bool) -> tuple[str, str] | None:
+def _file_fault(file: NeededFile, is_accessible: bool) -> tuple[Phrase, str] | None:
     """Return what is wrong with a needed file and the remedy, or None if the application can use it."""
     path = Path(file.path)
     if not path.exists():
-        return "is missing", "install the package that provides it, or create it as on the other nodes"
+        remedy = "install the package that provides it, or create it as on the other nodes"
+        return message("needed-missing"), remedy
     if not is_accessible:
-        fault = f"cannot be {'written' if file.writable else 'read'} by the user {file.user}"
+        fault = message("needed-unwritable" if file.writable else "needed-unreadable", item=file.user)
         return fault, "correct the owner and mode of it and its directories, or the user's groups"
     status = path.stat()
     if file.private and status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
         return (
-            "is accessible to other users",
+            message("needed-exposed"),
             f"chmod {'640' if status.st_uid == 0 else '600'} {shell_word(path)}",
         )
     if file.certificate and Path(file.certificate).exists() and not _is_key_of(path, file.certificate):
-        return f"is not the key of {file.certificate}", "install a certificate together with its key"
+        fault = message("needed-wrong-key", item=file.certificate)
+        return fault, "install a certificate together with its key"
     return None
 
 

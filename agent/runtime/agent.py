@@ -132,6 +132,7 @@ class Agent:
             version=version,
             platform=platform,
         )
+        await agent.readiness.records.load()
         # Rewrite the first release's state file, so that the next start trusts the saved configuration.
         if loaded.is_from_first_release:
             with suppress(StoreError):
@@ -285,6 +286,8 @@ class Agent:
             state_dir=self.state_dir,
             emit=self.notices.add,
             redact=self.redact,
+            feed=self.feed,
+            config_digest=lambda: self.config.digest,
             unverified_paths=lambda name: self.config.unverified_paths.get(name, ()),
             probes=lambda: build_probes(self.config, self._kits.kits),
             check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),

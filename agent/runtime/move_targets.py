@@ -21,18 +21,21 @@ from typing import Any
 from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
 from agent.config.model import AwsSetup
 from agent.core.effects import Kind, Notice, Severity, notify
-from agent.core.enums import PeerStanding, Phase, Switchback
+from agent.core.enums import Phase, Switchback
 from agent.core.events import RollbackAssessed, SwitchbackCleared
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.phrases import message
 from agent.core.policy import switchback
-from agent.core.policy.eligibility import best_successor, placement_candidates
+from agent.core.policy.eligibility import ranked_nodes
+from agent.core.policy.move_rules import Cause
 from agent.core.protocol_version import START_CHECK_VERSION, TARGET_CHECK_VERSION
 from agent.core.state import Activity, PlannedArrival
-from agent.executor.preflight import CHECK_TIMEOUT_S, MAX_CHECK_S, blocking_findings, validation_findings
+from agent.executor.check_runner import CHECK_TIMEOUT_S, MAX_CHECK_S
+from agent.executor.preflight import blocking_findings, validation_findings
 from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
+from agent.runtime.view import running_owner
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Kit
 
@@ -71,8 +74,11 @@ class MoveTargets:
 
         The result is also "" if the core will reject the move, because the core gives the better reason.
         """
-        state = self._node.state
-        target = self._move_target(name, target)
+        state, context = self._node.state, self._node.context
+        if running_owner(context, name) is None:
+            return ""
+        ranked = ranked_nodes(context, name, Cause.OPERATOR, boottime_ms())
+        target = next((node for node in ranked if target in {None, node}), None)
         if target is None or not self._may_call_aws(state.cluster.hierarchy(name)):
             return ""
         if target != state.me and state.peers[target].vocabulary < TARGET_CHECK_VERSION:
@@ -185,27 +191,6 @@ class MoveTargets:
         active = {tag for tag in kits if self._node.context.resource_is_active(tag)}
         found = await blocking_findings(cluster, kits, local, active)
         return [self._redact(f"{tag}: {finding.problem}") for tag, finding in found]
-
-    def _move_target(self, name: HierarchyId, wanted: NodeId | None) -> NodeId | None:
-        """Return the eligible node to which a running hierarchy would move, or None if there is no move."""
-        context, at = self._node.context, boottime_ms()
-        if name not in context.machines or (owner := context.authority.register(name).owner) is None:
-            return None
-        machine = context.machines[name]
-        if owner == context.state.me:
-            is_running, wanted = machine.phase is Phase.RUNNING, wanted or best_successor(context, name, at)
-        else:
-            report, is_alive = (
-                context.peer_report(owner, name),
-                context.peer_status(owner) is PeerStanding.ALIVE,
-            )
-            is_running = is_alive and report is not None and report.phase is Phase.RUNNING
-        avoided = {
-            candidate.node: candidate.avoided
-            for candidate in placement_candidates(context, machine.spec, at)
-            if candidate.can_take_over and candidate.node != owner and wanted in {None, candidate.node}
-        }
-        return min(avoided, key=avoided.__getitem__, default=None) if is_running else None
 
     def _may_call_aws(self, spec: Hierarchy) -> bool:
         """Return whether a hierarchy may use AWS. A node that cannot run it has no kits to find that out."""

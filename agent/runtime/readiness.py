@@ -4,8 +4,8 @@ The standby fetches what the owner's kits rely on, such as fingerprints of files
 compares it with what it has. Differences are reported before a failover would expose them.
 
 Invariants:
-- A check changes nothing, and no failover decision depends on its result.
-- A check costs the owner one request. It runs every `CHECK_INTERVAL_S`, and when an operator requests it.
+- A check changes nothing. Its result only orders the standbys (`agent.core.policy.move_rules`).
+- A check costs the owner one request. It runs on a schedule, and when an operator requests it.
 - A standby is never reported as ready if any part of the check was inconclusive.
 - A standby that gets no response from AWS is reported as not ready.
 """
@@ -18,41 +18,39 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, starmap
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from agent.comm.rpc import EMPTY, Method, PeerRpc, PeerUnavailableError, json_of
 from agent.config.model import AwsSetup
-from agent.core.effects import Kind, Notice, Severity, notify
+from agent.core.effects import Notice
+from agent.core.enums import ReadinessState
+from agent.core.events import ReadinessChecked
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.phrases import message
+from agent.core.phrases import Phrase, Text, map_values, message
 from agent.core.policy import reachability
 from agent.core.policy.vote_count import arbiter_errors
 from agent.core.protocol_version import TAKEOVER_NEEDS_VERSION
 from agent.decoding import convert
-from agent.executor.preflight import (
-    MAX_CHECK_S,
-    check_access,
-    check_timeout_s,
-    unavailable_parts,
-    unproved_access,
-    validation_findings,
-)
+from agent.executor.check_runner import MAX_CHECK_S, check_timeout_s, own_finding, run_check, without_repeats
+from agent.executor.preflight import unavailable_parts, unproved_access, validation_findings
 from agent.executor.probe import Probe
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
+from agent.i18n import in_english
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
 from agent.runtime.known_shortfalls import KnownShortfalls
+from agent.runtime.readiness_records import ReadinessRecords, Shortfall
+from agent.runtime.readiness_schedule import CheckSchedule
+from agent.runtime.view import running_owner
 from agent.system.blocking import DiskRunner
-from agent.system.clock import boottime_ms
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Kit, Part, Run, Same, VerifiesTakeover
 
-CHECK_INTERVAL_S = 300.0
-INITIAL_DELAY_S = 60.0  # the delay between the agent's start and the first check
-CACHE_TTL_S = 1.0  # A request within this time of the last check gets the cached result.
+POLL_INTERVAL_S = 1.0
+CACHE_TTL_S = 1.0  # A request within this time of the last request gets the cached result.
 CERTIFICATE_WARNING_DAYS = 14  # A certificate that expires within this many days is reported.
 OWNER_TIMEOUT_S = 4.0  # the time for the owner to return the fingerprints of its kits' dependencies
 NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 2.0  # the time for the owner to return all that a standby needs
@@ -61,16 +59,17 @@ DISK_TIMEOUT_S = 3.0
 MIN_FREE_FRACTION = 0.05  # A disk is nearly full if less than this fraction and less than 1 GiB are free.
 SUFFICIENT_FREE_BYTES = 1 << 30
 COMPARE = "compare"  # the configuration key that lists additional files to compare
+_KIND_NAMES: dict[str, Text] = {
+    "file": message("compared-file"),
+    "program": message("compared-program"),
+    "user": message("compared-user"),
+    "group": message("compared-group"),
+    "locale": message("compared-locale"),
+    "link": message("compared-link"),
+    "listing": message("compared-listing"),
+}
 
 Kits = Callable[[], Mapping[Tag, Kit[Any]]]
-
-
-class Shortfall(msgspec.Struct, frozen=True):
-    """A problem that would impair a standby after a failover, with a suggested fix."""
-
-    about: str  # a resource's tag, or a topic such as "disk" or "network"
-    problem: str
-    remedy: str
 
 
 NO_ARBITER = Shortfall(
@@ -90,6 +89,13 @@ class StandbyCheck(msgspec.Struct, frozen=True, omit_defaults=True):
     compared_with: str = ""  # the owner, or "" if the check was inconclusive
     why_not: str = ""  # the reason why the check was inconclusive
     unproved: list[str] = msgspec.field(default_factory=list)  # the permissions that no dry run has proved
+
+
+class _Basis(NamedTuple):
+    """The circumstances for which the result of a check is valid."""
+
+    owner: NodeId | None  # None unless the hierarchy is in service on a live node
+    config_digest: str
 
 
 class _Fingerprint(msgspec.Struct, frozen=True):
@@ -140,55 +146,56 @@ class Readiness:
         fence_checks: Callable[[], Sequence[Awaitable[list[Finding]]]] = tuple,  # one per EC2 fencing level
         aws: Callable[[], AwsSetup] = AwsSetup,
         redact: Callable[[str], str] = str,  # removes secrets from the findings of a kit
+        feed: Callable[[ReadinessChecked], None] = lambda _event: None,
+        config_digest: Callable[[], str] = str,
     ) -> None:
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
         self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
         self._fence_checks, self._aws, self._redact = fence_checks, aws, redact
         self._facts, self._lock = HostFacts(run), asyncio.Lock()
-        self._results, self._checked_at = dict[HierarchyId, StandbyCheck](), float("-inf")
-        self._reported = dict[HierarchyId, frozenset[str]]()
-        self._emit, self._unverified_paths, self._verifier = emit, unverified_paths, TakeoverVerifier(run)
+        self._results, self._checked_at = list[StandbyCheck](), float("-inf")
+        self._requested_at = float("-inf")  # when the last check for an operator started
+        self._schedules, self._config_digest = (
+            dict[HierarchyId, tuple[_Basis, CheckSchedule]](),
+            config_digest,
+        )
+        self._unverified_paths, self._verifier = unverified_paths, TakeoverVerifier(run)
         self._disk = DiskRunner(DISK_TIMEOUT_S)
         self.known = KnownShortfalls(node, rpc)
+        self.records = ReadinessRecords(node, self.known, state_dir=state_dir, feed=feed, emit=emit)
         rpc.register(GET_NEEDS, self._handle_needs_request)
         rpc.register(GET_FINGERPRINTS, self._handle_fingerprints_request)
         rpc.register(CHECK_READINESS, self._handle_check_request)
 
     async def run(self) -> None:
-        """Run the readiness checks every `CHECK_INTERVAL_S` until cancelled."""
-        await asyncio.sleep(INITIAL_DELAY_S)
-        while True:
-            await self.check()
-            await asyncio.sleep(CHECK_INTERVAL_S)
+        """Run the checks that are due, and publish and store their results, until cancelled."""
+        checking: asyncio.Task[object] | None = None
+        async with asyncio.TaskGroup() as group:
+            while True:
+                due = [
+                    name
+                    for name, schedule in self._update_schedules().items()
+                    if schedule.due_s <= time.monotonic()
+                ]
+                if due and not self._lock.locked() and (checking is None or checking.done()):
+                    checking = group.create_task(self._check_and_record(due, is_requested=False))
+                self.records.publish()
+                await self.records.save()
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def check(self) -> list[StandbyCheck]:
         """Check and return this node's readiness for each hierarchy of which it is a standby.
 
-        Results are cached for `CACHE_TTL_S`. A notice is emitted when the problems of a hierarchy change.
+        Results are cached for `CACHE_TTL_S`. A scheduled check neither delays the call nor fills that cache.
         """
         async with self._lock:
-            node = self._node
             if time.monotonic() - self._checked_at > CACHE_TTL_S:
-                owners = [(spec, self._owner(node, spec)) for spec in node.state.cluster.hierarchies]
-                standby = [
-                    (spec, owner)
-                    for spec, owner in owners
-                    if node.state.me in spec.nodes and owner != node.state.me
-                ]
-                fencing, results = await asyncio.gather(
-                    self._fencing_shortfalls(self._fence_checks if standby else tuple),
-                    asyncio.gather(*(self._check_hierarchy(node, *pair) for pair in standby)),
+                self._requested_at = time.monotonic()
+                self._results = await self._check_and_record(
+                    list(self._node.context.machines), is_requested=True
                 )
-                for result in results:
-                    result.shortfalls.extend(fencing)
-                self._results = {
-                    spec.name: result for (spec, _), result in zip(standby, results, strict=True)
-                }
                 self._checked_at = time.monotonic()
-                for name, result in self._results.items():
-                    self._report_change(name, result)
-                self.known.publish({name: sorted(self._reported.get(name, ())) for name in self._results})
-            return list(self._results.values())
+            return list(self._results)
 
     async def check_peer(self, node: NodeId) -> list[StandbyCheck]:
         """Return the results of a peer's readiness checks, or raise PeerUnavailableError."""
@@ -200,20 +207,76 @@ class Readiness:
             for result in results
         ]
 
-    async def _fencing_shortfalls(
-        self, checks: Callable[[], Sequence[Awaitable[list[Finding]]]]
-    ) -> list[Shortfall]:
+    def _update_schedules(self) -> dict[HierarchyId, CheckSchedule]:
+        """Return the schedules of the hierarchies for which this node stands by, and renew outdated ones."""
+        node, previous, self._schedules = self._node, self._schedules, {}
+        for spec in node.state.cluster.hierarchies:
+            basis = _Basis(running_owner(node.context, spec.name), self._config_digest())
+            if basis.owner == node.state.me:
+                self.records.mark_running(spec.name)
+            elif node.state.me in spec.nodes and self._owner(node, spec) != node.state.me:
+                entry = previous.get(spec.name)
+                if entry is None or entry[0] != basis:
+                    entry = basis, CheckSchedule(time.monotonic(), is_running=basis.owner is not None)
+                self._schedules[spec.name] = entry
+        return {name: schedule for name, (_, schedule) in self._schedules.items()}
+
+    async def _check_and_record(
+        self, names: Sequence[HierarchyId], *, is_requested: bool
+    ) -> list[StandbyCheck]:
+        """Check those of the hierarchies `names` for which this node stands by, and record the results."""
+        node, started_at, schedules = self._node, time.monotonic(), self._update_schedules()
+        specs = [node.context.machines[name].spec for name in names if name in schedules]
+        if not specs:
+            return []
+        fencing, results = await asyncio.gather(
+            self._fencing_shortfalls(),
+            asyncio.gather(*(self._check_hierarchy(node, spec, self._owner(node, spec)) for spec in specs)),
+        )
+        current = self._update_schedules()
+        for spec, (result, reached_owner) in zip(specs, results, strict=True):
+            result.shortfalls.extend(fencing)
+            # A move, a configuration change or a later check makes the result obsolete.
+            if current.get(spec.name) is schedules[spec.name] and self._requested_at <= started_at:
+                self._record(spec.name, result, reached_owner=reached_owner, is_requested=is_requested)
+        self.records.publish()
+        return [result for result, _ in results]
+
+    def _record(
+        self, name: HierarchyId, result: StandbyCheck, *, reached_owner: bool, is_requested: bool
+    ) -> None:
+        # An unavailable arbiter and a stray have alarms of their own, which clear without another check. An
+        # extended lease ends by itself.
+        lasting = [
+            shortfall
+            for shortfall in result.shortfalls
+            if shortfall not in (NO_ARBITER, _stray_shortfall(Tag(shortfall.about)))
+            and shortfall.about != DELAY
+        ]
+        state = ReadinessState.READY if result.compared_with else ReadinessState.UNKNOWN
+        state = ReadinessState.NOT_READY if lasting else state
+        basis, schedule = self._schedules[name]
+        if is_requested or schedule.confirms(state):
+            if reached_owner and basis.owner is not None:
+                self.records.replace(name, state, lasting, result.unproved)
+            else:
+                self.records.add_problems(name, lasting)
+        schedule.advance(time.monotonic(), state)
+
+    async def _fencing_shortfalls(self) -> list[Shortfall]:
         """Return the problems that could keep this node from fencing a lost owner through EC2."""
 
         async def check_levels() -> list[Finding]:
-            return list(chain(*await asyncio.gather(*checks())))
+            return list(chain(*await asyncio.gather(*self._fence_checks())))
 
-        try:
-            found = await check_access(check_levels, self._aws())
-        except TimeoutError:
-            found = [_doubt(f"EC2 did not respond within {check_timeout_s(self._aws()):g} s")]
-        remedy = "check this node's connection to the EC2 API"
-        return [Shortfall("fencing", finding.problem, finding.remedy or remedy) for finding in found]
+        found = await run_check(check_levels, check_timeout_s(self._aws()), self._aws())
+        return [self._to_shortfall("fencing", finding) for finding in found]
+
+    def _to_shortfall(self, about: str, finding: Finding) -> Shortfall:
+        redact = self._redact
+        return Shortfall(
+            about, redact(finding.problem), redact(finding.remedy), map_values(finding.phrase, redact)
+        )
 
     def _lacks_verification(self, peer: NodeId, name: str) -> bool:
         """Return whether the hierarchy may have needs that the peer's release does not know about."""
@@ -229,8 +292,12 @@ class Readiness:
         hierarchies = self._node.state.cluster.hierarchies
         return [resource.tag for spec in hierarchies if spec.name == name for resource in spec.resources]
 
-    async def _check_hierarchy(self, node: Node, spec: Hierarchy, owner: NodeId | None) -> StandbyCheck:
+    async def _check_hierarchy(
+        self, node: Node, spec: Hierarchy, owner: NodeId | None
+    ) -> tuple[StandbyCheck, bool]:
         """Check this node's readiness for one hierarchy, and compare its dependencies with those on `owner`.
+
+        Return the result, and whether the owner has responded.
 
         The caller passes `owner` in, because this node may itself become the owner during the check.
         """
@@ -239,7 +306,7 @@ class Readiness:
         active = {tag for tag in kits if node.context.resource_is_active(tag)}
 
         arriving = {str(tag): unavailable_parts(cluster, kits, tag, active) for tag in tags}
-        validated, compared = await asyncio.gather(
+        validated, (compared, reached_owner) = await asyncio.gather(
             validation_findings(cluster, kits, tags, active, probes=self._probes(), aws=self._aws()),
             self._compare(owner, spec.name, arriving),
         )
@@ -249,8 +316,8 @@ class Readiness:
         if owner is not None:
             found += self._check_addresses(tags, owner)
         shortfalls = [
-            Shortfall(about, self._redact(finding.problem), self._redact(finding.remedy))
-            for about, finding in found
+            self._to_shortfall(about, finding)
+            for about, finding in without_repeats(found)
             if finding.certain or finding.access
         ]
         try:
@@ -267,7 +334,7 @@ class Readiness:
             for about, finding in found
             if not (finding.certain or finding.access)
         ]
-        return StandbyCheck(
+        result = StandbyCheck(
             spec.name,
             time.time(),
             shortfalls,
@@ -275,20 +342,21 @@ class Readiness:
             why_not=self._redact("; ".join(doubts)),
             unproved=list(starmap(_describe_doubt, unproved)),
         )
+        return result, reached_owner
 
     async def _compare(
         self, owner: NodeId | None, name: HierarchyId, arriving: Mapping[str, set[Part]]
-    ) -> list[tuple[str, Finding]]:
-        """Return the ways in which this node differs from what the owner needs, each with its subject.
+    ) -> tuple[list[tuple[str, Finding]], bool]:
+        """Return this node's differences from the owner by subject, and whether the owner responded.
 
         `arriving` has, for each resource, what its dependencies would bring to this node in a takeover.
         """
         if owner is None:
-            return [("", _doubt("the hierarchy has no owner to compare this standby with"))]
+            return [("", _doubt("the hierarchy has no owner to compare this standby with"))], False
         try:
             needs = await self._fetch_needs(owner, name)
         except PeerUnavailableError as error:
-            return [("", _doubt(f"cannot compare this standby with {owner}: {error}"))]
+            return [("", _doubt(f"cannot compare this standby with {owner}: {error}"))], False
         kits = self._kits()
 
         async def verify(tag: str, needed: Expectations) -> list[tuple[str, Finding]]:
@@ -315,7 +383,7 @@ class Readiness:
             found.append(("", _doubt(_describe_earlier_release(owner))))
         if needs.extended_lease_ms:
             found.append((DELAY, _delay(owner, needs.extended_lease_ms)))
-        return found
+        return found, True
 
     async def _fetch_needs(self, owner: NodeId, name: HierarchyId) -> _OwnerNeeds:
         if not self._is_earlier_release(owner):
@@ -355,36 +423,6 @@ class Readiness:
         """Handle a peer's request to run the readiness checks, which it makes on behalf of an operator."""
         return await self.check()
 
-    def _report_change(self, name: HierarchyId, result: StandbyCheck) -> None:
-        """Emit a notice if the readiness problems of a hierarchy have changed since the last notice.
-
-        A check that could not compare with the owner is no evidence that a problem has been fixed.
-        """
-        # An unavailable arbiter and a stray have alarms of their own, which clear without another check. An
-        # extended lease ends by itself.
-        shortfalls = [
-            shortfall
-            for shortfall in result.shortfalls
-            if shortfall not in {NO_ARBITER, _stray_shortfall(Tag(shortfall.about))}
-            and shortfall.about != DELAY
-        ]
-        previous, current = (
-            self._reported.get(name, frozenset()),
-            frozenset(shortfall.problem for shortfall in shortfalls),
-        )
-        if current == previous or (not result.compared_with and current <= previous):
-            return
-        self._reported[name] = current
-        kind, severity, text = Kind.STANDBY_READY, Severity.INFO, message("ready")
-        if result.unproved:
-            text = message("ready-unproved", hierarchy=name, why="; ".join(result.unproved))
-        if current:
-            kind, severity = Kind.STANDBY_NOT_READY, Severity.WARNING
-            first, *others = shortfalls
-            text = message("about", what=first.about, why=first.problem)
-            text = message("not-ready", first=text, more=len(others), hierarchy=name) if others else text
-        self._emit(notify(boottime_ms(), kind, severity, text, hierarchy=name).notice)
-
     @staticmethod
     def _owner(node: Node, spec: Hierarchy) -> NodeId | None:
         return node.context.authority.register(spec.name).owner
@@ -394,9 +432,17 @@ def _connectivity_shortfalls(node: Node, name: HierarchyId, owner: NodeId | None
     """Yield a problem if this node cannot use the arbiter, or reaches fewer targets than the owner."""
     if node.state.cluster.needs_arbiter and name in arbiter_errors(node.state):
         yield NO_ARBITER
-    if owner is not None and reachability.lead(node.context, name, owner) > 0:
-        difference = reachability.describe_difference(node.context, name, owner)
-        yield Shortfall(
+    reach = node.context.machines[name].state.reach
+    if owner is not None and reach is not None and (lead := reachability.lead(node.context, name, owner)) > 0:
+        difference = message(
+            "shortfall-reach",
+            owner=owner,
+            theirs=reach.reached + lead,
+            total=reach.asked,
+            node=node.state.me,
+            ours=reach.reached,
+        )
+        yield _own_shortfall(
             "network", difference, "repair the connection from the standby to the unreachable targets"
         )
 
@@ -437,14 +483,18 @@ def _describe_earlier_release(node: NodeId) -> str:
     return f"{node} runs a release before 0.3.0, which cannot verify databases and images; upgrade it"
 
 
+def _own_shortfall(about: str, problem: Phrase, remedy: str) -> Shortfall:
+    return Shortfall(about, in_english(problem), remedy, problem)
+
+
 def _mismatch(fact: _Fingerprint, local_value: str, owner: NodeId) -> Finding:
+    item = message("compared-item", kind=_KIND_NAMES.get(fact.kind, fact.kind), item=fact.name)
+    remedy = _remedy(fact, local_value, owner)
     if local_value == ABSENT:
-        problem = f"the {fact.kind} {fact.name} is missing on this standby ({owner} has {fact.value})"
-    else:
-        problem = (
-            f"the {fact.kind} {fact.name} differs: {local_value} on this standby, {fact.value} on {owner}"
-        )
-    return Finding(problem, _remedy(fact, local_value, owner))
+        problem = message("shortfall-missing", item=item, owner=owner, theirs=fact.value)
+        return own_finding(problem, remedy, path=fact.name if fact.kind in {"file", "program"} else "")
+    problem = message("shortfall-differs", item=item, ours=local_value, theirs=fact.value, owner=owner)
+    return own_finding(problem, remedy)
 
 
 def _remedy(fact: _Fingerprint, local_value: str, owner: NodeId) -> str:
@@ -475,8 +525,10 @@ def _full_disks(*paths: Path) -> Iterator[Shortfall]:
         except OSError:
             continue
         if device not in seen and usage.free < min(SUFFICIENT_FREE_BYTES, MIN_FREE_FRACTION * usage.total):
-            yield Shortfall(
-                "disk", f"{path} is nearly full", f"check df -h {path}, then delete or move unneeded files"
+            yield _own_shortfall(
+                "disk",
+                message("shortfall-disk", item=str(path)),
+                f"check df -h {path}, then delete or move unneeded files",
             )
         seen.add(device)
 
@@ -485,7 +537,9 @@ def _expiring_certificates(files: Iterable[Path]) -> Iterator[Shortfall]:
     """Yield a problem for each certificate in `files` that has expired or expires soon."""
     for path in files:
         if (days := days_left(path)) is not None and days < CERTIFICATE_WARNING_DAYS:
-            expiry = f"expires in {days} days" if days > 0 else "has expired, or expires today"
-            yield Shortfall(
-                COMPARE, f"the certificate {path} {expiry}", "renew the certificate on every node"
+            problem = (
+                message("shortfall-expires", item=str(path), days=days)
+                if days > 0
+                else message("shortfall-expired", item=str(path))
             )
+            yield _own_shortfall(COMPARE, problem, "renew the certificate on every node")

@@ -207,6 +207,16 @@ class ClusterView:
         return msgspec.Raw(msgspec.json.encode(self._node_context.state))
 
 
+def running_owner(context: NodeContext, name: HierarchyId) -> NodeId | None:
+    """Return the live node on which a hierarchy is in service, or None."""
+    if name not in context.machines or (owner := context.authority.register(name).owner) is None:
+        return None
+    if owner == context.state.me:
+        return owner if context.machines[name].phase is Phase.RUNNING else None
+    report = context.peer_report(owner, name) if context.peer_status(owner) is PeerStanding.ALIVE else None
+    return owner if report is not None and report.phase is Phase.RUNNING else None
+
+
 def _describe_failure(hierarchy: HierarchyState) -> str:
     """Describe a failure that local recovery has not repaired or may not repair, or return ""."""
     if hierarchy.trouble is not None:

@@ -54,6 +54,7 @@ _CLASSES: dict[str, type[Any]] = {
     "ClientPathsProbed": events.ClientPathsProbed,
     "Responding": events.Responding,
     "Tracked": events.Tracked,
+    "ReadinessChecked": events.ReadinessChecked,
     "SwitchbackCleared": events.SwitchbackCleared,
     "RollbackAssessed": events.RollbackAssessed,
     "Retiring": events.Retiring,

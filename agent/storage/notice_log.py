@@ -25,6 +25,7 @@ import msgspec
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import NodeId
+from agent.core.phrases import map_values
 from agent.decoding import convert, decode_json
 from agent.i18n import texts
 from agent.system.atomic_file import replace_file
@@ -83,15 +84,6 @@ class _FileContents(NamedTuple):
     truncated: bool  # Whether the last line is incomplete.
 
 
-def _map_facts(value: Any, convert: Callable[[str], str]) -> Any:
-    """Apply `convert` to every string among the placeholder values of a phrase, at any depth."""
-    if isinstance(value, dict):
-        return {key: fact if key == "id" else _map_facts(fact, convert) for key, fact in value.items()}
-    if isinstance(value, list | tuple):
-        return type(value)(_map_facts(item, convert) for item in value)
-    return convert(value) if isinstance(value, str) else value
-
-
 class NoticeLog:
     """A bounded, persistent log of this node's notices, or of the notices replicated from another node."""
 
@@ -121,7 +113,7 @@ class NoticeLog:
         The notice is stored with its English text, so that agent versions that lack its message ID can show
         it.
         """
-        phrase = _map_facts(notice.phrase, self.redact)
+        phrase = map_values(notice.phrase, self.redact)
         notice = replace(notice, phrase=phrase, text=texts().render_event(phrase, self.redact(notice.text)))
         logged = LoggedNotice(self._next_id, time.time(), self._node, notice)
         self._next_id += 1

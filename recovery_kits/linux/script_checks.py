@@ -27,7 +27,7 @@ def script_findings(script: Path, key: str = "") -> list[Finding]:
             f"correct {setting}, or install the script on every node's local disk, because the service's "
             "disk is mounted on only one node"
         )
-        return [Finding(f"{script}: {error.strerror}", remedy)]
+        return [Finding(f"{script}: {error.strerror}", remedy, path=str(script))]
     if not stat.S_ISREG(status.st_mode):
         return [
             Finding(

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Literal, get_args
 
 from agent.core.enums import Health
+from agent.core.phrases import Phrase
 
 # A category of host objects that a resource can provide or need. See `Kit.brings` and `Kit.looks_at`.
 Part = Literal["files", "disks", "network devices"]
@@ -144,3 +145,6 @@ class Finding:
     # The key path of the faulty setting, relative to the resource's table or to the file, such as ("raw", 2).
     # The finding is then reported with the line of that setting.
     key: tuple[str | int, ...] = ()
+    # The file whose absence is the problem. `kage ready` reports each such file once for a resource.
+    path: str = field(default="", compare=False)
+    phrase: Phrase | None = field(default=None, compare=False)  # The agent's translatable form of `problem`.

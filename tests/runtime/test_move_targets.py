@@ -293,8 +293,8 @@ async def test_standby_is_ready_if_slow_api_responds_to_repeated_check(
         (check,) = await b.agent.readiness.check()
         assert NO_RESPONSE.problem not in [shortfall.problem for shortfall in check.shortfalls]
         budgets_s.clear()
-        web = ("web", b.agent._kits.kits[Tag("web")].validate)
-        assert await host_checks._run_check(web, AwsSetup()) == []
+        web = b.agent._kits.kits[Tag("web")].validate
+        assert await host_checks.run_check(web, host_checks.CHECK_TIMEOUT_S, AwsSetup()) == []
         assert [budget_s > 2 for budget_s in budgets_s] == [True, True]
 
 

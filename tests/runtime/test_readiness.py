@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
@@ -206,9 +207,8 @@ async def test_standby_that_cannot_reach_backends_is_not_ready(
 @on_loop
 async def test_unresponsive_owner_leaves_readiness_unknown_and_warning_uncleared(tmp_path: Path) -> None:
     async with pair(tmp_path) as (owner, standby):
-        standby.readiness._reported[node(standby).state.cluster.hierarchies[0].name] = frozenset(
-            {"the file x is …"}
-        )
+        (name,) = standby.node.context.machines
+        standby.readiness.records.add_problems(name, [module.Shortfall("db", "the file x is missing", "")])
         owner.rpc._handlers.clear()
         found = await check_now(standby)
         assert (found.compared_with, found.shortfalls) == ("", [])
@@ -364,6 +364,7 @@ async def test_status_of_every_node_has_last_shortfalls_of_standby(
         source: Any = SimpleNamespace(
             me=agent.node.state.me,
             readiness=agent.readiness,
+            client_paths=agent.client_paths,
             config=agent.config,
             progress_of=lambda _tag: "",
         )
@@ -377,3 +378,19 @@ async def test_status_of_every_node_has_last_shortfalls_of_standby(
             await check_now(standby)
             assert shortfalls(standby) == problems
             await until(lambda problems=problems: shortfalls(owner) == problems)
+
+
+@on_loop
+async def test_missing_script_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = tmp_path / "start"
+
+    async def on_owner(_items: Iterable[Same]) -> dict[Same, str]:
+        return {Same("file", str(script)): "contents 0123"}
+
+    async with pair(tmp_path) as (owner, standby):
+        for agent in (owner, standby):
+            (kit,) = agent.kits.values()
+            monkeypatch.setattr(kit, "parameters", replace(kit.parameters, restore=script))
+        monkeypatch.setattr(owner.readiness._facts, "fingerprints", on_owner)
+        (shortfall,) = (await check_now(standby)).shortfalls
+        assert shortfall.problem == f"{script}: No such file or directory"

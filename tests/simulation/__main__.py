@@ -18,9 +18,9 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from tests.simulated.world import World
-from tests.simulation import faults, options, relations, run, shared_faults, voters
+from tests.simulation import faults, options, readiness, relations, run, shared_faults, voters
 
-WORLDS = ("all", "changing", "voters", "relations", "shared")
+WORLDS = ("all", "changing", "voters", "relations", "readiness", "shared")
 MAX_FAILURES_SHOWN = 5
 BATCH_SIZE = 10  # The number of seeds that a worker process runs at a time.
 
@@ -45,6 +45,7 @@ def main() -> int:
         help="changing: only the seeds with configuration changes; "
         "voters: a separate set of clusters in which voters are added, removed and replaced; "
         "relations: a separate set with hierarchies that wait for and avoid each other; "
+        "readiness: a separate set in which the readiness of the standbys flaps; "
         "shared: a separate set in which an application fails on some or all nodes",
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
@@ -63,6 +64,7 @@ def main() -> int:
     run_one = {
         "voters": voters.run_seed,
         "relations": relations.run_seed,
+        "readiness": readiness.run_seed,
         "shared": shared_faults.run_seed,
     }.get(args.worlds, _run_seed)
     total, failed = run_seeds(seeds, args.scale, args.jobs, run_one)
@@ -72,8 +74,8 @@ def main() -> int:
     for seed in failed[:MAX_FAILURES_SHOWN]:
         if run_one is _run_seed:
             report_failure(seed, args.scale, args.into)
-        elif args.worlds in ("relations", "shared"):
-            module = relations if args.worlds == "relations" else shared_faults
+        elif args.worlds in ("relations", "readiness", "shared"):
+            module = {"relations": relations, "readiness": readiness, "shared": shared_faults}[args.worlds]
             violation = module.find_violation(seed, args.scale)
             print(f"\nSeed {seed} fails: {violation}", *getattr(violation, "__notes__", ()), sep="\n")
         else:

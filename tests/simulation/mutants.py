@@ -37,6 +37,7 @@ from tests.simulation import (
     mutations_strays,
     mutations_voters,
     options,
+    readiness,
     relations,
     run,
     shared_faults,
@@ -99,6 +100,8 @@ def _find_violation(name: str, seed: int) -> AssertionError | None:
     """Run a seed in the kind of cluster in which the named mutant has an effect."""
     if name in shared_faults.MUTANT_NAMES:
         return shared_faults.find_violation(seed)
+    if name in readiness.MUTANT_NAMES:
+        return readiness.find_violation(seed, SCALE)
     if name in mutations_relations.MUTANT_NAMES:
         return relations.find_violation(seed, SCALE)
     chosen = options.generate(seed, scale=SCALE)

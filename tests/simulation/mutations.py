@@ -25,7 +25,7 @@ from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import ArbiterRecord, Register, VoteRecord, VoteReply
 from agent.core.model import Cluster
 from agent.core.phrases import Phrase
-from agent.core.policy import eligibility, placement, preconditions, reconcile, takeover
+from agent.core.policy import eligibility, placement, preconditions, takeover
 from agent.core.protocol_version import FIRST_VERSION
 from agent.core.state import NodeState
 from tests.simulated.arbiter import Arbiter
@@ -160,8 +160,7 @@ def in_sync_is_ignored() -> list[Patch]:
 
     return [
         (campaign, "_ownership_rejection", any_replica),
-        (eligibility, "out_of_sync_reason", lambda parts, name: ""),
-        (reconcile, "out_of_sync_reason", lambda parts, name: ""),
+        (eligibility, "replica_defect", lambda parts, name: None),
     ]
 
 

@@ -29,6 +29,7 @@ from agent.core.enums import (
     Outcome,
     Phase,
     Quorum,
+    ReadinessState,
     Reason,
     ResourceState,
 )
@@ -53,6 +54,7 @@ from agent.core.events import (
     Persisted,
     PersistFailed,
     ReachFound,
+    ReadinessChecked,
     RemovalReported,
     ReplicasChanged,
     ReportHeard,
@@ -165,6 +167,7 @@ EVENTS: list[Event] = [
     ReplicasChanged(AT, NAME, TAG, (A, B)),
     CopyFound(AT, NAME, ReplicaReport(tag=TAG, holds=Holds.WHOLE, as_of_s=1_800_000_000)),
     RemovalReported(AT, NodeId("db-01"), 1),
+    ReadinessChecked(AT, ((HierarchyId("groupware"), ReadinessState.NOT_READY),)),
     SwitchbackCleared(AT, HierarchyId("groupware"), (NodeId("db-01"),)),
     RollbackAssessed(AT, HierarchyId("groupware"), helps=True),
     Tracked(AT, Tag("primary"), TrackResult(Health.FAILED, "the status is 503")),

@@ -23,18 +23,24 @@ from agent.api.views.quorum import authority_view, takeover_quorum_problem, wait
 from agent.api.views.source import ReportSource
 from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
-from agent.core import reporting
-from agent.core.enums import PathState, PeerStanding, Phase
+from agent.core import legacy_text, reporting
+from agent.core.enums import PathState, PeerStanding, Phase, ReadinessState
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import HierarchyReport, Maintenance, ResourceReport
 from agent.core.model import Hierarchy
 from agent.core.node import Node
+from agent.core.phrases import message
 from agent.core.policy import maintenance, maintenance_timers, ordering, planned_work
-from agent.core.policy.placement import UNREACHABLE_REASONS, UNREPORTED
+from agent.core.policy.eligibility import ranked_nodes
+from agent.core.policy.move_rules import Cause
+from agent.core.policy.placement import UNREACHABLE_PHRASES
+from agent.core.policy.readiness import takeover_cause
 from agent.core.policy.vote_count import arbiter_errors
-from agent.core.protocol_version import RESTART_VERSION
+from agent.core.protocol_version import READINESS_VERSION, RESTART_VERSION
 from agent.core.state import NodeState, PeerState
 from agent.executor.probe import is_negative_result
+from agent.i18n import in_english
+from agent.runtime.known_shortfalls import KnownProblem
 from agent.system.clock import boottime_ms
 
 
@@ -113,26 +119,12 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         else _restart_view(node, register.owner, reports.get(register.owner)),
         switchback=spec.switchback.value,
         nodes={
-            name: HierarchyOnNode(
-                priority=spec.rank(name) + 1,
-                phase=report.phase.value if report else "unknown",
-                eligible=report.eligible if report else False,
-                why_not=report.why_not
-                if report
-                else UNREACHABLE_REASONS.get(node.context.peer_status(name), UNREPORTED),
-                waits=wait_view(node, spec, name, report=report, at=at),
-                failed_until_time=(report.failed_until_s or None) if report and report.failed else None,
-                copies=copy_views(report),
-                failed=report.failed if report else None,
-                reach=_reach_view(report),
-                shortfalls=[]
-                if name == register.owner
-                else agent.readiness.known.problems_of(name, spec.name),
-                awaits_check=report is not None and _awaits_check(agent.config, spec, name, report.why_not),
-                lacks_quorum=takeover_quorum_problem(node, spec.name, name, at) if report else "",
-            )
-            for name, report in reports.items()
+            name: _hierarchy_on(agent, node, spec, name, report=report) for name, report in reports.items()
         },
+        ranking=list(ranked_nodes(node.context, spec.name, Cause.OPERATOR, at)),
+        takeover_ranking=list(
+            ranked_nodes(node.context, spec.name, takeover_cause(node.context, spec.name), at)
+        ),
         resources=[
             ResourceView(
                 tag=resource.tag,
@@ -170,6 +162,45 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
             for prober, path in agent.client_paths.results(spec)
         ],
     )
+
+
+def _hierarchy_on(
+    agent: ReportSource, node: Node, spec: Hierarchy, name: NodeId, *, report: HierarchyReport | None
+) -> HierarchyOnNode:
+    at = boottime_ms()
+    silence = UNREACHABLE_PHRASES.get(node.context.peer_status(name), message("unfit-unreported"))
+    readiness, problems = _readiness_of(agent, node, spec, name, report=report)
+    return HierarchyOnNode(
+        priority=spec.rank(name) + 1,
+        phase=report.phase.value if report else "unknown",
+        eligible=report.eligible if report else False,
+        why_not=report.why_not if report else in_english(silence),
+        why_not_phrase=report.phrase if report else silence,
+        failed=report.failed if report else None,
+        waits=wait_view(node, spec, name, report=report, at=at),
+        failed_until_time=(report.failed_until_s or None) if report and report.failed else None,
+        copies=copy_views(report),
+        reach=_reach_view(report),
+        readiness=readiness.value if readiness else "",
+        shortfalls=[problem.text for problem in problems],
+        shortfall_phrases=[problem.phrase for problem in problems],
+        awaits_check=report is not None and _awaits_check(agent.config, spec, name, report),
+        lacks_quorum=takeover_quorum_problem(node, spec.name, name, at) if report else "",
+    )
+
+
+def _readiness_of(
+    agent: ReportSource, node: Node, spec: Hierarchy, name: NodeId, *, report: HierarchyReport | None
+) -> tuple[ReadinessState | None, list[KnownProblem]]:
+    """Return the readiness of a standby, and at least one problem if it is not ready."""
+    if name == node.context.authority.register(spec.name).owner:
+        return None, []
+    state, problems = report.ready if report else None, agent.readiness.known.details_of(name, spec.name)
+    if state is ReadinessState.NOT_READY or (state is None and problems):
+        pending = message("shortfall-pending", name=spec.name)
+        return ReadinessState.NOT_READY, problems or [KnownProblem(in_english(pending), pending)]
+    is_older = name != agent.me and node.state.peers[name].vocabulary < READINESS_VERSION
+    return None if is_older else state or ReadinessState.UNKNOWN, []
 
 
 def service_addresses(config: Config, spec: Hierarchy, owner: NodeId | None) -> list[str]:
@@ -278,7 +309,7 @@ def _is_same_record(first: Maintenance, second: Maintenance) -> bool:
     return (first.hierarchy, first.node, first.number) == (second.hierarchy, second.node, second.number)
 
 
-def _awaits_check(config: Config, spec: Hierarchy, node: NodeId, why_not: str) -> bool:
+def _awaits_check(config: Config, spec: Hierarchy, node: NodeId, report: HierarchyReport) -> bool:
     """Return whether the node's only reason to be ineligible is the check of an exclusive `track` resource.
 
     A node reports its first reason, and the tracked checks come last, in the order of the resources.
@@ -287,7 +318,9 @@ def _awaits_check(config: Config, spec: Hierarchy, node: NodeId, why_not: str) -
         setup = config.resources[tag]
         if not setup.parameters[node].exclusive:
             return False  # An earlier reason would hide a failure of this check.
-        prefix = f"{tag}: "
-        if why_not.startswith(prefix):
-            return is_negative_result(setup.health_checks[node], why_not.removeprefix(prefix))
+        if report.phrase is not None:
+            if report.phrase.get("tag") == tag:
+                return report.phrase.get("id") == "unfit-check-negative"
+        elif reason := legacy_text.tracked_check_reason(report.why_not, tag):
+            return is_negative_result(setup.health_checks[node], reason)
     return False

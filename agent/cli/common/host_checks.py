@@ -21,16 +21,17 @@ from agent.arbiters.contract import Arbiter, ArbiterRefusedError, ArbiterUnavail
 from agent.arbiters.factory import open_arbiter
 from agent.aws import AwsSession
 from agent.comm import keys
-from agent.config.model import AwsSetup, Config
+from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
 from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.executor.check_runner import run_check
 from agent.executor.factory import KitFactory
 from agent.executor.preflight import (
-    check_access,
-    dependencies_of,
     find_alias_conflicts,
+    provider_of,
     unproved_access,
+    validate_resource,
     with_location,
 )
 from agent.executor.probe import build_probes
@@ -41,7 +42,7 @@ from agent.i18n import in_english
 from agent.notify import validation as notices
 from agent.runtime.external import PROBE_TIMEOUT_S, is_reachable
 from agent.system.addresses import is_local
-from recovery_kits.contract import EVERY_PART, Finding, Kit, KitError, Unanswered
+from recovery_kits.contract import Finding, Kit
 from recovery_kits.linux.sockets import foreign_port_holders
 
 CHECK_TIMEOUT_S = 20.0  # Applies to each check separately.
@@ -62,7 +63,9 @@ async def run_host_checks(config: Config, node: NodeId) -> tuple[list[FindingVie
             *_isolation_checks(config),
             *_notification_checks(config),
         ]
-        results = await asyncio.gather(*(_run_check(check, config.aws) for check in checks))
+        results = await asyncio.gather(
+            *(run_check(check, CHECK_TIMEOUT_S, config.aws) for _, check in checks)
+        )
         for (tag, _), findings in zip(checks, results, strict=True):
             problems += [_to_view(tag, finding) for finding in findings if not finding.note]
             notes += [f"{tag}: {finding.problem}: {finding.remedy}" for finding in findings if finding.note]
@@ -75,33 +78,8 @@ async def find_kit_problems(config: Config, node: str, tags: Collection[Tag]) ->
         return []
     with ExitStack() as stack:
         _, kits = _make_kits(config, NodeId(node), stack)
-        checks = [_run_check((tag, kits[tag].validate), config.aws) for tag in tags if tag in kits]
+        checks = [run_check(kits[tag].validate, CHECK_TIMEOUT_S, config.aws) for tag in tags if tag in kits]
         return [finding.problem for findings in await asyncio.gather(*checks) for finding in findings]
-
-
-async def _run_check(check: HostCheck, aws: AwsSetup) -> list[Finding]:
-    """Run one host check, and convert a kit error or a timeout into a finding."""
-    _, find = check
-    try:
-        return await check_access(find, aws, CHECK_TIMEOUT_S)
-    except KitError as exc:
-        certain = not isinstance(exc, Unanswered)
-        return [
-            Finding(
-                exc.reason,
-                "fix the error that prevented this check from completing, then run the check again",
-                certain=certain,
-            )
-        ]
-    except TimeoutError:
-        problem = f"the check timed out after {CHECK_TIMEOUT_S:g} s"
-        return [
-            Finding(
-                problem,
-                "find out which device, program or service made the check time out, then run the check again",
-                certain=False,
-            )
-        ]
 
 
 def _to_view(tag: str, finding: Finding) -> FindingView:
@@ -198,26 +176,14 @@ async def _validate_resource(
     A finding is downgraded to a note if it concerns something that a dependency provides once it is in
     service, such as the block device that a mirror creates.
     """
-    providers = {
-        part: dependency
-        for dependency in dependencies_of(config.cluster, tag)
-        if kits[dependency].brings != EVERY_PART
-        for part in kits[dependency].brings
-    }
-    findings = [with_location(config, node, tag, finding) for finding in await kits[tag].validate()]
-    findings += unproved_access(kits[tag])
-    for probe in build_probes(config, {tag: kits[tag]}).values():
-        findings = [*findings, *await probe.validate()]
-    return [
-        replace(
-            finding,
-            note=True,
-            remedy=f"{providers[finding.of]} will provide the missing item when that resource is in service",
-        )
-        if finding.of in providers
-        else finding
-        for finding in findings
-    ]
+    kit, findings = kits[tag], list[Finding]()
+    for found in await validate_resource(kit, build_probes(config, {tag: kit}).get(tag)):
+        finding = with_location(config, node, tag, found)
+        if provider := provider_of(config.cluster, kits, tag, finding, active=None):
+            remedy = f"{provider} will provide the missing item when that resource is in service"
+            finding = replace(finding, note=True, remedy=remedy)
+        findings.append(finding)
+    return findings + unproved_access(kit)
 
 
 def _arbiter_checks(config: Config, stack: ExitStack) -> list[HostCheck]:

@@ -13,7 +13,9 @@ RECHECK_DELAY_S = 1.1  # Longer than the time for which an agent caches the resu
 
 
 def ranked_standbys(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
-    """Return the eligible standbys: first those with the fewest hierarchies to avoid, then by priority."""
+    """Return the eligible standbys in the agent's order, or in that of 0.3.0 if the agent reports none."""
+    if hierarchy.ranking is not None:
+        return hierarchy.ranking
     avoided = [other.owner for other in status.hierarchies if other.name in hierarchy.avoid]
     eligible = [node for node, state in hierarchy.nodes.items() if state.eligible and node != hierarchy.owner]
     return sorted(eligible, key=lambda node: (avoided.count(node), hierarchy.nodes[node].priority))
@@ -23,6 +25,14 @@ def best_standby(status: StatusReport, name: str) -> str | None:
     """Return the best eligible standby of a hierarchy, or None if it has none or the name is unknown."""
     hierarchy = find_hierarchy(status, name)
     return None if hierarchy is None else next(iter(ranked_standbys(status, hierarchy)), None)
+
+
+def choose_standby(client: AgentClient, status: StatusReport, name: str) -> str | None:
+    """Return the standby that `kage switchover` would choose, or the best eligible one if none is ready."""
+    hierarchy = find_hierarchy(status, name)
+    if hierarchy is None or len(ranked_standbys(status, hierarchy)) < 2:
+        return best_standby(status, name)
+    return find_ready_standby(client, hierarchy.name)[0] or best_standby(client.status(), name)
 
 
 def find_ready_standby(client: AgentClient, name: str) -> tuple[str | None, list[StandbyView]]:

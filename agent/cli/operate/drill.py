@@ -37,14 +37,10 @@ from agent.api.reports import (
 )
 from agent.api.reports.drills import DRILL_HOLD_MS
 from agent.cli import exits
-from agent.cli.common.goals import (
-    Goal,
-    await_hierarchy,
-    observe,
-)
+from agent.cli.common.goals import Goal, await_hierarchy, observe
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter
-from agent.cli.common.standby import best_standby
+from agent.cli.common.standby import choose_standby
 from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, OutageProbe
 from agent.cli.operate.plan import plan_page
 from agent.cli.show.timeline import bar_chart
@@ -69,7 +65,9 @@ def drill(options: Namespace) -> int:
     """Run `kage drill`: show the plan, ask for confirmation, run the drill, and save and show its report."""
     client, screen = AgentClient(options.socket), Screen.for_stdout()
     status = client.status()
-    node = options.node or (best_standby(status, options.name) if options.event == "in-service" else None)
+    node = options.node or (
+        choose_standby(client, status, options.name) if options.event == "in-service" else None
+    )
     request = PlanWanted(event=options.event, name=options.name, node=node)
     if conflict := maintenance_conflict(status, request):
         print_error(f"{'skipped' if options.skip_in_maintenance else 'cannot start'} the drill: {conflict}")

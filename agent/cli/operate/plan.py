@@ -10,7 +10,7 @@ from agent.api.errors import ApiError
 from agent.api.reports import PlannedHierarchy, PlanReport, PlanWanted
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
-from agent.cli.common.standby import best_standby
+from agent.cli.common.standby import choose_standby
 from agent.cli.setup.config import read_validated_text
 from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
@@ -29,11 +29,12 @@ def show_plan(options: Namespace) -> int:
 
 
 def show_switchover_plan(options: Namespace) -> int:
-    """Run `kage plan switchover`, by default to the best eligible standby."""
+    """Run `kage plan switchover`, by default to the standby that `kage switchover` would choose."""
     if options.node is None:
-        status = AgentClient(options.socket).status()
+        client = AgentClient(options.socket)
+        status = client.status()
         name = require_hierarchy(status, options.name).name
-        options.node = best_standby(status, name)
+        options.node = choose_standby(client, status, name)
         if options.node is None:
             raise ApiError(f"no standby is eligible to take over {name}", f"`kage ready {name}` shows why")
     return show_plan(options)

@@ -36,14 +36,15 @@ from agent.core.policy import (
     in_sync_set,
     maintenance,
     manual_fence,
-    ordering,
     preconditions,
     reachability,
     shared_faults,
     stop_failure,
 )
-from agent.core.policy.eligibility import ineligibility_reason, placement_candidates, replica_trust
+from agent.core.policy.eligibility import ineligibility_reason, ranked_nodes, replica_trust
 from agent.core.policy.failover import clear_failures, record_failure, retry_failed_resources
+from agent.core.policy.move_guards import move_obstacle
+from agent.core.policy.move_rules import Cause, Guard
 from agent.core.policy.placement import UNREPORTED, describe_unreachable
 from agent.core.policy.reconcile import start_move
 from agent.core.policy.replica_rules import DESYNC_SUBCOMMANDS
@@ -133,7 +134,7 @@ def _bring_in_service(context: NodeContext, command: BringInService, at: Instant
         return _handle_live_owner(context, command, owner, at)
     if reason := manual_fence.confirmation_request(context, name):
         return _reject(reason)
-    target = node or _first_eligible(context, name, at)
+    target = node or next(iter(ranked_nodes(context, name, Cause.OPERATOR, at)), None)
     if target is None:
         missed = definitions.ineligibility_reason(context, name)
         prefix = f"{me} has recorded that {off} is powered off, but " if off is not None else ""
@@ -270,13 +271,14 @@ def _move_to(context: NodeContext, name: HierarchyId, node: NodeId, at: Instant)
         reason, failed = report.why_not if report else UNREPORTED, _failed_tag(report)
         hint = f". After you fix the problem, run: kage recover {failed}" if failed else ""
         return _reject(f"{node} cannot take over {name}: {reason}{hint}")
-    if preconditions.runs_without_fencing(context, name):
+    obstacle = move_obstacle(context, name, Cause.OPERATOR, at)
+    if obstacle is not None and obstacle.guard is Guard.FENCING:
         lost = preconditions.nodes_to_fence(context, name)[0]
         hint = f"If {lost} is powered off, run: kage start {name} --owner-is-off {lost}"
         return _reject(f"{node} cannot start {name} until {lost} is fenced. {hint}")
-    if context.machines[name].state.goal is Goal.UP and (obstacle := ordering.move_obstacle(context, name)):
+    if obstacle is not None:
         return _reject(
-            f"{obstacle}. To move it anyway, run: kage stop {name} --hierarchy; "
+            f"{obstacle.text}. To move it anyway, run: kage stop {name} --hierarchy; "
             f"kage start {name} --node {node} --ignore-order"
         )
     text, effects = f"moving {name} from {context.state.me} to {node}", list[Effect]()
@@ -528,13 +530,6 @@ def _is_alive(context: NodeContext, node: NodeId) -> bool:
 
 def _describe_unreachable(context: NodeContext, node: NodeId) -> str:
     return describe_unreachable(node, context.peer_status(node))
-
-
-def _first_eligible(context: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
-    """Return the eligible node with the fewest hierarchies to avoid and then the best priority, or None."""
-    candidates = placement_candidates(context, context.machines[name].spec, at)
-    avoided = {candidate.node: candidate.avoided for candidate in candidates if candidate.can_take_over}
-    return min(avoided, key=lambda node: avoided[node], default=None)
 
 
 def _needs_start(context: NodeContext, owner: NodeId, name: HierarchyId) -> bool:

@@ -9,8 +9,10 @@ from agent.core.enums import Phase
 from agent.core.ids import Instant, Tag
 from agent.core.messages import Restart
 from agent.core.phrases import message
-from agent.core.policy import ordering, preconditions, stop_failure
+from agent.core.policy import stop_failure
 from agent.core.policy.eligibility import ineligibility_reason
+from agent.core.policy.move_guards import move_obstacle
+from agent.core.policy.move_rules import Cause
 from agent.core.policy.reconcile import start_move
 from agent.core.resources import restart
 from agent.core.resources.machine import HierarchyMachine
@@ -61,9 +63,8 @@ def _start_obstacle(context: NodeContext, command: Restart, at: Instant) -> str:
         return "a voter that it needs is stopping"
     if command.tag is not None and not _is_whole(machine, command.tag):
         return _resource_obstacle(machine, command.tag)
-    if preconditions.runs_without_fencing(context, name):
-        return "its former owner must be fenced first"
-    return ordering.move_obstacle(context, name) or ineligibility_reason(context, name, at)
+    obstacle = move_obstacle(context, name, Cause.RESTART, at)
+    return obstacle.text if obstacle else ineligibility_reason(context, name, at)
 
 
 def _resource_obstacle(machine: HierarchyMachine, tag: Tag) -> str:

@@ -16,8 +16,10 @@ from agent.core.effects import Effect, Persist
 from agent.core.enums import Trust
 from agent.core.events import Event
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId
+from agent.core.ineligibility import describe
 from agent.core.messages import Register, VoteState
 from agent.core.model import Cluster
+from agent.core.phrases import Phrase, message
 from agent.core.state import OwnershipState
 
 
@@ -121,9 +123,13 @@ class AuthorityMode(ABC):
         """Return whether the lease is valid without the peers whose agents are stopping or have stopped."""
         return True
 
+    def ineligibility(self) -> Phrase | None:
+        """Return the reason why this node cannot take over any hierarchy, or None if none is known."""
+        return message("unfit-store", why=self._store.error) if self._store.error else None
+
     def ineligibility_reason(self) -> str:
-        """Return the reason why this node cannot take over any hierarchy, or "" if none is known."""
-        return f"the node cannot write its state to disk: {self._store.error}" if self._store.error else ""
+        """Return the English text of `ineligibility`, or "" if there is no reason."""
+        return describe(self.ineligibility())
 
     def membership_change_rejection(self, after: Cluster, at: Instant) -> str:  # noqa: ARG002
         """Return the reason why this agent may not restart with the voters of `after`, or "" if it may.

@@ -26,6 +26,7 @@ from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import Register
 from agent.core.model import Cluster, VoterList
+from agent.core.phrases import Phrase, message
 from agent.core.protocol_version import FORCED_QUORUM_VERSION
 from agent.core.state import PeerState
 
@@ -50,11 +51,24 @@ def command_for(nodes: Collection[str]) -> str:
 
 def way_out(cluster: Cluster, peers: Mapping[NodeId, PeerState], quorum: QuorumState) -> str:
     """Return advice that names `kage quorum force` if the reachable voters are not a majority, or ""."""
+    command = _needed_command(cluster, peers, quorum)
+    return command and f"If the unreachable voters are permanently lost, run: {command}"
+
+
+def force_advice(
+    reason: Phrase, cluster: Cluster, peers: Mapping[NodeId, PeerState], quorum: QuorumState
+) -> Phrase | None:
+    """Return a reason for ineligibility with the advice of `way_out`, or None if that does not apply."""
+    command = _needed_command(cluster, peers, quorum)
+    return message("unfit-force-quorum", why=reason, command=command) if command else None
+
+
+def _needed_command(cluster: Cluster, peers: Mapping[NodeId, PeerState], quorum: QuorumState) -> str:
     unreachable = [name for name, peer in peers.items() if peer.standing is not PeerStanding.ALIVE]
     missing = len(unreachable) + any(election.arbiter.trouble for election in quorum.seats.values())
     if cluster.quorum is not Quorum.MAJORITY or 2 * missing < cluster.voters:
         return ""
-    return f"If the unreachable voters are permanently lost, run: {command_for(unreachable)}"
+    return command_for(unreachable)
 
 
 def request_rejection(

@@ -38,7 +38,7 @@ from agent.core.events import (
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import Register, Report, VoteReply, VoteRequest, VoteState
 from agent.core.model import Cluster, VoterList
-from agent.core.phrases import message
+from agent.core.phrases import Phrase, message
 from agent.core.state import OwnershipState, PeerState
 
 
@@ -152,11 +152,9 @@ class QuorumBased(AuthorityMode):
         """Return whether the register is durable on a majority, so that any later owner learns of it."""
         return owner.is_committed(self._elections[hierarchy])
 
-    def ineligibility_reason(self) -> str:
-        """Return the reason (failed store or unfinished rejoin) why this node cannot take over, or ""."""
-        return super().ineligibility_reason() or rejoin.ineligibility_reason(
-            self._shared, self._elections.values()
-        )
+    def ineligibility(self) -> Phrase | None:
+        """Return the reason (failed store or unfinished rejoin) why this node cannot take over, or None."""
+        return super().ineligibility() or rejoin.ineligibility(self._shared, self._elections.values())
 
     def awaited_voters(self) -> tuple[NodeId, ...]:
         """Return the voters that must report before this node, which is new or lost its state, may vote."""

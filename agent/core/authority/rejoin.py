@@ -24,8 +24,9 @@ from agent.core.authority.forced_quorum import command_for, way_out
 from agent.core.authority.state import RejoinState
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.ids import Instant, NodeId, later
+from agent.core.ineligibility import describe
 from agent.core.messages import VoteRecord
-from agent.core.phrases import Phrase, message
+from agent.core.phrases import Phrase, Text, message
 
 
 def awaited_voters(shared: ElectionContext, elections: Iterable[Election]) -> tuple[NodeId, ...]:
@@ -40,22 +41,22 @@ def awaited_voters(shared: ElectionContext, elections: Iterable[Election]) -> tu
     return peers if arbiter_is_current or ARBITER in progress.heard else (*peers, ARBITER)
 
 
-def ineligibility_reason(shared: ElectionContext, elections: Iterable[Election]) -> str:
-    """Return the reason why a rejoining node cannot take over a hierarchy, or "".
+def ineligibility(shared: ElectionContext, elections: Iterable[Election]) -> Phrase | None:
+    """Return the reason why a rejoining node cannot take over a hierarchy, or None.
 
-    The result is also "" if the node only waits for the short promise period that follows every agent start.
+    There is also no reason if the node only waits for the short promise period after every agent start.
     """
     if shared.quorum.learning is None:
-        return ""
-    if names := ", ".join(
-        "the arbiter" if voter == ARBITER else voter for voter in awaited_voters(shared, elections)
-    ):
-        return f"the node's stored state is new or was lost, so it must first hear from {names}"
-    return (
-        "the node replaces an old host, and must wait until the votes that the old host cast have expired"
-        if _is_replacement(shared)
-        else ""
-    )
+        return None
+    if awaited := awaited_voters(shared, elections):
+        voters: list[Text] = [message("unfit-arbiter") if voter == ARBITER else voter for voter in awaited]
+        return message("unfit-rejoining", voters=voters)
+    return message("unfit-replacement") if _is_replacement(shared) else None
+
+
+def ineligibility_reason(shared: ElectionContext, elections: Iterable[Election]) -> str:
+    """Return the English text of `ineligibility`, or "" if there is no reason."""
+    return describe(ineligibility(shared, elections))
 
 
 def advance(shared: ElectionContext, elections: Iterable[Election], at: Instant) -> list[Effect]:

@@ -17,7 +17,8 @@ from agent.core.context import NodeContext
 from agent.core.enums import OnShutdown
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
-from agent.core.policy import maintenance
+from agent.core.policy import maintenance, readiness
+from agent.core.policy.move_rules import Cause
 from agent.core.policy.placement import Candidate, owner_blocker, rank_candidates
 
 CandidateSource = Callable[[HierarchyId], tuple[Candidate, ...]]
@@ -41,7 +42,9 @@ def count_avoided(
         if name == spec.name:
             break
         other, register = context.machines[name].spec, context.authority.register(name)
-        ranked = rank_candidates(other, register, _with_counts(other, candidates_of(name), locations))
+        is_mine = register.owner == context.state.me
+        cause = Cause.SHUTDOWN if is_mine else readiness.takeover_cause(context, name)
+        ranked = rank_candidates(other, register, _with_counts(other, candidates_of(name), locations), cause)
         locations[name] = next(
             (candidate.node for candidate in ranked if candidate.node != register.owner), None
         )

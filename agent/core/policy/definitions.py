@@ -26,9 +26,10 @@ from agent.core.effects import Effect, Kind, KnownDefinition, Severity, notify
 from agent.core.enums import PeerStanding
 from agent.core.identity_conflicts import local_definition
 from agent.core.ids import HierarchyId, Instant
+from agent.core.ineligibility import describe
 from agent.core.messages import Definition
 from agent.core.model import Hierarchy
-from agent.core.phrases import message
+from agent.core.phrases import Phrase, message
 
 
 def is_superseded(context: NodeContext, name: HierarchyId) -> bool:
@@ -50,14 +51,16 @@ def is_missed_change(context: NodeContext, spec: Hierarchy) -> bool:
     return current is not None and current.digest == local_definition(spec).digest
 
 
-def ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
-    """Return the reason why this node's configuration of the hierarchy must not be started, or ""."""
+def ineligibility(context: NodeContext, name: HierarchyId) -> Phrase | None:
+    """Return the reason why this node's configuration of the hierarchy must not be started, or None."""
     if not is_superseded(context, name):
-        return ""
-    return (
-        "the node missed a configuration change. Install and reload the current file, or to start the old "
-        f"resources, run on {context.state.me}: kage start {name} --use-local-config"
-    )
+        return None
+    return message("unfit-superseded", node=context.state.me, name=name)
+
+
+def ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
+    """Return the English text of `ineligibility`, or "" if there is no reason."""
+    return describe(ineligibility(context, name))
 
 
 def differing_definition(context: NodeContext, name: HierarchyId) -> Definition | None:

@@ -8,37 +8,40 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from agent.core import identity_conflicts
-from agent.core.authority.forced_quorum import way_out
+from agent.core.authority.forced_quorum import force_advice
 from agent.core.context import NodeContext
 from agent.core.effects import Failure
-from agent.core.enums import RUNS, PeerStanding, Trust
+from agent.core.enums import RUNS, Holds, PeerStanding, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.ineligibility import describe
 from agent.core.model import Hierarchy
+from agent.core.phrases import Phrase, message
 from agent.core.policy import avoidance, definitions, maintenance, reachability, tracking
-from agent.core.policy.placement import Candidate, reported_ineligibility
-from agent.core.policy.replica_rules import REPLACED_DISK, REPLICA_DEFECTS
+from agent.core.policy.move_rules import Cause
+from agent.core.policy.placement import Candidate, rank_candidates, reported_ineligibility
+from agent.core.policy.replica_rules import REPLACED_DISK
 
 
-def ineligibility_reason(
+def ineligibility(
     context: NodeContext, name: HierarchyId, at: Instant, *, ignore_failure: bool = False
-) -> str:
-    """Return the reason why this node cannot take over the hierarchy now, or "" if it is eligible."""
+) -> Phrase | None:
+    """Return the reason why this node cannot take over the hierarchy now, or None if it is eligible."""
     machine = context.machines[name]
-    if reason := _node_ineligibility_reason(context, name):
+    if reason := _node_ineligibility(context, name):
         return reason
     if context.state.me not in machine.spec.nodes:
-        return "the node is not in the hierarchy's list of nodes"
+        return message("unfit-unlisted")
     if not machine.probed:
-        return "the node's agent is still checking which resources are running"
+        return message("unfit-probing")
     if machine.state.stuck:
-        return "a resource cannot be removed on the node"
-    if reason := maintenance.ineligibility_reason(context, name):
-        return reason
-    if reason := definitions.ineligibility_reason(context, name) or identity_conflicts.conflict_reason(
-        context.state, machine.spec, machine.state.candidacy.vouched_off
+        return message("unfit-stuck")
+    if reason := (
+        maintenance.ineligibility(context, name)
+        or definitions.ineligibility(context, name)
+        or identity_conflicts.ineligibility(context.state, machine.spec, machine.state.candidacy.vouched_off)
     ):
         return reason
-    if replica_trust(context, name, at) is Trust.IN_SYNC and (reason := out_of_sync_reason(context, name)):
+    if replica_trust(context, name, at) is Trust.IN_SYNC and (reason := replica_defect(context, name)):
         return reason
     failed = (
         None
@@ -46,27 +49,35 @@ def ineligibility_reason(
         else active_failure(context, name, at)
     )
     if failed is not None and _has_live_peer(context, name):
-        return f"{failed.tag} failed on {context.state.me}: {failed.why}"
-    return _self_fence_reason(context, name, at) or tracking.ineligibility_reason(machine)
+        return message("unfit-failed", tag=failed.tag, node=context.state.me, why=failed.why)
+    return _self_fence_reason(context, name, at) or tracking.ineligibility(machine)
+
+
+def ineligibility_reason(
+    context: NodeContext, name: HierarchyId, at: Instant, *, ignore_failure: bool = False
+) -> str:
+    """Return the English text of `ineligibility`, or "" if there is no reason."""
+    return describe(ineligibility(context, name, at, ignore_failure=ignore_failure))
+
+
+def replica_defect(context: NodeContext, name: HierarchyId) -> Phrase | None:
+    """Return the reason why this node's replica cannot be used, or None if it can or there is no mirror."""
+    in_sync = context.authority.register(name).in_sync
+    if context.state.me in in_sync:
+        for report in context.machines[name].state.copies.values():
+            if report.holds in REPLACED_DISK:
+                is_blank = report.holds is Holds.BLANK
+                return message("unfit-replica-blank" if is_blank else "unfit-replica-foreign", tag=report.tag)
+        return None
+    if in_sync:
+        return message("unfit-replica-stale", nodes=list(in_sync))
+    replicated = context.machines[name].spec.replicated
+    return message("unfit-no-replica", tags=list(replicated)) if replicated else None
 
 
 def out_of_sync_reason(context: NodeContext, name: HierarchyId) -> str:
-    """Return the reason why this node's replica cannot be used, or "" if it can or there is no mirror."""
-    in_sync = context.authority.register(name).in_sync
-    if context.state.me in in_sync:
-        reports = context.machines[name].state.copies.values()
-        return next(
-            (
-                f"the node's replica of {report.tag} {REPLICA_DEFECTS[report.holds]}"
-                for report in reports
-                if report.holds in REPLACED_DISK
-            ),
-            "",
-        )
-    if in_sync:
-        return f"the node's replica is stale: {', '.join(in_sync)} may have newer writes"
-    replicated = context.machines[name].spec.replicated
-    return f"no replica of {', '.join(replicated)} is in sync yet" if replicated else ""
+    """Return the English text of `replica_defect`, or "" if there is no reason."""
+    return describe(replica_defect(context, name))
 
 
 def replica_trust(context: NodeContext, name: HierarchyId, at: Instant) -> Trust:
@@ -99,19 +110,24 @@ def placement_candidates(context: NodeContext, spec: Hierarchy, at: Instant) -> 
     return avoidance.count_avoided(context, spec, lambda name: candidates(context, name, at))
 
 
-def best_successor(
-    context: NodeContext, name: HierarchyId, at: Instant, *, excluded: Collection[NodeId] = ()
-) -> NodeId | None:
-    """Return the best peer to take over from this node, or None if no peer is eligible.
+def ranked_nodes(context: NodeContext, name: HierarchyId, cause: Cause, at: Instant) -> list[NodeId]:
+    """Return the eligible nodes other than the owner, starting with the best target of a move for `cause`."""
+    spec, register = context.machines[name].spec, context.authority.register(name)
+    ranked = rank_candidates(spec, register, placement_candidates(context, spec, at), cause)
+    return [candidate.node for candidate in ranked if candidate.node != register.owner]
 
-    The peer that reaches the most targets wins. Ties are broken by `avoid`, and then by priority.
-    """
-    scores = {
-        candidate.node: (reachability.lead(context, name, candidate.node), -candidate.avoided)
-        for candidate in placement_candidates(context, context.machines[name].spec, at)
-        if candidate.node != context.state.me and candidate.can_take_over and candidate.node not in excluded
-    }
-    return max(scores, key=lambda node: scores[node], default=None)
+
+def best_successor(
+    context: NodeContext,
+    name: HierarchyId,
+    at: Instant,
+    *,
+    cause: Cause = Cause.OPERATOR,
+    excluded: Collection[NodeId] = (),
+) -> NodeId | None:
+    """Return the best peer to take over from this node, or None if no peer is eligible."""
+    ranked = ranked_nodes(context, name, cause, at)
+    return next((node for node in ranked if node != context.state.me and node not in excluded), None)
 
 
 def eligible_peers(context: NodeContext, name: HierarchyId, at: Instant) -> list[NodeId]:
@@ -145,11 +161,18 @@ def is_last_resort(context: NodeContext, name: HierarchyId, at: Instant) -> bool
 
 
 def _candidate(context: NodeContext, node: NodeId, name: HierarchyId, at: Instant) -> Candidate:
+    owner = context.authority.register(name).owner
+    reach = reachability.lead(context, name, node, owner) if owner is not None else 0
     if node == context.state.me:
         machine, reason = context.machines[name], ineligibility_reason(context, name, at)
         runs_some = machine.some_active or bool(machine.confirmed_strays)
         return Candidate(
-            node=node, peer_status=None, ineligibility_reason=reason, has_active_resources=runs_some
+            node=node,
+            peer_status=None,
+            ineligibility_reason=reason,
+            has_active_resources=runs_some,
+            reach=reach,
+            readiness=machine.state.readiness,
         )
     report, peer_status = context.peer_report(node, name), context.peer_status(node)
     runs_some = report is not None and any(resource.state in RUNS for resource in report.resources)
@@ -158,37 +181,37 @@ def _candidate(context: NodeContext, node: NodeId, name: HierarchyId, at: Instan
         peer_status=peer_status,
         ineligibility_reason=reported_ineligibility(report),
         has_active_resources=runs_some,
+        reach=reach,
+        readiness=report.ready if report is not None else None,
     )
 
 
-def _node_ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
-    """Return the reason why this node cannot take over any hierarchy at all, or ""."""
-    if context.state.quorum.removal is not None:
-        return "the node was removed from the cluster"
-    if context.state.stopping:
-        return "the node's agent is stopping"
-    if context.state.departing:
-        return (
-            "the host is shutting down or has left (`kage leave`). If it stays up, run on that host: "
-            "systemctl restart kagemusha"
-        )
-    if not context.state.addressed:
-        return "the host has none of the node's comm path addresses. Check whether it is a clone of the node"
+def _node_ineligibility(context: NodeContext, name: HierarchyId) -> Phrase | None:
+    """Return the reason why this node cannot take over any hierarchy at all, or None."""
+    state = context.state
+    if state.quorum.removal is not None:
+        return message("unfit-removed")
+    if state.stopping:
+        return message("unfit-stopping")
+    if state.departing:
+        return message("unfit-departing")
+    if not state.addressed:
+        return message("unfit-clone")
     reachable = (None, PeerStanding.ALIVE)  # None is the status of this node itself.
     # An operator can confirm that a node is off, but not the arbiter.
-    missing = [voter for voter in context.authority.awaited_voters() if voter in context.state.peers]
+    missing = [voter for voter in context.authority.awaited_voters() if voter in state.peers]
     unreachable = next((voter for voter in missing if context.peer_status(voter) not in reachable), None)
-    if unreachable is None:
-        return context.authority.ineligibility_reason()
-    if all(register.term == 0 for register in context.state.ownership.registers.values()) and all(
+    reason = context.authority.ineligibility()
+    if unreachable is None or reason is None:
+        return reason
+    if all(register.term == 0 for register in state.ownership.registers.values()) and all(
         context.peer_status(voter) in {*reachable, PeerStanding.NEVER_HEARD} for voter in missing
     ):
         # This is how every cluster starts. The rejoin's alarm names the override, in case the wait lasts.
-        return f"the node has no stored state yet, and is waiting for {', '.join(missing)} to join"
-    if force := way_out(context.state.cluster, context.state.peers, context.state.quorum):
-        return f"{context.authority.ineligibility_reason()}. {force}"
-    advice = f"run on {context.state.me}: kage start {name} --owner-is-off {unreachable}"
-    return f"{context.authority.ineligibility_reason()}. If {unreachable} is permanently off, {advice}"
+        return message("unfit-first-start", nodes=missing)
+    return force_advice(reason, state.cluster, state.peers, state.quorum) or message(
+        "unfit-voter-off", why=reason, peer=unreachable, node=state.me, name=name
+    )
 
 
 def _has_live_peer(context: NodeContext, name: HierarchyId) -> bool:
@@ -197,20 +220,16 @@ def _has_live_peer(context: NodeContext, name: HierarchyId) -> bool:
     return any(context.peer_status(node) is PeerStanding.ALIVE for node in peers)
 
 
-def _self_fence_reason(context: NodeContext, name: HierarchyId, at: Instant) -> str:
-    """Return a reason if this node recently self-fenced over the hierarchy and its owner is alive, or "".
+def _self_fence_reason(context: NodeContext, name: HierarchyId, at: Instant) -> Phrase | None:
+    """Return a reason if this node recently self-fenced over the hierarchy and its owner is alive, or None.
 
     Such a node does not take the hierarchy from a live owner, but may try to start it when no node runs it.
     """
     owner = context.authority.register(name).owner
     if not context.state.remedies or owner is None or context.peer_status(owner) is not PeerStanding.ALIVE:
-        return ""
+        return None
     for record in context.state.remedies:
         applies = record.remedy.hierarchy == name and not record.forgiven
         if applies and not context.deadlines.passed(record.until, at):
-            tag = record.remedy.tag
-            return (
-                f"the node self-fenced because {tag} could not be removed. Fix the cause, then run: "
-                f"kage recover {tag}"
-            )
-    return ""
+            return message("unfit-self-fenced", tag=record.remedy.tag)
+    return None

@@ -7,25 +7,13 @@ from dataclasses import replace
 
 from agent.core.context import NodeContext
 from agent.core.effects import CancelAction, Effect, Failure, Kind, Severity, notify
-from agent.core.enums import (
-    Action,
-    Fault,
-)
+from agent.core.enums import Action, Fault
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag, later
 from agent.core.model import Resource
 from agent.core.phrases import Phrase, Text, message
-from agent.core.policy import (
-    move_backoff,
-    rollback,
-    shared_faults,
-    tracking,
-)
-from agent.core.policy.eligibility import (
-    best_successor,
-    candidates,
-    eligible_peers,
-    is_fallback,
-)
+from agent.core.policy import move_backoff, rollback, shared_faults, tracking
+from agent.core.policy.eligibility import best_successor, candidates, eligible_peers, is_fallback
+from agent.core.policy.move_rules import Cause
 from agent.core.policy.placement import describe_no_successor
 from agent.core.resources.action_results import (
     escalate_remaining_failures,
@@ -56,7 +44,7 @@ def fail_over(
     name, responds = machine.spec.name, machine.state.resources[fault.tag].responds
     origin = rollback.target(context, machine, at)
     futile = shared_faults.futile_targets(context, machine, fault.tag, at)
-    successor = origin or best_successor(context, name, at, excluded=futile)
+    successor = origin or best_successor(context, name, at, cause=Cause.FAILURE, excluded=futile)
     if successor is None:  # A node on which the application still responded is no worse than this one.
         untried = [node for node in machine.spec.nodes if node not in futile]
         successor = next((node for node in untried if is_fallback(context, name, node)), None)
@@ -98,7 +86,7 @@ def apply_tracking(context: NodeContext, machine: HierarchyMachine, at: Instant)
     if (failed := tracking.failed_check(machine)) is None:
         return None
     name, (tag, why) = machine.spec.name, failed
-    successor = best_successor(context, name, at)
+    successor = best_successor(context, name, at, cause=Cause.FAILURE)
     machine.state.leaving = PendingRelease(successor=successor)
     if successor is None:
         obstacle = describe_no_successor(candidates(context, name, at))

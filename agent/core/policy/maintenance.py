@@ -22,8 +22,9 @@ from dataclasses import replace
 from agent.core.context import NodeContext
 from agent.core.effects import AskArbiter, Effect, Kind, Severity, notify
 from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.ineligibility import describe
 from agent.core.messages import Maintenance
-from agent.core.phrases import message
+from agent.core.phrases import Phrase, message
 from agent.core.policy import maintenance_timers
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, NodeState
@@ -41,12 +42,17 @@ def node_record(state: NodeState, name: NodeId) -> Maintenance | None:
     return next((record for record in state.maintenance if record.node == name and record.until_ms), None)
 
 
-def ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
-    """Return a reason if this node's maintenance keeps it from taking over the hierarchy, or ""."""
+def ineligibility(context: NodeContext, name: HierarchyId) -> Phrase | None:
+    """Return a reason if this node's maintenance keeps it from taking over the hierarchy, or None."""
     me, register = context.state.me, context.authority.register(name)
     if node_record(context.state, me) is None or (register.owner or register.previous) == me:
-        return ""
-    return f"the node is in maintenance. To end the maintenance, run: kage maintenance off {me}"
+        return None
+    return message("unfit-maintenance", node=me)
+
+
+def ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
+    """Return the English text of `ineligibility`, or "" if there is no reason."""
+    return describe(ineligibility(context, name))
 
 
 def keeps_stopped(state: NodeState, name: HierarchyId) -> bool:

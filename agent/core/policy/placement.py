@@ -2,14 +2,7 @@
 
 Every node applies the same rules to its own view of the cluster, and acts only for itself. A hierarchy that
 is held out of service stays stopped, and a live owner keeps its hierarchy. Otherwise the eligible nodes are
-ranked in this order:
-
-1. The successor named in the release.
-2. The nodes with the fewest hierarchies to avoid (`avoidance`). A node on which some of the resources already
-   run counts as having none, so that the preference stops nothing.
-3. The last owner, if no successor was named.
-4. A node on which some of the resources already run.
-5. The configured priority.
+ranked by the criteria in `move_rules`.
 
 A node waits one `dead_after` for each node ranked before it, so that a preferred node that never takes over
 cannot keep the hierarchy down. The wait starts when the first node is able to obtain votes.
@@ -21,17 +14,28 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from agent.core.blocker import Blocker
-from agent.core.enums import PeerStanding, Reason
+from agent.core.enums import PeerStanding, ReadinessState, Reason
 from agent.core.ids import Instant, NodeId, later
+from agent.core.ineligibility import describe
 from agent.core.messages import HierarchyReport, Register
 from agent.core.model import Hierarchy
+from agent.core.phrases import Phrase, message
+from agent.core.policy.move_rules import RULES, Cause, Criterion
 
-UNREACHABLE_REASONS: dict[PeerStanding | None, str] = {
-    PeerStanding.NEVER_HEARD: "no heartbeat has been received from the node",
-    PeerStanding.LOST: "the node is lost (its heartbeats stopped)",
-    PeerStanding.LEFT: "the node's agent was stopped",
+UNREACHABLE_PHRASES: dict[PeerStanding | None, Phrase] = {
+    PeerStanding.NEVER_HEARD: message("unfit-never-heard"),
+    PeerStanding.LOST: message("unfit-lost"),
+    PeerStanding.LEFT: message("unfit-left"),
 }
-UNREPORTED = "the node has not reported its state yet"
+UNREACHABLE_REASONS = {status: describe(phrase) for status, phrase in UNREACHABLE_PHRASES.items()}
+UNREPORTED = describe(message("unfit-unreported"))
+# A node without a result, such as one of an earlier release, is not at a disadvantage.
+_READINESS_PENALTIES = {
+    None: 0,
+    ReadinessState.READY: 0,
+    ReadinessState.UNKNOWN: 1,
+    ReadinessState.NOT_READY: 2,
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +49,8 @@ class Candidate:
         False  # Whether some of the hierarchy's resources are in service on the node.
     )
     avoided: int = 0  # The number of hierarchies in `avoid` that the node runs or is about to run.
+    reach: int = 0  # How many more network targets the node reaches than the owner; 0 if that is unknown.
+    readiness: ReadinessState | None = None
 
     @property
     def is_eligible(self) -> bool:
@@ -71,6 +77,7 @@ class PlacementView:
     free_since: Instant  # Since when this node has been waiting only for its turn.
     votes_free_at: Instant  # Until this time, agents that have just started vote for no new candidate.
     turn_delay_ms: int  # The wait for each node that is ranked before this node.
+    cause: Cause = Cause.PLACEMENT
 
 
 def placement_blocker(view: PlacementView) -> Blocker | None:
@@ -91,7 +98,7 @@ def placement_blocker(view: PlacementView) -> Blocker | None:
     # Before the first start, also give all nodes the time to report that they are eligible.
     if register.term == 0 and view.at < view.votes_free_at:
         return Blocker(Reason.WAITING, until=view.votes_free_at)
-    ranked = rank_candidates(view.hierarchy, register, view.candidates)
+    ranked = rank_candidates(view.hierarchy, register, view.candidates, view.cause)
     position = [candidate.node for candidate in ranked].index(view.me)
     turn_at = later(max(view.free_since, view.votes_free_at), position * view.turn_delay_ms)
     return Blocker(Reason.NOT_FIRST, until=turn_at) if position and view.at < turn_at else None
@@ -109,20 +116,25 @@ def takeover_reason(view: PlacementView) -> Reason:
 
 
 def rank_candidates(
-    hierarchy: Hierarchy, register: Register, candidates: Iterable[Candidate]
+    hierarchy: Hierarchy, register: Register, candidates: Iterable[Candidate], cause: Cause = Cause.PLACEMENT
 ) -> list[Candidate]:
     """Return the live, eligible candidates, starting with the node that should run the hierarchy."""
+    criteria = RULES[cause].criteria
 
-    def key(candidate: Candidate) -> tuple[bool, int, bool, bool, int]:
-        return (
-            candidate.node != register.successor,
-            0 if candidate.has_active_resources else candidate.avoided,
-            register.successor is not None or candidate.node != register.previous,
-            not candidate.has_active_resources,
-            hierarchy.rank(candidate.node),
-        )
+    def key(candidate: Candidate) -> list[int]:
+        is_active = candidate.has_active_resources and Criterion.ACTIVE in criteria
+        penalties: dict[Criterion, int] = {
+            Criterion.SUCCESSOR: candidate.node != register.successor,
+            Criterion.REACH: -candidate.reach,
+            Criterion.READINESS: 0 if is_active else _READINESS_PENALTIES[candidate.readiness],
+            Criterion.AVOIDANCE: 0 if is_active else candidate.avoided,
+            Criterion.LAST_OWNER: register.successor is not None or candidate.node != register.previous,
+            Criterion.ACTIVE: not is_active,
+        }
+        return [*[penalties[criterion] for criterion in criteria], hierarchy.rank(candidate.node)]
 
-    return sorted((candidate for candidate in candidates if candidate.can_take_over), key=key)
+    eligible = [candidate for candidate in candidates if candidate.can_take_over]
+    return sorted(eligible, key=key) if len(eligible) > 1 else eligible
 
 
 def owner_blocker(

@@ -54,7 +54,7 @@ def reset_leads(context: NodeContext) -> None:
 def handover_target(context: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
     """Return the peer to which this owner should hand over now because it reaches more targets, or None.
 
-    If several peers qualify, return the one that reaches the most targets.
+    If several peers qualify, return the first in the order that `track_leads` was given.
     """
     since = context.machines[name].state.outreached
     if not since or any(failure.hierarchy == name for failure in context.state.failures):
@@ -65,13 +65,16 @@ def handover_target(context: NodeContext, name: HierarchyId, at: Instant) -> Nod
         if context.deadlines.passed(later(since[node], STABLE_LEAD_MS), at)
         and not move_backoff.delays_optional_move(context, context.machines[name], node, at)
     ]
-    return max(ready, key=lambda node: lead(context, name, node), default=None)
+    return next(iter(ready), None)
 
 
-def lead(context: NodeContext, name: HierarchyId, node: NodeId) -> int:
-    """Return how many more targets a peer reaches than this node, or 0 if the counts are not comparable."""
-    local, remote = context.machines[name].state.reach, _reported_reach(context, name, node)
-    return remote.reached - local.reached if local and remote and local.mark == remote.mark else 0
+def lead(context: NodeContext, name: HierarchyId, node: NodeId, over: NodeId | None = None) -> int:
+    """Return how many more targets `node` reaches than `over` or this node, or 0 if that is unknown."""
+    base, other = (
+        _reported_reach(context, name, over or context.state.me),
+        _reported_reach(context, name, node),
+    )
+    return other.reached - base.reached if base and other and base.mark == other.mark else 0
 
 
 def allows_switchback(context: NodeContext, name: HierarchyId, node: NodeId) -> bool:
@@ -139,5 +142,7 @@ def describe_outlook(context: NodeContext, name: HierarchyId) -> str:
 
 
 def _reported_reach(context: NodeContext, name: HierarchyId, node: NodeId) -> ReachabilityReport | None:
+    if node == context.state.me:
+        return context.machines[name].state.reach
     report = context.peer_report(node, name) if node in context.state.peers else None
     return report.reach if report is not None else None

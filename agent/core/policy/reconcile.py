@@ -12,13 +12,7 @@ from __future__ import annotations
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, FenceMyself, Kind, Severity, notify
-from agent.core.enums import (
-    OnAuthorityLost,
-    OnShutdown,
-    Phase,
-    Quorum,
-    Reason,
-)
+from agent.core.enums import OnAuthorityLost, OnShutdown, Phase, Quorum, Reason
 from agent.core.ids import HierarchyId, Instant, NodeId, later
 from agent.core.phrases import Text, message
 from agent.core.policy import (
@@ -43,14 +37,14 @@ from agent.core.policy.eligibility import (
     active_failure,
     best_successor,
     candidates,
-    eligible_peers,
     is_fallback,
     out_of_sync_reason,
+    ranked_nodes,
 )
+from agent.core.policy.move_guards import move_obstacle
+from agent.core.policy.move_rules import Cause
 from agent.core.resources import restart
-from agent.core.resources.action_results import (
-    escalate_remaining_failures,
-)
+from agent.core.resources.action_results import escalate_remaining_failures
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Candidacy, Goal, PendingRelease
 
@@ -62,7 +56,8 @@ def reconcile(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effe
     compares_reach = (
         machine.state.reach is not None and context.authority.register(name).owner == context.state.me
     )
-    reachability.track_leads(context, name, eligible_peers(context, name, at) if compares_reach else (), at)
+    rivals = ranked_nodes(context, name, Cause.REACH, at) if compares_reach else []
+    reachability.track_leads(context, name, rivals, at)
     if machine.state.ending:
         return machine.advance(at) if probing else []  # The node is already self-fencing.
     if _has_lost_authority(context, name, at):
@@ -181,13 +176,10 @@ def restart_rejection(context: NodeContext, name: HierarchyId, at: Instant) -> s
         or hierarchy.leaving is not None
     ):
         return "the hierarchy is not in service on this node, or is about to stop"
-    if preconditions.runs_without_fencing(context, name):
-        return "once stopped, the hierarchy could not be started again until its former owner is fenced"
-    return (
-        ordering.move_obstacle(context, name)
-        if context.authority.status(name, at) is AuthorityStatus.HELD
-        else "this node may be about to lose ownership of the hierarchy"
-    )
+    if obstacle := move_obstacle(context, name, Cause.RESTART, at):
+        return obstacle.text
+    is_held = context.authority.status(name, at) is AuthorityStatus.HELD
+    return "" if is_held else "this node may be about to lose ownership of the hierarchy"
 
 
 def restart_in_place(context: NodeContext, name: HierarchyId, at: Instant, reason: str) -> list[Effect]:
@@ -255,16 +247,15 @@ def _next_owner_actions(context: NodeContext, machine: HierarchyMachine, at: Ins
 def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Return the next actions for a hierarchy whose goal is UP: fail over, switch back or monitor."""
     hierarchy, name = machine.state, machine.spec.name
-    if hierarchy.hands_off:
+    if move_obstacle(context, name, Cause.FAILURE, at):
         return machine.advance(at)
     escalate_remaining_failures(machine)
     if hierarchy.trouble is not None:
         return failover.fail_over(context, machine, hierarchy.trouble, at)
     if (rolling_back := failover.roll_back(context, machine, at)) is not None:
         return rolling_back
-    if preconditions.runs_without_fencing(context, name) or ordering.not_running(context, name):
-        return machine.advance(at)
-    if hierarchy.arrived and (target := reachability.handover_target(context, name, at)) is not None:
+    target = reachability.handover_target(context, name, at) if hierarchy.arrived else None
+    if target is not None and not move_obstacle(context, name, Cause.REACH, at):
         reason = reachability.describe_difference(context, name, target)
         return failover.hand_over(
             context,
@@ -293,12 +284,9 @@ def _apply_maintenance(context: NodeContext, machine: HierarchyMachine, at: Inst
     name, state = machine.spec.name, context.state
     if maintenance.keeps_stopped(state, name):
         return start_move(context, name, at, message("stopped-for-maintenance"), to=None)
-    if not maintenance.must_move_away(state, name) or preconditions.runs_without_fencing(context, name):
+    if not maintenance.must_move_away(state, name):
         return None
-    if move_backoff.delays_maintenance_move(context, machine, at):
-        return None
-    is_stranded = machine.state.goal is Goal.UP and bool(ordering.not_running(context, name))
-    if is_stranded or (to := best_successor(context, name, at)) is None:
+    if (to := _automatic_successor(context, name, Cause.MAINTENANCE, at)) is None:
         return None
     return start_move(context, name, at, message("in-maintenance", node=state.me), to=to)
 
@@ -354,7 +342,8 @@ def _decline_start(context: NodeContext, machine: HierarchyMachine, at: Instant)
     if machine.is_down and (
         is_superseded or out_of_sync_reason(context, name) or tracking.ineligibility_reason(machine)
     ):
-        return context.authority.release(name, at, successor=best_successor(context, name, at), held=False)
+        successor = best_successor(context, name, at, cause=Cause.FAILURE)
+        return context.authority.release(name, at, successor=successor, held=False)
     if is_superseded and not adoption.needs_no_start(machine):
         return adoption.probe_again(context, machine, at)
     return None
@@ -374,7 +363,7 @@ def _continue_move(
     if successor == context.state.me and successor in eligible:
         return effects + _bring_in_service(context, machine, at)  # This is a restart in place.
     if successor not in eligible and not is_fallback(context, name, successor):
-        successor = None if leaving.held or stays else _automatic_successor(context, machine, at)
+        successor = None if leaving.held or stays else _automatic_successor(context, name, Cause.FAILURE, at)
     if context.state.departing and successor is None and not leaving.held:
         return effects + _apply_on_shutdown(context, machine, at)
     if successor is None and not leaving.held and not maintenance.keeps_stopped(context.state, name):
@@ -392,14 +381,14 @@ def _apply_on_shutdown(context: NodeContext, machine: HierarchyMachine, at: Inst
     """Apply `on_shutdown` during a host shutdown: hand the hierarchy over, or stop it until the next boot."""
     name, stays = machine.spec.name, _waits_for_reboot(context, machine)
     if not machine.is_down:
-        to = None if stays else _automatic_successor(context, machine, at)
+        to = None if stays else _automatic_successor(context, name, Cause.SHUTDOWN, at)
         return start_move(
             context, name, at, message("machine-stops-and-returns" if stays else "machine-stops"), to=to
         )
     if stays:
         return []
     return context.authority.release(
-        name, at, successor=_automatic_successor(context, machine, at), held=False
+        name, at, successor=_automatic_successor(context, name, Cause.SHUTDOWN, at), held=False
     )
 
 
@@ -408,9 +397,9 @@ def _waits_for_reboot(context: NodeContext, machine: HierarchyMachine) -> bool:
     return context.state.departing and machine.spec.on_shutdown is OnShutdown.STOP
 
 
-def _automatic_successor(context: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
-    """Return the successor for an automatic handover, or None if there is none or maintenance is active."""
-    return None if machine.state.hands_off else best_successor(context, machine.spec.name, at)
+def _automatic_successor(context: NodeContext, name: HierarchyId, cause: Cause, at: Instant) -> NodeId | None:
+    """Return the target of an automatic handover, or None if there is none or a guard applies."""
+    return None if move_obstacle(context, name, cause, at) else best_successor(context, name, at, cause=cause)
 
 
 def _reconcile_without_authority(

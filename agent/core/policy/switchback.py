@@ -8,6 +8,9 @@ from agent.core.ids import Instant, NodeId, later
 from agent.core.model import Hierarchy
 from agent.core.policy import move_backoff, ordering, reachability
 from agent.core.policy.eligibility import placement_candidates
+from agent.core.policy.move_guards import move_obstacle
+from agent.core.policy.move_rules import Cause
+from agent.core.policy.placement import rank_candidates
 from agent.core.resources.machine import HierarchyMachine
 
 
@@ -24,21 +27,16 @@ def preferred_node(context: NodeContext, spec: Hierarchy, at: Instant) -> NodeId
         return None
     candidates = placement_candidates(context, spec, at)
     avoided_here = sum(candidate.avoided for candidate in candidates if candidate.node == context.state.me)
-    eligible = [
-        candidate.node
+    allowed = [
+        candidate
         for candidate in candidates
-        if candidate.can_take_over and candidate.avoided <= avoided_here
+        if candidate.node in higher_priority
+        and candidate.avoided <= avoided_here
+        and reachability.allows_switchback(context, spec.name, candidate.node)
+        and not move_backoff.delays_optional_move(context, context.machines[spec.name], candidate.node, at)
     ]
-    return next(
-        (
-            node
-            for node in higher_priority
-            if node in eligible
-            and reachability.allows_switchback(context, spec.name, node)
-            and not move_backoff.delays_optional_move(context, context.machines[spec.name], node, at)
-        ),
-        None,
-    )
+    ranked = rank_candidates(spec, context.authority.register(spec.name), allowed, Cause.SWITCHBACK)
+    return ranked[0].node if ranked else None
 
 
 def due_target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
@@ -47,6 +45,8 @@ def due_target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
     As a side effect, start or reset the timer for that delay. If the runtime checks the hierarchy's targets
     (`SwitchbackCleared`), the target must also have passed that check.
     """
+    if move_obstacle(context, machine.spec.name, Cause.SWITCHBACK, at):
+        return None
     hierarchy = machine.state
     target = preferred_node(context, machine.spec, at) if hierarchy.arrived else None
     # A failure says nothing about the target, and the move would interrupt the resource's recovery.

@@ -23,7 +23,7 @@ from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.phrases import message
-from agent.core.policy import maintenance, planned_work, preconditions, resumption, rollback
+from agent.core.policy import maintenance, planned_work, preconditions, readiness, resumption, rollback
 from agent.core.policy.eligibility import (
     ineligibility_reason,
     is_last_resort,
@@ -141,6 +141,7 @@ def _placement_view(context: NodeContext, name: HierarchyId, at: Instant) -> Pla
         free_since=free_since if free_since is not None else at,
         votes_free_at=votes_free_at if cluster.quorum is Quorum.MAJORITY else NEVER,
         turn_delay_ms=cluster.heartbeat.dead_after_ms,
+        cause=readiness.takeover_cause(context, name),
     )
 
 

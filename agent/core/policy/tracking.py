@@ -17,6 +17,8 @@ from agent.core.effects import Effect
 from agent.core.enums import Health
 from agent.core.events import Tracked
 from agent.core.ids import Tag
+from agent.core.ineligibility import describe
+from agent.core.phrases import Phrase, message
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal
 
@@ -32,15 +34,22 @@ def handle_result(context: NodeContext, event: Tracked) -> list[Effect]:
     return []
 
 
-def ineligibility_reason(machine: HierarchyMachine) -> str:
-    """Return the reason why a tracked check keeps this node from starting the hierarchy, or ""."""
+def ineligibility(machine: HierarchyMachine) -> Phrase | None:
+    """Return the reason why a tracked check keeps this node from starting the hierarchy, or None."""
     for tag in machine.tracked:
         result = machine.state.resources[tag].track
         if result is None:
-            return f"{tag}: the health check has no result yet"
+            return message("unfit-check-pending", tag=tag)
         if result.health is not Health.OK:
-            return f"{tag}: {result.why}"
-    return ""
+            return message(
+                "unfit-check-negative" if result.is_negative else "unfit-check-error", tag=tag, why=result.why
+            )
+    return None
+
+
+def ineligibility_reason(machine: HierarchyMachine) -> str:
+    """Return the English text of `ineligibility`, or "" if there is no reason."""
+    return describe(ineligibility(machine))
 
 
 def failed_check(machine: HierarchyMachine) -> tuple[Tag, str] | None:

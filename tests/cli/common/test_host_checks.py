@@ -193,3 +193,15 @@ def test_hung_check_is_reported_after_timeout(
     )
     # On a busy host, other checks may time out as well.
     assert "fencing power: the check timed out after 0.5 s" in checked.findings(power, ALONE)
+
+
+@pytest.mark.parametrize("error", [KeyError("port"), SystemExit(3)])
+def test_defect_of_kit_is_a_finding(
+    checked: CheckRunner, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    async def validate(_kit: object) -> None:
+        raise error
+
+    monkeypatch.setattr(GenericKit, "validate", validate)
+    (found,) = checked.findings(settings=ALONE)
+    assert found.endswith(f"cannot complete the check: the kit has a defect: {type(error).__name__}: {error}")

@@ -21,18 +21,16 @@ from agent.pools.reports import Order, PoolShown
 from agent.reconfig import apply, forced_quorum
 from agent.reconfig.active import SavedConfig
 from agent.reconfig.history import PendingVersion, Version
-from agent.runtime import known_shortfalls, notice_replication, readiness, result, stop_obstacles
-from agent.runtime.client_paths.verified import PathKey
-from agent.services import (
-    approvals,
-    drill_cleanup,
-    drills,
-    explain,
-    inspection,
-    sign_outs,
-    topology,
-    what_if,
+from agent.runtime import (
+    known_shortfalls,
+    notice_replication,
+    readiness,
+    readiness_records,
+    result,
+    stop_obstacles,
 )
+from agent.runtime.client_paths.verified import PathKey
+from agent.services import approvals, drill_cleanup, drills, explain, inspection, sign_outs, topology, what_if
 from agent.services.pools import messages, override_sync
 from agent.services.pools.hooks import HookRecord
 from agent.storage.notice_log import LoggedNotice
@@ -59,6 +57,7 @@ FORMATS: dict[str, Any] = {
     "configurations.json": list[Version],
     "waiting.json": PendingVersion,
     "accepted.json": SavedConfig,
+    "readiness.json": dict[str, readiness_records.ReadinessRecord],
     "pools.json": messages.DesiredState,
     "errand-POOL.json": HookRecord,
     "drills/NAME.json": DrillReport,

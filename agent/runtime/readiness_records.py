@@ -1,0 +1,168 @@
+"""This node's latest readiness for each hierarchy, which is stored and passed to the core and the peers.
+
+Invariants:
+- A check that could not compare with a running owner may add problems, but is no evidence of anything else.
+- A missing or damaged file means "not checked yet". It never keeps the agent from starting.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from agent.core.effects import Kind, Notice, Severity, notify
+from agent.core.enums import ReadinessState
+from agent.core.events import ReadinessChecked
+from agent.core.ids import HierarchyId
+from agent.core.node import Node
+from agent.core.phrases import Phrase, message
+from agent.core.policy.readiness import is_frozen
+from agent.decoding import decode_json
+from agent.runtime.known_shortfalls import KnownShortfalls
+from agent.runtime.readiness_schedule import CHECK_INTERVAL_S
+from agent.system.atomic_file import replace_file
+from agent.system.blocking import DiskRunner
+from agent.system.clock import boottime_ms
+
+FILE_NAME = "readiness.json"
+DISK_TIMEOUT_S = 3.0
+SAVE_RETRY_S = 60.0
+
+_log = logging.getLogger(__name__)
+
+
+class Shortfall(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A problem that would impair a standby after a failover, with a suggested fix."""
+
+    about: str  # a resource's tag, or a topic such as "disk" or "network"
+    problem: str
+    remedy: str
+    phrase: Phrase | None = None  # the translatable form of `problem`; a kit's findings have none
+
+
+class ReadinessRecord(msgspec.Struct, frozen=True):
+    """The stored readiness of this node for one hierarchy."""
+
+    state: ReadinessState
+    shortfalls: list[Shortfall]
+    # The problems of the last `standby-not-ready` event, until a `standby-ready` event follows.
+    announced: list[Shortfall]
+
+
+class ReadinessRecords:
+    """Stores the results of readiness checks, and emits an event when one changes."""
+
+    def __init__(
+        self,
+        node: Node,
+        known: KnownShortfalls,
+        *,
+        state_dir: Path,
+        feed: Callable[[ReadinessChecked], None],
+        emit: Callable[[Notice], None],
+    ) -> None:
+        self._node, self._known, self._feed, self._emit = node, known, feed, emit
+        self._path, self._disk = state_dir / FILE_NAME, DiskRunner(DISK_TIMEOUT_S)
+        self._records = dict[HierarchyId, ReadinessRecord]()
+        self._saved, self._published = dict(self._records), dict(self._records)
+        self._save_at_s, self._quiet_until_s = 0.0, dict[HierarchyId, float]()
+
+    async def load(self) -> None:
+        """Restore the results of the agent's previous run."""
+        try:
+            content = await self._disk.run(self._path.read_bytes)
+            self._records = decode_json(content, type=dict[HierarchyId, ReadinessRecord])
+        except FileNotFoundError:
+            return
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            _log.warning(
+                "Cannot read %s, so readiness is unknown until its next check: %s", self._path, error
+            )
+        self._saved = dict(self._records)
+
+    async def save(self) -> None:
+        """Write the results to disk if they have changed. A failure is logged, and retried later."""
+        records = dict(self._records)
+        if records == self._saved or time.monotonic() < self._save_at_s:
+            return
+        try:
+            await self._disk.run(lambda: replace_file(self._path, msgspec.json.encode(records)))
+        except OSError as error:
+            _log.warning("Cannot write %s for the agent's next run: %s", self._path, error.strerror)
+            self._save_at_s = time.monotonic() + SAVE_RETRY_S
+        else:
+            self._saved = records
+
+    def publish(self) -> None:
+        """Give the core and the peers the results that they lack, and drop those of removed hierarchies."""
+        context, at = self._node.context, boottime_ms()
+        for name in self._records.keys() - context.machines.keys():
+            del self._records[name]
+            self._quiet_until_s.pop(name, None)
+        if self._records != self._published:
+            self._published = records = dict(self._records)
+            self._known.publish(
+                {name: [found.problem for found in record.shortfalls] for name, record in records.items()},
+                {name: [found.phrase for found in record.shortfalls] for name, record in records.items()},
+            )
+        self._known.send_missing()
+        if changed := tuple(
+            (name, record.state)
+            for name, record in self._records.items()
+            if context.machines[name].state.readiness is not record.state and not is_frozen(context, name, at)
+        ):
+            self._feed(ReadinessChecked(at, changed))
+
+    def mark_running(self, name: HierarchyId) -> None:
+        """Record that this node runs the hierarchy, which supersedes its comparison with a former owner."""
+        previous = self._records.get(name)
+        self._records[name] = ReadinessRecord(
+            ReadinessState.READY, [], previous.announced if previous else []
+        )
+
+    def add_problems(self, name: HierarchyId, shortfalls: Sequence[Shortfall]) -> None:
+        """Add the problems about new subjects that a check has found without a running owner."""
+        previous = self._records.get(name)
+        known = previous.shortfalls if previous else []
+        subjects = {shortfall.about for shortfall in known}
+        if new := [shortfall for shortfall in shortfalls if shortfall.about not in subjects]:
+            self.replace(name, ReadinessState.NOT_READY, [*new, *known])
+
+    def replace(
+        self,
+        name: HierarchyId,
+        state: ReadinessState,
+        shortfalls: list[Shortfall],
+        unproved: Sequence[str] = (),
+    ) -> None:
+        """Record the result of a comparison with the owner."""
+        announced = self._records[name].announced if name in self._records else []
+        if state is not ReadinessState.UNKNOWN and self._is_news(name, announced, shortfalls):
+            self._emit(_notice(name, shortfalls, unproved))
+            announced, self._quiet_until_s[name] = shortfalls, time.monotonic() + CHECK_INTERVAL_S
+        self._records[name] = ReadinessRecord(state, shortfalls, announced)
+
+    def _is_news(self, name: HierarchyId, old: Sequence[Shortfall], new: Sequence[Shortfall]) -> bool:
+        """Return whether to emit an event. A text that varies from check to check must not flood the log."""
+        if sorted(found.about for found in old) != sorted(found.about for found in new):
+            return True
+        is_reworded = {found.problem for found in old} != {found.problem for found in new}
+        return is_reworded and time.monotonic() >= self._quiet_until_s.get(name, 0.0)
+
+
+def _notice(name: HierarchyId, shortfalls: Sequence[Shortfall], unproved: Sequence[str]) -> Notice:
+    if not shortfalls:
+        text = (
+            message("ready-unproved", hierarchy=name, why="; ".join(unproved))
+            if unproved
+            else message("ready")
+        )
+        return notify(boottime_ms(), Kind.STANDBY_READY, Severity.INFO, text, hierarchy=name).notice
+    first, *others = shortfalls
+    text = message("about", what=first.about, why=first.phrase or first.problem)
+    text = message("not-ready", first=text, more=len(others), hierarchy=name) if others else text
+    return notify(boottime_ms(), Kind.STANDBY_NOT_READY, Severity.WARNING, text, hierarchy=name).notice

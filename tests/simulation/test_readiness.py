@@ -1,0 +1,19 @@
+"""Tests of random clusters whose readiness flaps."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation import mutants, readiness
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.long) for n in range(3, 100))]
+)
+def test_flapping_readiness_neither_delays_nor_prevents_failover(seed: int) -> None:
+    assert readiness.find_violation(seed, 0) is None
+
+
+@pytest.mark.parametrize("name", readiness.MUTANT_NAMES)
+def test_simulation_detects_mutant(name: str) -> None:
+    assert "(y" in mutants.detect_mutant(name, range(20))
