@@ -1,7 +1,8 @@
 """Forwards bytes in both directions between two sockets, either of which may use TLS.
 
 One thread polls the sockets directly. asyncio's streams copy each byte several times and take two to three
-times as long, and that delay would be added to every write to the mirror.
+times as long, and that delay would be added to every write to the mirror. TCP_CORK is not used: it saves
+little, and can double the CPU time of large writes if the congestion control paces packets, as BBR does.
 """
 
 from __future__ import annotations
@@ -12,20 +13,23 @@ import ssl
 
 # The maximum size of a TLS record. A smaller read would leave data in the TLS layer, invisible to `poll`.
 _RECORD_BYTES = 1 << 14
-_BUFFER_BYTES = 4 * _RECORD_BYTES
-_CLOSED_EVENTS = (
-    select.POLLHUP | select.POLLERR
-)  # `poll` reports these events even if they were not requested.
+_BUFFER_BYTES = 16 * _RECORD_BYTES
+# `poll` reports these events even if they were not requested.
+_CLOSED_EVENTS = select.POLLHUP | select.POLLERR | select.POLLNVAL
 
 
 def forward(local: socket.socket, remote: socket.socket) -> socket.socket:
-    """Forward bytes in both directions until a connection closes or fails, and return that socket."""
+    """Forward bytes in both directions until a connection closes or fails, and return that socket.
+
+    If a socket hangs up while it is not being read, its unread data is discarded.
+    """
     for sock in (local, remote):
         sock.setblocking(False)
     directions = _Direction(local, remote), _Direction(remote, local)
     try:
+        waits = {direction: direction.advance() for direction in directions}
         while True:
-            _wait({local: 0, remote: 0}, *(direction.advance() for direction in directions))
+            _advance_until_waits_change((local, remote), waits)
     except _ConnectionClosedError as closed:
         return closed.sock
 
@@ -69,39 +73,33 @@ class _Direction:
         return self._source, select.POLLIN
 
     def _receive(self) -> int:
-        """Fill the buffer with the data that is available on the source, and return the number of bytes.
+        """Read once from the source, and return the number of bytes.
 
-        If an error or the end of the stream follows some data, return the data. The next call then sees the
-        condition again.
+        A second read would usually find nothing, and its exception costs more than the next `poll`.
         """
-        count = 0
-        while _BUFFER_BYTES - count >= _RECORD_BYTES:
-            try:
-                received = self._source.recv_into(self._buffer[count:])
-            except OSError:
-                if count:
-                    break
-                raise
-            if not received and not count:
-                raise _ConnectionClosedError(self._source)
-            if not received:
-                break
-            count += received
+        if not (count := self._source.recv_into(self._buffer)):
+            raise _ConnectionClosedError(self._source)
         return count
 
 
-def _wait(events: dict[socket.socket, int], *waits: tuple[socket.socket, int]) -> None:
-    """Block until one of the `waits`, each a socket and a poll event, is ready.
+def _advance_until_waits_change(
+    sockets: tuple[socket.socket, ...], waits: dict[_Direction, tuple[socket.socket, int]]
+) -> None:
+    """Advance each direction whose socket and poll event in `waits` are ready, and update `waits`.
 
-    Raises `_ConnectionClosedError` if a socket that is not being read has hung up or failed. Its unread data
-    is discarded.
+    One poll object serves until a direction waits for another event. Raises `_ConnectionClosedError`.
     """
-    poll = select.poll()
-    for sock, event in waits:
-        events[sock] |= event
-    for sock, wanted in events.items():
-        poll.register(sock, wanted)
-    ready = dict(poll.poll())
-    for sock, wanted in events.items():
-        if ready.get(sock.fileno(), 0) & _CLOSED_EVENTS and not wanted & select.POLLIN:
-            raise _ConnectionClosedError(sock)
+    poll, registered, wanted = select.poll(), waits.copy(), dict.fromkeys(sockets, 0)
+    for sock, event in waits.values():
+        wanted[sock] |= event
+    for sock, events in wanted.items():
+        poll.register(sock, events)
+    by_descriptor = {sock.fileno(): sock for sock in sockets}
+    while waits == registered:
+        for descriptor, events in poll.poll():
+            ready = by_descriptor[descriptor]
+            if events & _CLOSED_EVENTS and not wanted[ready] & select.POLLIN:
+                raise _ConnectionClosedError(ready)
+            for direction, (sock, event) in registered.items():
+                if sock is ready and events & (event | _CLOSED_EVENTS):
+                    waits[direction] = direction.advance()

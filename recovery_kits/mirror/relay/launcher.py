@@ -31,6 +31,8 @@ from recovery_kits.mirror.relay.handshake import (
 )
 
 _PROGRAM = Path(relay.__file__).parent
+_SEND_BUFFER_BYTES = 1 << 19  # The kernel doubles this value.
+_SO_SNDBUFFORCE = 32  # SO_SNDBUF without the cap of net.core.wmem_max; see socket(7).
 _START_TIMEOUT_S = 30.0  # Starting the interpreter normally takes a tenth of a second.
 _SPARE_DELAY_S = (
     5.0  # The delay before the next spare starts, so that the relay just taken can connect first.
@@ -121,6 +123,8 @@ class RelayLauncher:
         # This timeout is longer than the relay's own, so that the relay's more specific error arrives first.
         wire = Wire(sock, f"the relay of {export}", timeout_s + _START_TIMEOUT_S)
         async with wire.step():
+            if async_directory is None:  # An async relay has its own, larger buffer.
+                _enlarge_send_buffer(sock)
             await wire.send(settings.encode())
             info = decode_reply(await wire.read_line(MAX_LINE_BYTES))
         return Session(wire, info)
@@ -146,3 +150,11 @@ class RelayLauncher:
             finally:
                 path.unlink()
         return sock
+
+
+def _enlarge_send_buffer(sock: socket.socket) -> None:
+    """Let the kernel queue several large writes on `sock`, so that the relay wakes up less often."""
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _SEND_BUFFER_BYTES)
+    except PermissionError:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
