@@ -89,8 +89,8 @@ def _await_handover(
 ) -> tuple[WaitResult, StatusReport]:
     """Wait until the handover is complete, and return the result and the last status.
 
-    A hierarchy that has stopped on this node and that no other node takes over is no failure. During a host
-    shutdown, the timeout starts when the local resources have stopped, which their own `remove` timeouts
+    Without `--require-handover`, a stopped hierarchy that no other node takes over is no failure. During a
+    host shutdown, the timeout starts when the local resources have stopped, which their own `remove` timeouts
     limit, and systemd would not restart an agent that exits.
     """
     waiter, unmet = Waiter.from_options(options), list[HierarchyView]()
@@ -98,7 +98,10 @@ def _await_handover(
         waiter = replace(waiter, timeout_s=None, idle_s=waiter.timeout_s, reconnects=False)
 
     def evaluate(status: StatusReport) -> Observation:
-        observations = [_observe_handover(status, view, goals.get(view.name)) for view in status.hierarchies]
+        observations = [
+            _observe_handover(status, view, goals.get(view.name), needs_owner=options.require_handover)
+            for view in status.hierarchies
+        ]
         unmet[:] = [
             view for view, seen in zip(status.hierarchies, observations, strict=True) if not seen.reached
         ]
@@ -108,16 +111,21 @@ def _await_handover(
         return replace(all_of(observations), active=is_stopping)
 
     result, status = waiter.until(client.status, evaluate)
-    return replace(result, reached=not result.timed_out and all(view.owner is None for view in unmet)), status
+    is_excused = not (result.timed_out or options.require_handover) and all(
+        view.owner is None for view in unmet
+    )
+    return replace(result, reached=result.reached or is_excused), status
 
 
-def _observe_handover(status: StatusReport, hierarchy: HierarchyView, goal: Goal | None) -> Observation:
+def _observe_handover(
+    status: StatusReport, hierarchy: HierarchyView, goal: Goal | None, *, needs_owner: bool
+) -> Observation:
     """Evaluate the handover of one hierarchy. `goal` is None if this node did not own it."""
     if not _is_stopped_locally(status, hierarchy):
         return Observation(text=_describe_progress(hierarchy))
     if goal is None or hierarchy.owner == status.node or hierarchy.held:
         return Observation(reached=True)
-    if hierarchy.owner is None:
+    if hierarchy.owner is None and not needs_owner:
         return Observation(blocker=_describe_outcome(hierarchy))
     # A new owner may wait for other hierarchies indefinitely. Those that are moving have goals of their own.
     return Observation(reached=True) if hierarchy.awaited else observe(status, hierarchy.name, goal)

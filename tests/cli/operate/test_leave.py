@@ -59,6 +59,11 @@ def test_leave_succeeds_when_no_peer_takes_over(
     assert english("headline.not-in-service") in capsys.readouterr().out
 
 
+def test_required_handover_waits_for_new_owner(agent: FakeAgent, kage: Kage) -> None:
+    set_statuses(agent, ON_DB_01, STOPPING, UNOWNED)
+    assert kage("leave", "--require-handover", "--timeout", "200ms") == 4
+
+
 def test_leave_explains_how_to_start_hierarchy_in_maintenance(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
