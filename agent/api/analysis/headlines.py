@@ -15,6 +15,7 @@ from agent.api.analysis.service_state import (
     SERVING,
     failed_on,
     interrupts_service,
+    is_down_for_restart,
     is_planned,
     service_state,
 )
@@ -32,6 +33,9 @@ def with_headline(status: StatusReport, hierarchy: HierarchyView, verdict: Verdi
     state = service_state(status, hierarchy)
     if hierarchy.shared_fault and state == INTERRUPTED and verdict.id in {"in-service", "starting", "failed"}:
         return _with_shared_fault(hierarchy, verdict)
+    if verdict.id in _RUNNING and is_down_for_restart(hierarchy) and is_planned(status, hierarchy):
+        headline = Saying(id="restarting", values={"node": hierarchy.owner or ""})
+        return replace(verdict, headline=headline, tone="moving")
     if verdict.id in _RUNNING:
         verdict = _with_recovery(hierarchy, _with_client_paths(hierarchy, verdict))
         return replace(verdict, tone={SERVING: verdict.tone, INTERRUPTED: "down"}.get(state, "unknown"))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from agent.api.analysis.lookup import RUNNING_STATES, is_left_running
+from agent.api.analysis.lookup import RUNNING_STATES, is_left_running, stopped_resources
 from agent.api.reports import HierarchyView, ResourceView, StatusReport, WaitView
 
 SERVING, INTERRUPTED, UNKNOWN = "serving", "interrupted", "unknown"
@@ -62,7 +62,7 @@ def service_state(status: StatusReport, hierarchy: HierarchyView) -> str:
         and bool(failed)
         and not interrupts_service(hierarchy.resources, _not_running(hierarchy, hierarchy.owner))
     )
-    if not has_started:
+    if not has_started or is_down_for_restart(hierarchy):
         return INTERRUPTED
     return (
         UNKNOWN if interrupts_service(hierarchy.resources, _tags_of_paths(hierarchy, "unknown")) else SERVING
@@ -78,13 +78,23 @@ def is_planned(status: StatusReport, hierarchy: HierarchyView) -> bool:
     if hierarchy.maintenance is not None:
         return _owner_standing(status, hierarchy) != "lost"
     if hierarchy.move is None or not hierarchy.move.planned:
-        return False
+        failed = failed_on(hierarchy, hierarchy.owner or "")
+        return is_down_for_restart(hierarchy) and not interrupts_service(hierarchy.resources, failed)
     if hierarchy.owner is not None:
         return (
             not failed_on(hierarchy, hierarchy.owner) or hierarchy.nodes[hierarchy.owner].phase == "stopping"
         )
     is_blocked = any(_is_blocked(view.waits) for view in hierarchy.nodes.values() if view.waits is not None)
     return hierarchy.term == 0 or (not is_blocked and any(view.eligible for view in hierarchy.nodes.values()))
+
+
+def is_down_for_restart(hierarchy: HierarchyView) -> bool:
+    """Return whether an operator's restart is stopping, or has stopped, a resource that clients need."""
+    if hierarchy.owner is None or hierarchy.restart is None or not hierarchy.restart.pending:
+        return False
+    states = ((resource.tag, resource.nodes.get(hierarchy.owner)) for resource in hierarchy.resources)
+    down = {tag for tag, status in states if status and (status.action or status.state not in RUNNING_STATES)}
+    return interrupts_service(hierarchy.resources, down.difference(stopped_resources(hierarchy)))
 
 
 def standbys(status: StatusReport, hierarchy: HierarchyView) -> list[str]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from agent.api.analysis.service_state import INTERRUPTED, is_planned, service_state
 from recovery_kits.contract import KitError
 from tests.cli.operate.test_daily_commands import refusal, succeed
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
@@ -38,7 +39,7 @@ def test_restart_completes_after_command_is_killed(name: str, maintained: str | 
         if maintained:
             await succeed(cluster, "maintenance", "on", maintained)
         (await begin_restart(cluster, name)).cancel()
-        await cluster.until(lambda: "web" not in cluster["a"].running or cluster.happened("stopped")[1:])
+        await cluster.until(lambda: "web" in {stop.detail for stop in cluster.happened("stopped")})
         await cluster.until(lambda: set(cluster["a"].running) == ALL, 10)
         await asyncio.sleep(1)
         assert json.loads(await succeed(cluster, "restart", name, "--json", on="b"))["took_ms"] >= 4_000
@@ -174,5 +175,20 @@ def test_restart_above_failed_dependency_is_refused() -> None:
         await asyncio.sleep(1)
         assert "run: kage restart app-db" in await refusal(cluster, "restart", "web")
         assert not cluster.happened("stopped")
+
+    simulate(scenario, seed=1)
+
+
+@both_scopes
+def test_status_shows_restart_as_planned_interruption(name: str) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(CONFIG)
+        await begin_restart(cluster, name)
+        assert "restarting on a" in await succeed(cluster, "status", on="b")
+        while "vip" not in cluster["a"].running:
+            status = cluster["b"].status()
+            assert service_state(status, status.hierarchies[0]) == INTERRUPTED
+            assert is_planned(status, status.hierarchies[0])
+            await asyncio.sleep(0.05)
 
     simulate(scenario, seed=1)
