@@ -53,7 +53,7 @@ def _public_texts(report: Any) -> set[str]:
 
 
 def _filter(value: Any, field: str, public: AbstractSet[str]) -> Any:
-    if field in ("why_not_phrase", "shortfall_phrases"):
+    if field in ("why_phrase", "why_not_phrase", "shortfall_phrases"):
         return _filter_phrase(value, "")
     if isinstance(value, str):
         return HIDDEN if value and field in FREE_TEXT and value not in public else value

@@ -69,6 +69,7 @@ def test_stalled_replica_is_not_shown_as_healthy(node: Node, browser: Any) -> No
     show(node, scenes.build_scene(2, scenes.writes_stalled))
     window = ConsolePage(browser, node, locale="en-GB")
     page, text = window.page, english("page.leg-stalled", length="4.2 s")
+    page.locator("body.tone-warning #headline").get_by_text("shop is stalled on db-01").wait_for()
     page.locator(".verdict").get_by_text(f"data on db-02: {text}").wait_for()
     window.go_to("data")
     page.locator(".leg .link.down").get_by_text(text).wait_for()

@@ -53,7 +53,9 @@ def with_problem_headline(
         if is_noticed and view.verdict is not None and service_state(status, view) == SERVING:
             headline = Saying(id=problem.id, values={**problem.values, "owner": view.owner or ""})
             tone = "down" if problem.state == "down" else "warning"
-            return replace(view, verdict=replace(view.verdict, headline=headline, tone=tone))
+            # A standby would have no backends either, and a stalled replica may be on a dead node.
+            why = [reason for reason in view.verdict.why if reason.id not in TAKEOVER_REASONS]
+            return replace(view, verdict=replace(view.verdict, headline=headline, tone=tone, why=why))
     return view
 
 

@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
 
 from msgspec.structs import replace
 
@@ -23,6 +24,7 @@ from agent.api.analysis.verdict import (
     absent_node_advice,
     arbiter_advice,
     hierarchy_health,
+    translated_values,
     with_verdicts,
 )
 from agent.api.reports import (
@@ -48,7 +50,11 @@ _SHOW_POOLS, _SHOW_NODES = "kage pools", "kage node list"
 
 def with_health(status: StatusReport, evidence: Evidence) -> StatusReport:
     """Return a copy of the status report with the verdicts and the health state."""
-    status = with_verdicts(status)
+    return add_health(with_verdicts(status), evidence)
+
+
+def add_health(status: StatusReport, evidence: Evidence) -> StatusReport:
+    """Return a copy of a status report that has verdicts, with the health state and its headlines."""
     health = compute_health(status, evidence)
     hierarchies = [with_problem_headline(status, view, health.problems) for view in status.hierarchies]
     return replace(status, hierarchies=hierarchies, health=health)
@@ -90,7 +96,7 @@ def worst(states: Iterable[str]) -> str:
 def problem_sentence(problem: Problem, language: str = "en") -> str:
     """Return the text of a problem, followed by the command that shows its details, if there is one."""
     catalogue = texts(language)
-    values = problem.values
+    values = translated_values(problem, language)
     if problem.condition is not None:
         values = {**values, "text": catalogue.render_event(problem.condition.phrase, problem.condition.text)}
     text = catalogue.fill(catalogue.problem.get(problem.id, problem.id), values)
@@ -222,8 +228,10 @@ def _readiness_problems(status: StatusReport) -> Iterator[Problem]:
     for hierarchy in status.hierarchies:
         for node, standby in hierarchy.nodes.items():
             if standby.shortfalls and standby.phase != "unknown":
+                findings = zip_longest(standby.shortfall_phrases, standby.shortfalls)
                 yield Problem(
                     id="standby-not-ready",
+                    why_phrase={"id": "clauses", "clauses": [phrase or text for phrase, text in findings]},
                     values={"node": node, "name": hierarchy.name, "why": "; ".join(standby.shortfalls)},
                     state=DEGRADED,
                     service=hierarchy.name,

@@ -135,3 +135,9 @@ def restarted_tags(hierarchy: HierarchyView, tag: str | None) -> list[str]:
         )
     stopped = stopped_resources(hierarchy)
     return [found for found in tags if found not in stopped]
+
+
+def displayed_warnings(status: StatusReport) -> list[str]:
+    """Return the warnings without the advice that is left to `kage doctor`, unless quorum is unsafe."""
+    has_safe_quorum = status.quorum == "majority" and len(status.nodes) + (status.arbiter is not None) >= 3
+    return [text for text in status.warnings if not (has_safe_quorum and text in status.notes)]

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from agent.api.analysis.health import STATES
-from agent.api.analysis.lookup import is_in_service
+from agent.api.analysis.lookup import displayed_warnings, is_in_service
 from agent.api.analysis.replicas import replica_set
 from agent.api.reports import HealthReport, HierarchyView, NodeView, StatusReport
 from agent.api.reports.balancers import MEMBER_STATES, PoolReport
@@ -166,7 +166,7 @@ def samples(status: StatusReport, mirrors: Iterable[MirrorReport]) -> Iterator[S
     )
     if status.health is not None:
         yield from _health_samples(status.health)
-    yield Sample("warnings", {}, len(status.warnings))
+    yield Sample("warnings", {}, len(displayed_warnings(status)))
     for view in status.conditions:
         labels = {"node": view.node, "kind": view.kind, "subject": view.subject, "service": view.service}
         yield Sample("condition", labels, 1)

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from agent.api.analysis.lookup import is_in_service, require_hierarchy
-from agent.api.reports import CopyView, HierarchyView, Problem, StatusReport
+from agent.api.reports import Advice, CopyView, HierarchyView, Problem, StatusReport
 from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport, ReplicationView
 from agent.core.enums import Holds
 from agent.core.messages import HierarchyReport
@@ -114,7 +114,9 @@ def stall_problems(status: StatusReport, mirrors: Sequence[MirrorReport]) -> Ite
                     values={"tag": mirror.tag, "node": leg.node},
                     state="degraded",
                     service=mirror.hierarchy,
-                    command="kage mirror status",
+                    advice=Advice(
+                        id="repair-replica", values={"node": leg.node}, command="kage mirror status"
+                    ),
                 )
 
 

@@ -189,7 +189,12 @@ def _base_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
         advice = Advice(id="restore-quorum", command="kage node list")
         return Verdict(id="awaits-quorum", tone="moving", values={"node": hierarchy.owner}, advice=[advice])
     if owner is not None and owner.phase in TRANSITIONAL_PHASES:
-        return Verdict(id=owner.phase, tone="moving", values={"node": hierarchy.owner}, advice=[WAIT])
+        failures = [
+            found.reason for found in _obstacles(status, hierarchy) if found.reason.id == "failed-there"
+        ]
+        return Verdict(
+            id=owner.phase, tone="moving", values={"node": hierarchy.owner}, why=failures, advice=[WAIT]
+        )
     if owner is not None and owner.phase == "running":
         return _running_verdict(status, hierarchy, hierarchy.owner)
     return _unreachable_owner_verdict(status, hierarchy, hierarchy.owner)
@@ -225,8 +230,21 @@ def verdict_sentence(hierarchy: HierarchyView, language: str = "en") -> str:
     headline = catalogue.fill(
         catalogue.page["is"], {"name": hierarchy.name, "what": verdict_headline(hierarchy, language)}
     )
-    reasons = (catalogue.fill(catalogue.why[saying.id], saying.values) for saying in hierarchy.verdict.why)
+    reasons = (
+        catalogue.fill(catalogue.why[saying.id], translated_values(saying, language))
+        for saying in hierarchy.verdict.why
+    )
     return catalogue.page["semicolon"].join([headline, *reasons])
+
+
+def translated_values(saying: Saying, language: str) -> Values:
+    """Return the placeholder values of a message, with its embedded reason in `language` if possible."""
+    if saying.why_phrase is None:
+        return saying.values
+    return {
+        **saying.values,
+        "why": texts(language).render_event(saying.why_phrase, str(saying.values["why"])),
+    }
 
 
 def reason_text(id_: str, **values: str | Sequence[str]) -> str:
@@ -318,7 +336,8 @@ def _obstacle(status: StatusReport, hierarchy: HierarchyView, node: str) -> _Obs
     remedy = Advice(id="unfit", values=values, command="kage events --limit 100", node=node)
     if _needs_first_replica(status, hierarchy):
         remedy = CREATE_FIRST_REPLICA
-    return _Obstacle(Saying(id="unfit", values=values), remedy)
+    phrase = node_status.why_not_phrase if node_status is not None else None
+    return _Obstacle(Saying(id="unfit", values=values, why_phrase=phrase), remedy)
 
 
 def _needs_first_replica(status: StatusReport, hierarchy: HierarchyView) -> bool:

@@ -146,6 +146,7 @@ class Saying(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     values: Values = msgspec.field(default_factory=dict)
+    why_phrase: dict[str, Any] | None = None  # The translatable form of the value "why", if it has one.
 
 
 class Advice(Saying, frozen=True, kw_only=True):

@@ -22,6 +22,7 @@ from agent.api.reports import HealthReport, StatusReport, TaskView
 from agent.api.reports.balancers import PoolReport
 from agent.api.routes.balancers import query_pools
 from agent.api.routes.core_commands import CoreCommands
+from agent.api.routes.kit_queries import source_mirrors
 from agent.api.views.services import Services
 from agent.pools.reports import PoolShown
 
@@ -98,23 +99,25 @@ async def current_health(backend: Sources, status: StatusReport) -> HealthReport
 
 
 async def collect_evidence(backend: Sources, status: StatusReport) -> Evidence:
-    """Query the active load balancers, the pool coordinator and the peers concurrently."""
+    """Query the active load balancers and mirrors, the pool coordinator and the peers concurrently."""
     balancers = asyncio.gather(
         *(
             _or_nothing(_owner_pools(backend, replace(status, hierarchies=[hierarchy])))
             for hierarchy in {view.name: view for view, _ in active_balancers(status)}.values()
         )
     )
-    reports, pools, tasks, (conditions, unreported) = await asyncio.gather(
+    reports, pools, tasks, mirrors, (conditions, unreported) = await asyncio.gather(
         balancers,
         _or_nothing(_managed_pools(backend, status)),
         _or_nothing(_approvals(backend)),
+        source_mirrors(backend.core, status, TIMEOUT_S),
         backend.services.conditions.collect(),
     )
     return Evidence(
         [report for of_hierarchy in reports for report in of_hierarchy],
         pools,
         tasks,
+        mirrors,
         conditions=conditions,
         unreported=unreported,
     )

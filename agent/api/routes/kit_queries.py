@@ -70,6 +70,22 @@ async def local_mirrors(reports: Facade, core: CoreCommands, status: StatusRepor
     return await _query_mirrors(reports, core, status, None, only_node=status.node)
 
 
+async def source_mirrors(core: CoreCommands, status: StatusReport, timeout_s: float) -> list[MirrorReport]:
+    """Return a report for every mirror that is in service, with the kit details from its source only."""
+    queries = KitQueries(core)
+
+    async def query(mirror: MirrorReport, owner: str) -> MirrorReport:
+        result = _parse_details(await queries.details(mirror.hierarchy, mirror.tag, owner, timeout_s))
+        if isinstance(result, str):
+            return mirror
+        return replace(mirror, nodes={**mirror.nodes, owner: replace(mirror.nodes[owner], details=result)})
+
+    mirrors = mirrors_from_status(status)
+    return await asyncio.gather(
+        *(query(mirror, mirror.owner) for mirror in mirrors if mirror.owner and mirror.in_service)
+    )
+
+
 async def _query_mirrors(
     reports: Facade,
     core: CoreCommands,

@@ -16,7 +16,7 @@ from agent.api.analysis.health import (
     STATES,
     UNKNOWN,
     Evidence,
-    compute_health,
+    add_health,
     problem_sentence,
     with_health,
 )
@@ -133,7 +133,8 @@ def _with_health_of(report: StatusReport, evidence: Evidence, name: str | None) 
         breaches=[breach for breach in report.breaches if breach.name == service],
     )
     pools = [pool for pool in evidence.pools if pool.name == service]
-    return replace(report, health=compute_health(scope, replace(evidence, pools=pools, tasks=())))
+    assessed = add_health(scope, replace(evidence, pools=pools, tasks=()))
+    return replace(report, hierarchies=assessed.hierarchies, health=assessed.health)
 
 
 def explain(options: Namespace) -> int:

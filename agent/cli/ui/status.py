@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from agent.api.analysis.health import further_advice
-from agent.api.analysis.lookup import failed_resources, is_in_service
+from agent.api.analysis.lookup import displayed_warnings, failed_resources, is_in_service
 from agent.api.analysis.verdict import (
     advice_text,
     reason_text,
@@ -163,11 +163,12 @@ def _rejection_rows(report: StatusReport) -> list[Row]:
 
 
 def _warnings(report: StatusReport) -> list[Row]:
-    """Render the warnings. Notes on the configuration are left to `kage doctor`, unless quorum is unsafe."""
-    has_safe_quorum = report.quorum == "majority" and len(report.nodes) + (report.arbiter is not None) >= 3
-    notes = report.notes if has_safe_quorum else []
-    rows = [Row((Cell(f"warning: {text}", "yellow"),)) for text in report.warnings if text not in notes]
-    return [*rows, Row((Cell("`kage doctor` has advice on the configuration.", "dim"),))] if notes else rows
+    catalogue, phrases = texts(language()), {view.text: view.phrase for view in report.conditions}
+    shown = [catalogue.render_event(phrases.get(text), text) for text in displayed_warnings(report)]
+    rows = [Row((Cell(f"warning: {text}", "yellow"),)) for text in shown]
+    if len(shown) < len(report.warnings):
+        rows.append(Row((Cell("`kage doctor` has advice on the configuration.", "dim"),)))
+    return rows
 
 
 def _comm_table(report: StatusReport, *, terminal: bool) -> Grid:

@@ -69,7 +69,7 @@ const Facts = ({ status, rows = [] }) => html`<dl>${[...rows, ["fact-quorum", qu
 function Verdict({ model, hierarchy, history }) {
   const { stale } = model;
   const { tone, title } = summary(model.status, hierarchy);
-  const why = hierarchy.verdict.headline?.id === "no-backends" ? "" : reasons(hierarchy); // A standby would have no backends either.
+  const why = reasons(hierarchy);
   const targets = stale || !model.canOperate ? [] : Object.entries(hierarchy.nodes).filter(([node, onNode]) => node !== hierarchy.owner && onNode.eligible && hierarchy.verdict.id === "in-service");
   const copySummary = () => navigator.clipboard?.writeText(`${title}${t("stop")}${why} (${model.status.cluster}, ${clock(model.status.time)})`);
   return html`<section class="verdict" aria-labelledby="headline">

@@ -6,17 +6,19 @@ import re
 from pathlib import Path
 
 import pytest
-from msgspec import structs
+from msgspec import json, structs
 
-from agent.api.analysis.health import further_advice, with_health
+from agent.api.analysis.health import Evidence, further_advice, problem_sentence, with_health
 from agent.api.analysis.verdict import NO_MAJORITY_REASONS, compute_verdict, verdict_sentence, with_verdicts
 from agent.api.reports import Saying, Verdict
+from agent.console.guest_view import filter_report
 from agent.core.enums import Reason
+from agent.core.phrases import message
 from agent.core.policy.takeover import REPORTED_BLOCKERS
 from agent.i18n import LANGUAGES, texts
 from tests.api.analysis.test_health import CASES as HEALTH_CASES
 from tests.api.example_reports import status
-from tests.api.verdict_cases import CASES, waiting_status
+from tests.api.verdict_cases import CASES, waiting_status, with_standby
 from tests.support.messages import english
 
 
@@ -128,3 +130,20 @@ def test_advice_for_lost_owner_omits_keeping_it_running() -> None:
         "start-node",
         "copy-lost",
     ]
+
+
+def test_embedded_reasons_are_translated_and_hidden_from_guests() -> None:
+    phrase = message("state-unknown", why="Zq7x")
+    text = texts().render(phrase)
+    standby = with_standby(
+        eligible=False,
+        why_not=text,
+        why_not_phrase=phrase,
+        shortfalls=[text, "Zq7x"],
+        shortfall_phrases=[phrase, None],
+    )
+    report = with_health(standby, Evidence())
+    assert report.health is not None
+    assert texts("ja").render(phrase) in verdict_sentence(report.hierarchies[0], "ja")
+    assert texts("ja").render(phrase) in problem_sentence(report.health.problems[0], "ja")
+    assert b"Zq7x" not in filter_report(json.encode(report))
