@@ -375,6 +375,8 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     await _import_in_thread("agent.api.server")
     await _import_in_thread("agent.services.connections.tracker")
     await _import_in_thread("agent.services.pools.override_sync")
+    await _import_in_thread("agent.api.incidents.reporter")
+    from agent.api.incidents.reporter import IncidentReporter
     from agent.api.server import serve, serve_console
     from agent.services.connections.tracker import ConnectionTracker
     from agent.services.pools.override_sync import OverrideSync
@@ -395,6 +397,8 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     # A worker's instances are monitored by the pool coordinator instead, and never move to another node.
     if not is_worker(agent.me, agent.config):
         jobs.append(restartable("health", services.health.run))
+        incidents = IncidentReporter(agent.context, agent.notices, agent.history, backend)
+        jobs.append(restartable("incidents", incidents.run))
         connections = ConnectionTracker(agent.context, lambda: agent.kits, agent.report_changed)
         jobs.append(restartable("connections", connections.run))
         jobs.append(restartable("balancer overrides", OverrideSync(agent.context, lambda: agent.kits).run))

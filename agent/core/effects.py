@@ -331,6 +331,7 @@ class Kind(Enum):
     AGENT_STARTED = "agent-started", 2, MOMENTARY
     PAUSED = "paused", 1, MOMENTARY
     DEPARTING = "departing", 1, MOMENTARY
+    INCIDENT = "incident", 4, Derived()
     DRILL = "drill", 2, MOMENTARY
     COMMAND = "command", 1, MOMENTARY
     OTHER = "other", 2, MOMENTARY  # never emitted; replaces a kind that only a newer version knows

@@ -33,6 +33,8 @@ class SnsDestination:
             "severity": message.severity,
             "kind": message.kind,
             "hierarchy": message.hierarchy,
+            "incident_id": message.incident_id,
+            "incident_state": message.incident_state,
         }
         fifo_parameters: dict[str, Any] = (
             {"MessageGroupId": f"{message.cluster}.{message.node}"[:128]}
@@ -79,7 +81,7 @@ class SesDestination:
                 Source=self._parameters.sender,
                 Destination={"ToAddresses": list(self._parameters.to)},
                 Message={
-                    "Subject": {"Data": message.subject, "Charset": "UTF-8"},
+                    "Subject": {"Data": message.mail_subject, "Charset": "UTF-8"},
                     "Body": {"Text": {"Data": message.body, "Charset": "UTF-8"}},
                 },
             )

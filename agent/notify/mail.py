@@ -94,7 +94,7 @@ class _SmtpClient(smtplib.SMTP):
 
 def _build_email(message: NoticeMessage, parameters: SmtpParameters) -> EmailMessage:
     mail = EmailMessage()
-    mail["Subject"] = message.subject
+    mail["Subject"] = message.mail_subject
     mail["From"] = parameters.sender
     mail["To"] = ", ".join(parameters.to)
     mail["Date"] = localtime()

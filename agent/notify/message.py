@@ -10,7 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import Protocol
 
@@ -20,10 +20,12 @@ from agent.core.effects import Notice, Severity
 from agent.core.ids import NodeId
 from agent.core.phrases import Phrase, message
 from agent.i18n import texts
+from agent.notify.incident import read_announcement
 
 VERSION = 1  # The version of the JSON format. Keys may be added without incrementing it.
 MAX_TEXT_LENGTH = 2_000  # in characters; a notice may quote any amount of script output
 MAX_SUBJECT_LENGTH = 99  # SNS requires fewer than 100 characters.
+MAX_MAIL_SUBJECT_LENGTH = 200
 _UNPRINTABLE = dict.fromkeys((*range(32), *range(127, 160), 0x2028, 0x2029), " ")
 
 
@@ -74,6 +76,9 @@ class NoticeMessage:
     took_ms: int | None = None
     reason: str | None = None
     language: str = "en"  # the language of `happened`, `text`, `did` and `left`
+    incident_id: str | None = None  # shared by all messages about one incident
+    incident_state: str | None = None  # "open" | "resolved"
+    headline: str = ""  # the English `text` of an incident, for a subject that must be ASCII
 
     @property
     def deduplication_id(self) -> str:
@@ -87,10 +92,21 @@ class NoticeMessage:
 
     @property
     def subject(self) -> str:
-        """Return the subject line for email and SNS, as one line of printable ASCII."""
+        """Return the subject line for SNS, as one line of printable ASCII."""
+        if self.headline:
+            line = f"[{self.cluster}] {self.headline}".encode("ascii", "replace").decode()
+            return line if len(line) <= MAX_SUBJECT_LENGTH else line[: MAX_SUBJECT_LENGTH - 3] + "..."
         about = "/".join(name for name in (self.hierarchy, self.resource) if name) or self.peer or ""
         line = f"[{self.cluster}] {self.severity.upper()} {self.node}: {self.kind} {about}".rstrip()
         return line.encode("ascii", "replace").decode()[:MAX_SUBJECT_LENGTH]
+
+    @property
+    def mail_subject(self) -> str:
+        """Return the subject line for email, which describes an incident in the destination's language."""
+        if not self.headline:
+            return self.subject
+        # A mail library would decode an RFC 2047 encoded word in a script's output, even to a line break.
+        return one_line(f"[{self.cluster}] {self.text}".replace("=?", "= ?"), MAX_MAIL_SUBJECT_LENGTH)
 
     @property
     def body(self) -> str:
@@ -100,6 +116,7 @@ class NoticeMessage:
             "resource": self.resource,
             "peer": self.peer,
             "why": self.reason,
+            "incident": self.incident_id and f"{self.incident_id} ({self.incident_state})",
         }
         lines = [
             self.happened,
@@ -117,23 +134,26 @@ class NoticeMessage:
 
     def json(self) -> bytes:
         """Return the message as a JSON object in which every key is always present."""
-        keys = {key: value for key, value in asdict(self).items() if key != "language"}
+        keys = {key: value for key, value in asdict(self).items() if key not in {"language", "headline"}}
         return msgspec.json.encode({"version": VERSION, **keys})
 
 
-def build_message(entry: NoticeLogEntry, cluster: str, language: str = "en") -> NoticeMessage:
-    """Build the message for a notice log entry. An INFO notice never asks the operator to act, whatever its
-    kind.
+def build_message(
+    entry: NoticeLogEntry, cluster: str, language: str = "en", *, shown_as: Notice | None = None
+) -> NoticeMessage:
+    """Build the message for a notice log entry, or for the notice `shown_as` in its place.
+
+    An INFO notice never asks the operator to act, whatever its kind.
     """
-    notice, catalogue = entry.notice, texts(language)
+    notice, catalogue = shown_as or entry.notice, texts(language)
     explanation = catalogue.notice[notice.kind.value]
-    return NoticeMessage(
+    built = NoticeMessage(
         cluster=cluster,
         node=entry.node,
         id=entry.id,
         time=iso_time(entry.time),
         severity=notice.severity.value,
-        kind=entry.kind,
+        kind=shown_as.kind.value if shown_as else entry.kind,
         happened=explanation.happened,
         text=one_line(catalogue.render_event(notice.phrase, notice.text)),
         did=explanation.did,
@@ -145,6 +165,18 @@ def build_message(entry: NoticeLogEntry, cluster: str, language: str = "en") -> 
         took_ms=notice.took_ms,
         reason=notice.reason.word if notice.reason else None,
         language=language,
+    )
+    if (announcement := read_announcement(notice)) is None:
+        return built
+    return replace(
+        built,
+        happened=catalogue.render(
+            message("incident-resolved" if announcement.resolved else "incident-opened")
+        ),
+        did=catalogue.render(message("incident-monitors")) if announcement.resolved else built.did,
+        incident_id=announcement.incident_id(cluster),
+        incident_state="resolved" if announcement.resolved else "open",
+        headline=one_line(texts().render_event(notice.phrase, notice.text)),
     )
 
 

@@ -24,6 +24,7 @@ from agent.core.phrases import Text, message
 from agent.notify.contract import Destination, NotSentError
 from agent.notify.cursor import CorruptPositionError, PositionFile
 from agent.notify.message import NoticeLogEntry, NoticeMessage, build_message, dropped_message
+from agent.notify.takeover import as_failover
 from agent.system.conditions import Conditions
 
 MAX_RETRY_DELAY_S = 300.0
@@ -163,9 +164,18 @@ class Outbox:
                 "notices-dropped", count=last - self._processed_id, first=self._processed_id + 1, last=last
             )
             yield last, dropped_message(self._node, self._cluster, last, text, language=self._language)
-        for entry in entries[first:]:
-            is_wanted = self._notice_filter(entry.notice)
-            yield entry.id, build_message(entry, self._cluster, self._language) if is_wanted else None
+        for index in range(first, len(entries)):
+            earlier = (entries[before].notice for before in reversed(range(index)))
+            yield entries[index].id, self._select(entries[index], earlier)
+
+    def _select(self, entry: NoticeLogEntry, earlier: Iterable[Notice]) -> NoticeMessage | None:
+        """Return the message for `entry`, or None if the filters reject it, also as a failover."""
+        if self._notice_filter(entry.notice):
+            return build_message(entry, self._cluster, self._language)
+        failover = as_failover(entry.notice, entry.node, earlier)
+        if failover is None or not self._notice_filter(failover):
+            return None
+        return build_message(entry, self._cluster, self._language, shown_as=failover)
 
     async def _try_send(self, message: NoticeMessage) -> bool:
         try:

@@ -78,10 +78,12 @@ class NoticeReplicator:
             self._peers
         )  # peers that may have more notices from this node's previous runs
         self._new_notice = asyncio.Event()  # set and replaced whenever this node emits a notice
+        self.changed = asyncio.Event()  # set at each new notice of any node; one reader clears it
         rpc.register(EVENTS, self._handle_request)
 
     def on_local_notice(self) -> None:
         """Wake the peers' long-poll requests, because this node has emitted a notice."""
+        self.changed.set()
         self._new_notice.set()
         self._new_notice = asyncio.Event()
 
@@ -98,14 +100,19 @@ class NoticeReplicator:
             for peer in self._peers:
                 group.create_task(self._follow(peer))
 
-    def notices_by_node(self) -> Mapping[str, Sequence[LoggedNotice]]:
-        """Return all known notices, grouped by the node that emitted them and sorted oldest first."""
+    def notices_by_node(self, after: Mapping[str, int] | None = None) -> Mapping[str, Sequence[LoggedNotice]]:
+        """Return all known notices, grouped by the node that emitted them and sorted oldest first.
+
+        `after` maps nodes to the ID of the last notice to leave out.
+        """
+        after = after or {}
         by_node = defaultdict[str, dict[int, LoggedNotice]](dict)
         for notice in self._replicas.all():
-            if notice.node in self._last_ids:
+            if notice.node in self._last_ids and notice.id > after.get(notice.node, 0):
                 by_node[notice.node][notice.id] = notice
         for notice in self._own.all():
-            by_node[self._me][notice.id] = notice
+            if notice.id > after.get(self._me, 0):
+                by_node[self._me][notice.id] = notice
         return {node: [by_id[number] for number in sorted(by_id)] for node, by_id in by_node.items()}
 
     async def refresh(self) -> list[NodeSource]:
@@ -174,6 +181,7 @@ class NoticeReplicator:
             elif notice.id > self._last_ids.get(notice.node, notice.id):  # Skip duplicates and unknown nodes.
                 self._last_ids[notice.node] = notice.id
                 self._replicas.add_replicated(notice)
+                self.changed.set()
         if own_history_complete:
             self._recovery_peers.discard(peer)
         return response, response.time - midpoint

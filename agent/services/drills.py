@@ -30,7 +30,8 @@ from agent.services.drill_cleanup import DrillCleanup, Undo
 
 NODE_EVENTS = ("node-lost", "leave")  # The drills that stop a node's agent, and with it a vote.
 RPC_TIMEOUT_S = 2.0
-FENCE_DELAY_S = 0.1  # The delay before self-fencing, so that the RPC response can be sent first.
+# The delay before self-fencing, so that the RPC response and the drill's event reach the peers first.
+FENCE_DELAY_S = 0.5
 # How long a comm path is ignored, in multiples of `dead_after`. It counts as down for the last two.
 PATH_OUTAGE_FACTOR = 3
 # How long an injected failure lasts beyond two check intervals, to allow for a busy host.

@@ -81,7 +81,7 @@ class NotifyTable:
         tuple[Kind, ...],
         Meta(
             description="If set, only notices of these kinds are sent. `kage events` shows the kind of each "
-            "notice."
+            'notice. Use `["incident"]` for a pager. Incidents are sent only if they are listed here.'
         ),
     ] = ()
     language: Annotated[Literal["en", "ja"], Meta(description="The language of the notifications.")] = "en"

@@ -16,6 +16,7 @@ module "cluster" {
   client_ports    = [5432]
   package         = var.package
   preset          = var.preset
+  notices         = ["incident"]
 
   data_volume_gib        = var.data_volume_gib
   data_volume_iops       = var.data_volume_iops

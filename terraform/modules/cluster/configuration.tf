@@ -32,6 +32,7 @@ locals {
     disks              = { for name, each in module.node : name => each.data_disk }
     replication_path   = local.replication_path
     topic              = module.observability.topic_arn
+    notices            = var.notices
     metric_namespace   = module.observability.namespace
   })
   # This policy equals the output of `kage iam-policy` for cluster.toml, except for white space; a test compares the

@@ -286,6 +286,18 @@ variable "api_timeouts" {
   }
 }
 
+variable "notices" {
+  description = "The kinds of event that the nodes send to the SNS topic. Use the kind incident for a pager, which needs release 0.4.0 or later. An empty list sends every warning and alarm."
+  type        = list(string)
+  default     = []
+  nullable    = false
+
+  validation {
+    condition     = alltrue([for kind in var.notices : can(regex("^[a-z]+(-[a-z]+)*$", kind))])
+    error_message = "notices must list kinds of event, such as incident."
+  }
+}
+
 variable "announcements" {
   description = "The reaction when AWS announces a reboot, retirement or Spot interruption of a node: ask creates a task for an operator, move moves the node's services, and null ignores the announcement."
   type        = string

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from agent.api.incidents.ledger import Ledger
 from agent.api.reports import DrillReport
 from agent.arbiters.cluster_identity import Fingerprints
 from agent.arbiters.contract import Record
@@ -89,6 +90,7 @@ FORMATS: dict[str, Any] = {
     "task-answer response": result._WireResult,
     "tasks response": list[approvals.Task],
     "client-paths.json": list[PathKey],
+    "incidents.json": Ledger,
     "sign-outs.json": sign_outs._Entries,
     "drill undo records": list[drill_cleanup.Undo],
     "standby record": standby_records._Record,

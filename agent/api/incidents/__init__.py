@@ -1,0 +1,1 @@
+"""Turns the state of the services into incidents, each of which is announced once and resolved once."""

@@ -1,0 +1,145 @@
+"""The task that feeds the incident tracker, stores its ledger and logs its announcements.
+
+Invariants:
+- An announcement is stored before it is logged, so that a power cut leaves no incident open forever. A
+  failing disk delays an announcement by at most `DISK_TIMEOUT_S`.
+- The task builds no report unless a destination receives incidents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from contextlib import suppress
+from heapq import merge
+
+import msgspec
+
+from agent.api.analysis.health import active_balancers
+from agent.api.incidents.ledger import Ledger
+from agent.api.incidents.observations import observe
+from agent.api.incidents.tracker import IncidentTracker
+from agent.api.reports.evidence import Evidence
+from agent.api.routes.backend import Backend
+from agent.core.effects import Kind
+from agent.decoding import decode_json
+from agent.notify.incident import read_announcement
+from agent.runtime.context import ServiceContext
+from agent.runtime.notice_replication import NoticeReplicator
+from agent.storage.notice_log import DISK_TIMEOUT_S, NoticeLog
+from agent.system.atomic_file import replace_file
+from agent.system.blocking import DiskRunner
+
+FILE = "incidents.json"  # Relative to the state directory.
+BATCH_S = 0.25  # The events of this period are evaluated together, which limits the cost of a failover.
+# The state is evaluated at each event, and every second for a while after it. A change that no event reports,
+# such as a failed tracked check on a standby, is noticed at the longer intervals.
+ACTIVE_S, ACTIVE_INTERVAL_S, UNWELL_INTERVAL_S, IDLE_INTERVAL_S = 15.0, 1.0, 2.0, 30.0
+
+_log = logging.getLogger(__name__)
+
+
+class IncidentReporter:
+    """The background task that announces incidents on a voter. Start it with `run`."""
+
+    def __init__(
+        self, context: ServiceContext, notices: NoticeLog, history: NoticeReplicator, backend: Backend
+    ) -> None:
+        self._context, self._notices, self._history = context, notices, history
+        self._backend, self._get_status = backend, backend.reports.status
+        self._path, self._disk = context.state_dir / FILE, DiskRunner(DISK_TIMEOUT_S)
+        self._stored = b""
+        self._is_disk_failing = False
+        self._last_ids: dict[str, int] = {}  # the last event of each node that the tracker has read
+        # Failures before this Unix time are history. A cold start may be over before this task begins.
+        self._start_time = next(
+            (event.time for event in notices.all() if event.id >= notices.first_id), context.clock.time()
+        )
+
+    async def run(self) -> None:
+        """Announce incidents for as long as any destination receives them, until cancelled."""
+        while True:
+            if self._is_wanted():
+                await self._track()
+            await self._wait(None)
+            self._start_time = self._context.clock.time()
+
+    def _is_wanted(self) -> bool:
+        return any(Kind.INCIDENT in setup.table.notices for setup in self._context.config.notify)
+
+    async def _track(self) -> None:
+        clock, ledger = self._context.clock, await self._load()
+        self._repeat_lost(ledger)
+        self._last_ids = {}
+        tracker = IncidentTracker(ledger, self._get_status(), self._start_time)
+        active_until = clock.monotonic() + ACTIVE_S
+        while self._is_wanted():
+            await self._update(tracker)
+            if tracker.due():
+                await self._history.refresh()  # A peer may have made the announcement a moment ago.
+                await self._update(tracker)
+            announcements = tracker.due()
+            for announcement in announcements:
+                tracker.enter(self._context.me, announcement)
+            await self._save(ledger)
+            for announcement in announcements:
+                self._notices.add(announcement.to_notice(clock.boottime_ms()))
+            interval_s = IDLE_INTERVAL_S if tracker.is_quiet else UNWELL_INTERVAL_S
+            if await self._wait(ACTIVE_INTERVAL_S if clock.monotonic() < active_until else interval_s):
+                active_until = clock.monotonic() + ACTIVE_S
+
+    async def _wait(self, timeout_s: float | None) -> bool:
+        """Wait for a new event of any node, and return False if there is none within `timeout_s`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._history.changed.wait()
+            await asyncio.sleep(BATCH_S)
+            self._history.changed.clear()
+            return True
+        return False
+
+    async def _update(self, tracker: IncidentTracker) -> None:
+        status, evidence = self._get_status(), Evidence()
+        if status.pools or any(active_balancers(status)):
+            evidence = await self._backend.evidence.get(status, max_age_s=ACTIVE_INTERVAL_S)
+            status = self._get_status()
+        logs = self._history.notices_by_node(self._last_ids)
+        self._last_ids |= {node: log[-1].id for node, log in logs.items()}
+        events = merge(*logs.values(), key=lambda event: event.time)
+        tracker.update(status, observe(status, evidence), events, self._context.clock.monotonic())
+
+    def _repeat_lost(self, ledger: Ledger) -> None:
+        """Log the stored announcements of this node again that a crash has cut off the event log."""
+        earlier = [event for event in self._notices.all() if event.id < self._notices.first_id]
+        oldest_ms = earlier[0].time * 1_000 if earlier else -math.inf
+        found = (read_announcement(event.notice) for event in self._notices.all())
+        logged = {(item.subject, item.number, item.resolved) for item in found if item is not None}
+        for incidents in ledger.incidents.values():
+            for own in filter(None, (incident.get(self._context.me) for incident in incidents)):
+                if own.time_ms >= oldest_ms and (own.subject, own.number, own.resolved) not in logged:
+                    self._notices.add(own.to_notice(self._context.clock.boottime_ms()))
+
+    async def _load(self) -> Ledger:
+        """Return the stored ledger, or an empty one that the tracker fills from the event log."""
+        try:
+            self._stored = await self._disk.run(self._path.read_bytes)
+            return decode_json(self._stored, type=Ledger)
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            _log.warning("Cannot read %s, so the incidents are taken from the events: %s", self._path, error)
+        return Ledger()
+
+    async def _save(self, ledger: Ledger) -> None:
+        content = msgspec.json.encode(ledger, order="deterministic")
+        if content == self._stored:
+            return
+        try:
+            await self._disk.run(lambda: replace_file(self._path, content))
+        except OSError as error:
+            if not self._is_disk_failing:
+                _log.warning("Cannot store the open incidents in %s: %s", self._path, error)
+            self._is_disk_failing = True
+        else:
+            self._stored, self._is_disk_failing = content, False

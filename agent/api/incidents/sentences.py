@@ -1,0 +1,49 @@
+"""The sentences that open and resolve an incident. Each is complete alone, and ends with the cause."""
+
+from __future__ import annotations
+
+from agent.api.incidents.observations import Observation, State
+from agent.core.phrases import Phrase, message
+from agent.notify.incident import Announcement, Subject, Topic
+
+
+def describe_opening(subject: Subject, why: Phrase, *, is_certain: bool) -> Phrase:
+    """Return the sentence that opens an incident."""
+    if subject.topic is Topic.STANDBY:
+        return message("incident-no-standby", name=subject.service, why=why)
+    return message("incident-down" if is_certain else "incident-maybe-down", name=subject.service, why=why)
+
+
+def describe_resolution(
+    opening: Announcement, seen: Observation, length_s: float, *, is_flapping: bool
+) -> Phrase:
+    """Return the sentence that resolves the incident of `opening`, whose subject is now as `seen`."""
+    name, why, nodes = opening.service, Phrase(opening.why), list(seen.nodes)
+    duration = describe_duration(length_s)
+    if seen.state is State.OFF:
+        return message("incident-closed", name=name, duration=duration, what=seen.why, why=why)
+    if opening.topic is Topic.STANDBY:
+        return message("incident-standby-back", name=name, nodes=nodes, duration=duration, why=why)
+    if is_flapping:
+        return message("incident-stable", name=name, nodes=nodes, duration=duration, why=why)
+    if opening.owner and opening.owner not in nodes:
+        return message(
+            "incident-failed-over", name=name, owner=opening.owner, nodes=nodes, duration=duration, why=why
+        )
+    return message(
+        "incident-back" if opening.is_certain else "incident-seen-again",
+        name=name,
+        nodes=nodes,
+        duration=duration,
+        why=why,
+    )
+
+
+def describe_duration(length_s: float) -> Phrase:
+    """Return a duration in seconds, in minutes, or in hours and minutes, whichever is easiest to read."""
+    if length_s < 120:
+        return message("length-seconds", seconds=max(1, round(length_s)))
+    minutes = round(length_s / 60)
+    if minutes < 120:
+        return message("length-minutes", minutes=minutes)
+    return message("length-hours", hours=minutes // 60, minutes=minutes % 60)

@@ -1,0 +1,269 @@
+"""Decides when this node opens, repeats or resolves an incident. The module performs no I/O.
+
+Every voter tracks every subject. The first reachable voter announces an incident, and each further voter
+waits `TURN_S` longer, by which time it has normally received that announcement as a replicated event.
+
+Invariants:
+- A node that has opened an incident also resolves it, even if another node has already done so. Its own
+  messages are delivered in order, so a delayed opening is never the last message about an incident.
+- An announcement that its node may have failed to deliver is repeated by another node, with the same ID.
+- An incident is resolved only by evidence of recovery, or by an operator's decision.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from agent.api.analysis.verdict import REACHABLE
+from agent.api.incidents import sentences
+from agent.api.incidents.ledger import Incident, Ledger, find_resolution, first_announcement
+from agent.api.incidents.observations import OVERRUN_S, REMOVED, Observation, State
+from agent.api.incidents.recent_events import Failure, RecentEvents
+from agent.api.reports import StatusReport
+from agent.core.phrases import message
+from agent.notify.incident import Announcement, Subject, Topic, read_announcement
+from agent.storage.notice_log import LoggedNotice
+
+TURN_S = 5.0
+SETTLE_S = 5.0  # An incident is resolved once its subject has been well for this long.
+# After this many incidents within the window, the next one needs the longer time to settle.
+FLAP_COUNT, FLAP_WINDOW_S, FLAP_SETTLE_S = 2, 900.0, 300.0
+RECENT_S = 60.0  # An older event describes the past, such as the other side of a partition that has healed.
+# A node that falls silent this soon after an announcement may not have delivered it. The time for an opening
+# exceeds that after which a node reports a failing destination, because a lost opening pages nobody.
+OPENING_DELIVERY_S, RESOLUTION_DELIVERY_S = 150.0, 30.0
+_WELL = (State.OK, State.OFF)
+
+
+@dataclass
+class _Episode:
+    """A period in which a subject is not well, and which may become an incident."""
+
+    since: float  # Unix time
+    began_at: float  # This and the other times that end in `_at` are monotonic.
+    is_planned: bool = False
+    failure: Failure | None = None
+    failed_at: float = 0.0
+
+
+@dataclass
+class _Watch:
+    """The latest observation of a subject, and the time since which its state has been the same."""
+
+    seen: Observation
+    changed_at: float
+    episode: _Episode | None = None
+    has_served: bool = False  # whether it has been OK since the agent started or an operator stopped it
+
+
+class IncidentTracker:
+    """One voter's view of the incidents. Call `update`, and then announce and `enter` whatever is `due`."""
+
+    def __init__(self, ledger: Ledger, status: StatusReport, start_time: float) -> None:
+        self._me, self._ledger, self._status = status.node, ledger, status
+        self._events = RecentEvents(self._me, ledger.running, start_time)
+        self._start_time = start_time
+        self._watches: dict[Subject, _Watch] = {}
+        self._reporters: list[str] = []  # the nodes that can deliver a message, in the order of their turns
+        self._now = self._reporters_changed_at = 0.0
+
+    @property
+    def is_quiet(self) -> bool:
+        """Return whether no announcement can become due unless the state changes."""
+        return all(
+            (watch.seen.state in _WELL and watch.episode is None and not self._is_open(subject))
+            or self._now - watch.changed_at > OVERRUN_S + RECENT_S
+            for subject, watch in self._watches.items()
+        )
+
+    def update(
+        self,
+        status: StatusReport,
+        observations: Mapping[Subject, Observation],
+        events: Iterable[LoggedNotice],
+        now: float,
+    ) -> None:
+        """Take note of the new events and of the current state. `now` is the monotonic time."""
+        self._status, self._now = status, now
+        for subject, seen in observations.items():
+            self._watches.setdefault(subject, _Watch(seen, now))
+        for event in events:
+            self._read(event)
+        subjects = dict.fromkeys((*observations, *self._ledger.subjects()))
+        self._watches = {subject: self._watches.get(subject) or _Watch(REMOVED, now) for subject in subjects}
+        for subject, watch in self._watches.items():
+            self._observe(subject, watch, observations.get(subject, REMOVED))
+            self._remember(subject, watch.seen)
+        self._ledger.prune(self._me, {subject.service for subject in observations})
+        in_turn = sorted(status.nodes, key=lambda node: (node.witness, node.name))
+        failing = {
+            node.name: self._events.failing_destinations[node.name]
+            for node in in_turn
+            if node.standing in REACHABLE
+        }
+        # A destination that fails on every node is no reason to prefer any of them.
+        reporters = [name for name, count in failing.items() if count == min(failing.values())]
+        if reporters != self._reporters:
+            self._reporters, self._reporters_changed_at = reporters, now
+
+    def due(self) -> list[Announcement]:
+        """Return the announcements that this node must make now."""
+        found = (item for subject, watch in self._watches.items() for item in self._decide(subject, watch))
+        return [replace(item, time_ms=round(self._status.time * 1_000)) for item in found if item is not None]
+
+    def enter(self, node: str, announcement: Announcement) -> None:
+        """Record that `node` has made an announcement."""
+        if self._ledger.enter(node, announcement) and (watch := self._watches.get(announcement.subject)):
+            watch.episode = None
+            if announcement.topic is Topic.OUTAGE:
+                self._events.inherited.discard(announcement.service)
+
+    def _read(self, event: LoggedNotice) -> None:
+        announcement = read_announcement(event.notice)
+        if announcement is not None and event.id > self._ledger.last_ids.get(event.node, 0):
+            self._ledger.last_ids[event.node] = event.id
+            self.enter(event.node, announcement)
+        if (failure := self._events.read(event, self._status)) is None:
+            return
+        subject = Subject(str(event.notice.hierarchy), Topic.OUTAGE)
+        resolved = [time for time in self._ledger.resolution_times(subject) if time <= self._status.time]
+        if event.time > max(self._start_time, self._status.time - RECENT_S, *resolved):
+            watch = self._watches[subject]
+            episode = watch.episode = watch.episode or _Episode(failure.since, self._now)
+            watch.changed_at = self._now
+            if episode.failure is None:
+                episode.failure, episode.failed_at = failure, self._now
+                episode.since = min(episode.since, failure.since)
+
+    def _observe(self, subject: Subject, watch: _Watch, seen: Observation) -> None:
+        if seen.state in _WELL:
+            watch.has_served = seen.state is State.OK
+        if seen.state in (*_WELL, State.PENDING):
+            if watch.episode is not None and watch.episode.failure is None:
+                watch.episode = None
+        elif subject.topic is Topic.STANDBY and subject.service not in self._ledger.protected:
+            seen = Observation(State.PENDING)  # A new hierarchy may need hours for its first resync.
+        else:
+            episode = watch.episode = watch.episode or self._begin_episode(subject, watch, seen)
+            if self._is_planned(subject, episode, seen):
+                seen = seen._replace(state=State.PLANNED)
+        if (seen.state, seen.grace_s) != (watch.seen.state, watch.seen.grace_s):
+            watch.changed_at = self._now
+        watch.seen = seen
+
+    def _begin_episode(self, subject: Subject, watch: _Watch, seen: Observation) -> _Episode:
+        status = self._status
+        if subject.topic is Topic.STANDBY:
+            is_planned = seen.state is State.PLANNED or status.time - self._events.planned_time < RECENT_S
+        else:
+            is_planned = not watch.has_served and (
+                self._events.has_rebooted or subject.service in status.pools
+            )
+        silent = [node.heard_time for node in status.nodes if node.name in seen.nodes and node.heard_time]
+        return _Episode(max(silent, default=status.time), self._now, is_planned)
+
+    def _is_planned(self, subject: Subject, episode: _Episode, seen: Observation) -> bool:
+        """Return whether the events show that planned work explains an observation."""
+        status, events = self._status, self._events
+        if seen.state is State.UNEXPLAINED and (episode.is_planned or subject.service in events.moving):
+            return True
+        view = next((view for view in status.hierarchies if view.name == subject.service), None)
+        if view is None or not seen.nodes:
+            return False
+        return all(events.is_drill(node, view, status.time) for node in seen.nodes)
+
+    def _remember(self, subject: Subject, seen: Observation) -> None:
+        """Update the facts that the next run of the agent needs."""
+        name, ledger = subject.service, self._ledger
+        if subject.topic is Topic.STANDBY:
+            if seen.state is State.OK:
+                ledger.protected.add(name)
+        elif seen.state in _WELL:
+            self._events.inherited.discard(name)
+            ledger.running.discard(name)
+            if self._me in seen.nodes:
+                ledger.running.add(name)
+
+    def _is_open(self, subject: Subject) -> bool:
+        return not all(map(find_resolution, self._ledger.find(subject)))
+
+    def _is_my_turn(self, due_at: float) -> bool:
+        """Return whether the nodes before this one have had their time for what became due at `due_at`."""
+        return self._now >= due_at + TURN_S * [*self._reporters, self._me].index(self._me)
+
+    def _decide(self, subject: Subject, watch: _Watch) -> Iterator[Announcement | None]:
+        if self._status.removed_by:
+            return  # A removed node knows nothing about the services, and could never resolve an incident.
+        for incident in self._ledger.find(subject):
+            if (resolution := find_resolution(incident)) is None:
+                yield self._follow_up(incident, watch)
+            elif self._must_repeat(incident) or not incident.get(self._me, resolution).resolved:
+                yield resolution
+        if watch.episode is not None and not self._is_open(subject):
+            yield self._open(subject, watch, watch.episode)
+
+    def _open(self, subject: Subject, watch: _Watch, episode: _Episode) -> Announcement | None:
+        seen, failure = watch.seen, episode.failure
+        why, owner, due_at = seen.why, "", episode.began_at + OVERRUN_S
+        if failure is not None:
+            why, owner, due_at = failure.why, failure.node, episode.failed_at
+        elif seen.state is State.PLANNED:
+            why = message("incident-overrun", why=why, duration=sentences.describe_duration(OVERRUN_S))
+        else:
+            owner = next(iter(seen.nodes), "")
+            due_at = min(due_at, max(watch.changed_at, episode.began_at) + seen.grace_s)
+        if not self._is_my_turn(due_at):
+            return None
+        is_certain = seen.is_certain or failure is not None
+        return Announcement(
+            service=subject.service,
+            topic=subject.topic,
+            number=self._ledger.next_number(subject),
+            since_ms=round(episode.since * 1_000),
+            time_ms=0,
+            owner=owner,
+            is_certain=is_certain,
+            why=why,
+            what=sentences.describe_opening(subject, why, is_certain=is_certain),
+        )
+
+    def _follow_up(self, incident: Incident, watch: _Watch) -> Announcement | None:
+        """Return the resolution or the repetition of an open incident, if either is due."""
+        opening = incident.get(self._me) or first_announcement(incident)
+        if self._must_repeat(incident):
+            return opening
+        if watch.seen.state not in _WELL:
+            return None
+        times = self._ledger.resolution_times(opening.subject)
+        is_flapping = sum(opening.time_ms / 1_000 - time < FLAP_WINDOW_S for time in times) >= FLAP_COUNT
+        due_at = watch.changed_at + (
+            FLAP_SETTLE_S if is_flapping and watch.seen.state is State.OK else SETTLE_S
+        )
+        is_orphan = incident.keys().isdisjoint(self._reporters)
+        if not (self._now >= due_at if self._me in incident else is_orphan and self._is_my_turn(due_at)):
+            return None
+        if not opening.is_certain and watch.episode is not None and watch.episode.failure is not None:
+            opening = replace(opening, is_certain=True, why=watch.episode.failure.why)
+        length_s = max(0.0, self._status.time - (self._now - watch.changed_at) - opening.since_ms / 1_000)
+        what = sentences.describe_resolution(opening, watch.seen, length_s, is_flapping=is_flapping)
+        return replace(opening, resolved=True, length_ms=round(length_s * 1_000), what=what)
+
+    def _must_repeat(self, incident: Incident) -> bool:
+        """Return whether this node must stand in for the nodes that announced an incident's current state."""
+        if self._me in incident or not self._is_my_turn(self._reporters_changed_at):
+            return False
+        is_resolved = find_resolution(incident) is not None
+        latest = ((node, item) for node, item in incident.items() if item.resolved == is_resolved)
+        return all(self._may_be_undelivered(node, announcement) for node, announcement in latest)
+
+    def _may_be_undelivered(self, name: str, announcement: Announcement) -> bool:
+        time = announcement.time_ms / 1_000
+        if self._events.failing_destinations[name] and name not in self._reporters:
+            is_current = not announcement.resolved or self._status.time - time < OVERRUN_S
+            return is_current and self._me in self._reporters
+        heard_time = next((node.heard_time for node in self._status.nodes if node.name == name), None)
+        delivery_s = RESOLUTION_DELIVERY_S if announcement.resolved else OPENING_DELIVERY_S
+        return heard_time is not None and heard_time - time < delivery_s
