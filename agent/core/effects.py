@@ -283,6 +283,7 @@ class Kind(Enum):
     CLIENT_PATH_DROPPED = "client-path-dropped", 4, MOMENTARY
     CLIENT_PATH_OK = "client-path-ok", 4, MOMENTARY
     STOP_FORCED = "stop-forced", 3, MOMENTARY
+    RESTART_DUE = "restart-due", 4, Lasting(Severity.INFO, health="healthy", on_owner=True)
     STRAY_RESOURCE = "stray-resource", 3, Derived("standby-running")
     START_DELAYED = "start-delayed", 3, Derived()
     IN_SERVICE = "in-service", 1, MOMENTARY

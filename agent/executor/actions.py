@@ -26,6 +26,7 @@ from agent.executor.activity import ActivityLog
 from agent.executor.exit_monitor import has_processes
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthMonitor
+from agent.executor.interruptions import Interruptions
 from agent.executor.probe import Symptom
 from agent.executor.start_watch import StartWatch
 from agent.process.runner import ABANDONED
@@ -112,7 +113,9 @@ class ActionRunner:
         monitor_of: Callable[[Tag], HealthMonitor | None] = lambda _tag: None,
         redact: Callable[[str], str] = str,
         activity: ActivityLog | None = None,
+        interruptions: Interruptions | None = None,
     ) -> None:
+        self._interruptions = interruptions or Interruptions()
         self._redact = redact  # Removes secrets from the detail of a result.
         self._activity = activity or ActivityLog()
         self._group, self._clock_ms, self._on_finished = group, clock_ms, on_finished
@@ -198,7 +201,7 @@ class ActionRunner:
         if request.action is Action.CHECK and monitor is not None and monitor.first_result is not None:
             # The health check has its own timeout, so this wait does not count toward the kit's.
             await asyncio.wait([monitor.first_result, cancelled], return_when=asyncio.FIRST_COMPLETED)
-        work = _perform(kit, request, monitor, partial(self.record_progress, request.tag))
+        work = self._execute(kit, request, monitor)
         remnants = self._remnants.setdefault(request.tag, [])
         ABANDONED.set(remnants)
         with time_budget(request.limit_ms / 1_000):
@@ -235,6 +238,14 @@ class ActionRunner:
             if request.action is Action.CHECK:
                 self.check_durations_ms[request.tag] = running.took_ms
             self._report_result(request, *_classify_result(task, request, cancelled=cancelled.done()))
+
+    async def _execute(self, kit: Kit[Any], request: StartAction, monitor: HealthMonitor | None) -> Check:
+        """Execute an action. A check that fails while a dependency is interrupted on request is UNKNOWN."""
+        result = await _perform(kit, request, monitor, partial(self.record_progress, request.tag))
+        is_failed_check = request.action is Action.CHECK and result.health is Health.FAILED
+        if is_failed_check and (reason := await self._interruptions.of_dependencies(request.tag)):
+            return Check.unknown(f"{result.why} ({reason})")
+        return result
 
     def _report_result(
         self, request: StartAction, outcome: Outcome, detail: str, fault: Fault = Fault.HERE

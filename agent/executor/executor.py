@@ -16,6 +16,7 @@ from agent.executor.controls import KitControls
 from agent.executor.exit_monitor import ExitMonitor
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthChecks
+from agent.executor.interruptions import Interruptions
 from agent.executor.probe import Probe
 from agent.executor.reachability import ReachabilityMonitor
 from agent.executor.standby_records import StandbyRecords
@@ -44,7 +45,8 @@ class KitExecutor:
     ) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
-        self._health_checks = HealthChecks(group, feed, redact)
+        self._interruptions = Interruptions()
+        self._health_checks = HealthChecks(group, feed, redact, interruptions=self._interruptions)
         self.background_tasks = BackgroundTasks(
             group, conditions, standbys, monitor_of=self._health_checks.monitor_of
         )
@@ -58,6 +60,7 @@ class KitExecutor:
             monitor_of=self._health_checks.monitor_of,
             activity=activity,
             redact=redact,
+            interruptions=self._interruptions,
         )
         self.controls = KitControls(group, boottime_ms, feed)
         self._reachability = ReachabilityMonitor(group, feed)
@@ -66,6 +69,7 @@ class KitExecutor:
     def use(self, kits: Mapping[Tag, Kit[Any]], probes: Mapping[Tag, Probe]) -> None:
         """Use `kits` and the health checks `probes` for new work. Work in progress keeps its old kits."""
         self._kits = kits
+        self._interruptions.use(kits)
         self._health_checks.use(probes)
         for component in (self.actions, self.background_tasks, self.controls, self._reachability):
             component.use(kits)
@@ -74,6 +78,7 @@ class KitExecutor:
         """Update the background tasks and the monitors after a step of the core."""
         self.background_tasks.after_step(node_context)
         self._reachability.after_step(node_context)
+        self._interruptions.after_step(node_context)
         self._health_checks.after_step(node_context)
 
     def abandon(self) -> None:

@@ -19,12 +19,14 @@ from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Limits
 from agent.executor.kit_conditions import ResourceConditions
+from agent.executor.preflight import dependencies_of
 from agent.process.app_cgroup import AppCgroupMover
 from agent.process.resource_cgroup import ResourceGroup
 from agent.process.runner import Runner
 from agent.system.conditions import Conditions
 from recovery_kits.contract import NOT_REPLICATED, Kit, PoolEvent, Replicas, Site, Tools
 from recovery_kits.registry import kits
+from recovery_kits.sdk.units import RunsUnit
 
 WARM_UP_BACKOFF_S = (2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
 
@@ -184,6 +186,7 @@ class KitFactory:
             replicas=self._replicas_of(hierarchy.name, tag),
             site=self._site(config, hierarchy),
             limits=_limits(hierarchy, tag) if kind.by_limits else Limits(),
+            mounts=self._mounts(config, tag) if issubclass(kind, RunsUnit) else (),
             secrets=self._secrets,
             log=log,
             tell=lambda text: self._emit(Kind.RESOURCE_RECOVERED, Severity.WARNING, text, tag),
@@ -212,6 +215,10 @@ class KitFactory:
             severity = Severity.INFO if Kind(event).course is MOMENTARY else Severity.WARNING
             self._emit(Kind(event), severity, text, tag)
 
+    def _mounts(self, config: Config, tag: Tag) -> tuple[Path, ...]:
+        below = (config.resources[other] for other in sorted(dependencies_of(config.cluster, tag)))
+        return tuple(setup.parameters[self._me].mount_point for setup in below if setup.kit == "filesystem")
+
     def _site(self, config: Config, hierarchy: Hierarchy) -> Site:
         paths = sorted(config.paths, key=lambda path: path.priority)
         return Site(
@@ -231,7 +238,7 @@ def _limits(hierarchy: Hierarchy, tag: Tag) -> Limits:
 
 def _config_dependent_tools(tools: Tools) -> tuple[object, ...]:
     """Return the members of `tools` that depend on the configuration, for detecting a change."""
-    return tools.site, tools.limits, tools.authority, tools.replicas
+    return tools.site, tools.limits, tools.authority, tools.replicas, tools.mounts
 
 
 def connect_timeout_ms(config: Config) -> int:

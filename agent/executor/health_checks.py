@@ -28,6 +28,7 @@ from agent.core.messages import shorten_reason
 from agent.core.model import TrackResult
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal, ResourceRecord
+from agent.executor.interruptions import Interruptions
 from agent.executor.probe import Probe, Symptom
 from agent.executor.start_watch import StartWatch
 from agent.system.clock import boottime_ms
@@ -35,6 +36,7 @@ from recovery_kits.contract import Check
 
 START_POLL_INTERVAL_S = 0.25  # The longest pause between checks while a restore or recovery waits for one.
 DEFAULT_START_TIMEOUT_MS = 30_000  # This leaves half a minute to detect the failure and to fail over.
+QUIET_RESTART_S = 12.0  # After this long, a requested restart makes the health unknown and raises an alarm.
 
 _PASSIVE_ACTIONS = (Action.CHECK, Action.REASSERT)
 _NO_RESULT = Check.unknown("the health check has no result yet")
@@ -162,8 +164,14 @@ class HealthChecks:
     """Runs one task for each resource whose health check is due to run on this node."""
 
     def __init__(
-        self, group: asyncio.TaskGroup, feed: Callable[[Event], None], redact: Callable[[str], str] = str
+        self,
+        group: asyncio.TaskGroup,
+        feed: Callable[[Event], None],
+        redact: Callable[[str], str] = str,
+        *,
+        interruptions: Interruptions | None = None,
     ) -> None:
+        self._interruptions = interruptions or Interruptions()
         self._group, self._feed, self._redact = group, feed, redact
         self._monitors: dict[Tag, HealthMonitor] = {}
         self._records: dict[Tag, ResourceRecord] = {}  # The core's state of each monitored resource.
@@ -221,11 +229,19 @@ class HealthChecks:
 
     async def _run(self, tag: Tag, monitor: HealthMonitor) -> None:
         clock, interval_s = asyncio.get_running_loop().time, monitor.probe.settings.interval_ms / 1_000
+        passed_s = clock()
         while True:
             async with self._start_lock:
                 await asyncio.sleep(0)
             due_s = clock() + interval_s
             result, before = await monitor.probe.run(), monitor.verdict.check
+            if result.health is Health.OK:
+                passed_s = due_s - interval_s
+            elif not monitor.probe.tracked and (
+                reason := await self._interruptions.of_resource(tag, passed_s)
+            ):
+                is_short = clock() - passed_s < interval_s + QUIET_RESTART_S
+                result = before if is_short else Check.unknown(f"{result.why} ({reason})")
             monitor.verdict.record(result)
             monitor.release_waiters()
             self._report(tag, monitor, before)

@@ -4,7 +4,7 @@ Invariants:
 - Progress in a server's crash recovery extends the timeout of the restore, up to `timeouts.max_restore`.
 - A check is UNKNOWN only if the server's health cannot be determined, or if a restart or a move would not
   help: crash recovery, overload, a full disk, authentication, or a query that does not suit the schema. Any
-  other error, and a missing main process, is FAILED at once.
+  other error, and a missing main process, is FAILED at once. With `unit`, `GuardedUnit` adds an exception.
 - What a check has learned about a server is cached only for the lifetime of the server's main process.
 - A remove always begins with a clean shutdown, and reports a forced stop to operators if it has to escalate.
 """
@@ -17,7 +17,7 @@ import signal
 import time
 from abc import abstractmethod
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, ClassVar, Generic, TypeVar
 
@@ -38,9 +38,13 @@ from recovery_kits.contract import (
 )
 from recovery_kits.databases.listeners import Address, tcp_listeners
 from recovery_kits.databases.server import DatabaseServer, waits_for_disk, work_done
+from recovery_kits.databases.unit import ServerUnit
 from recovery_kits.linux.processes import Process
 from recovery_kits.linux.shutdown import ShutdownResult, follow_shutdown
 from recovery_kits.linux.users import as_user
+from recovery_kits.sdk.units import RunsUnit
+from recovery_kits.systemd.unit import QUERY_ERRORS
+from recovery_kits.systemd.validation import unit_requirements
 
 START_GRACE_S = 1.0  # How long a starting server may have no process before it counts as exited.
 RETRY_INTERVAL_S = 0.5  # The delay between attempts of the check query.
@@ -101,6 +105,17 @@ class DatabaseParameters:
             extra={"alias": "fast_shutdown_timeout"},
         ),
     ] = 20_000
+    unit: Annotated[
+        str | None,
+        Meta(
+            description="The distribution's systemd unit that runs the server on `data`. The unit gets a "
+            "start guard, and `config`, `programs`, `user` and `port` only describe it. By default, the kit "
+            "starts the server itself.",
+            pattern=r"^[A-Za-z0-9:_.\\@-]+\.service$",
+            examples=["mariadb.service", "postgresql@15-main.service"],
+            extra={"safe": True, "since": 4},
+        ),
+    ] = None
 
 
 class MissingPrerequisiteError(Exception):
@@ -131,7 +146,7 @@ class Installation:
 Installed = TypeVar("Installed", bound=Installation)
 
 
-class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
+class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, Generic[Installed]):
     """Base class for kits that run one database server whose data directory moves with the hierarchy."""
 
     brings, looks_at = (), ("files",)
@@ -151,6 +166,7 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
         )
         self._verified_listener: Process | None = None  # The main process that listens as configured.
         self._detected_port: int | None = None
+        self._unit = ServerUnit(parameters.unit, tools) if parameters.unit else None
 
     @abstractmethod
     def _find_installation(self) -> Installed:
@@ -162,6 +178,9 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
     @abstractmethod
     async def _start(self, installed: Installed) -> None:
         """Start the database server in the background. Raise CommandFailed or OSError on failure."""
+
+    async def _prepare_start(self, installed: Installed) -> None:
+        """Verify the data and delete stale files, whether the kit or a unit then starts the server."""
 
     @abstractmethod
     async def _run_query(self, installed: Installed) -> Check | None:
@@ -190,8 +209,14 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
 
     @classmethod
     def touches(cls, parameters: DatabaseParameters) -> tuple[Thing, ...]:
-        """Return the data directory as the object that this resource manages on each node."""
-        return (Thing(f"{cls.program} data {parameters.data}", local=True),)
+        """Return the data directory and any unit as the objects that this resource manages on each node."""
+        data = Thing(f"{cls.program} data {parameters.data}", local=True)
+        return (data, Thing(f"unit {parameters.unit}", local=True)) if parameters.unit else (data,)
+
+    @classmethod
+    def can_probe_standby(cls, parameters: DatabaseParameters) -> bool:
+        """Allow probes for strays, because `stand_by` starts nothing."""
+        return cls.can_check(parameters)
 
     @classmethod
     def client_ports(cls, parameters: DatabaseParameters, address: Address) -> Sequence[int] | None:  # noqa: ARG003
@@ -208,17 +233,18 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
         A server that is already running is restarted only if it fails the check.
         """
         try:
+            if self._unit and await self._unit.prepare_start():
+                await self._unit.finish_stop(kill=False)
             installed = await asyncio.to_thread(self._find_installation)
             check = await self._wait_until_ready(installed) if await self.server.is_running() else None
             if check is not None and check.health is Health.FAILED:
                 self.tools.log(f"restarting {self.program}: {check.why}")
-                await self.remove()
+                await self._stop()
             if check is None or check.health is Health.FAILED:
-                await self._start(installed)
-                check = await self._wait_until_ready(installed)
+                check = await self._launch(installed)
         except MissingPrerequisiteError as missing:
             raise self.error("restore", f"{missing.problem} (fix: {missing.remedy})") from missing
-        except (CommandFailed, OSError) as error:
+        except QUERY_ERRORS as error:
             raise self.error("restore", str(error)) from error
         if check.health is Health.FAILED:
             raise self.error("restore", check.why)
@@ -227,6 +253,10 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
 
     async def remove(self) -> None:
         """Shut the database server down cleanly, and stop it by force if the shutdown stalls or times out."""
+        if self._unit is None or self._unit.prepare_stop():
+            await self._stop()
+
+    async def _stop(self) -> None:
         if await self.server.is_running() and (problem := await self._shut_down()):
             self.tools.report_forced_stop(
                 f"{self.program} is being stopped by force and may need crash recovery, because {problem}"
@@ -234,10 +264,27 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
             await self._abort()
         if self.server.last_scan:
             await self._kill("remove")
+        await self._stop_unit("remove", kill=False)
 
     async def force_remove(self) -> None:
         """Kill all server processes. Committed transactions are recovered from the log at the next start."""
-        await self._kill("force-remove")
+        if self._unit is None or self._unit.prepare_stop():
+            await self._kill("force-remove")
+            await self._stop_unit("force-remove", kill=True)
+
+    async def attend(self) -> None:
+        """Maintain the start guard of `unit` on the owner."""
+        if self._unit:
+            await self._unit.attend()
+
+    async def stand_by(self) -> None:
+        """Maintain the start guard of `unit` on a standby."""
+        if self._unit:
+            await self._unit.stand_by()
+
+    async def interruption(self, since_s: float) -> str:
+        """Describe a restart of `unit` that was requested outside the cluster, or return ""."""
+        return await self._unit.interruption(since_s) if self._unit else ""
 
     async def quick_check(self) -> Check:
         """Run the check query on the database server.
@@ -245,6 +292,9 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
         While the server runs but neither accepts connections nor makes recovery progress, retry until the
         agent's check timeout cancels this method.
         """
+        return await (self._unit.check(self._check_server) if self._unit else self._check_server())
+
+    async def _check_server(self) -> Check:
         while await self.server.is_running():
             try:
                 check = await self._probe(await asyncio.to_thread(self._find_installation))
@@ -252,7 +302,7 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
                 return Check.unknown(f"{self.program} is running, but the check query cannot be run: {error}")
             if check is not None:
                 return check
-            if progress := await self._recovery_progress():
+            if progress := await self._recovery_progress() or await self.interruption(time.monotonic()):
                 return Check.unknown(f"{self.program} is not ready yet: {progress}")
             await asyncio.sleep(RETRY_INTERVAL_S)
         return Check.failed(f"{self.program} is not running")
@@ -263,7 +313,13 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
 
     async def validate(self) -> list[Finding]:
         """Check that this node can start the server, that systemd does not, and that commits are durable."""
-        return [*await self._validate_data(), *await asyncio.to_thread(self._enabled_units)]
+        if self._unit is None:
+            return [*await self._validate_data(), *await asyncio.to_thread(self._enabled_units)]
+        # On a standby, `data` contains at most what the package has created beneath the mount point.
+        return [
+            *([] if self._unit.missing_mount() else await self._validate_data()),
+            *await self._unit.findings(),
+        ]
 
     async def relies_on(self) -> list[Same]:
         """Return the executable, user and configuration files outside `data` that all nodes must share."""
@@ -271,6 +327,7 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
             needed = await asyncio.to_thread(lambda: self._find_installation().requirements())
         except (MissingPrerequisiteError, OSError) as error:
             raise self.error("relies-on", str(error)) from error
+        needed += await unit_requirements(self.tools.run, self._unit.name) if self._unit else []
         return [item for item in needed if not Path(item.name).is_relative_to(self.parameters.data)]
 
     def _enabled_units(self) -> list[Finding]:
@@ -361,7 +418,9 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
             self.tools.progress("shutting down")
             return True
 
-        await self.server.send_signal(self.shutdown_signal)
+        main_pids = [process.pid for process in self.server.main_processes()]
+        if self._unit is None or not await self._unit.request_stop(main_pids):
+            await self.server.send_signal(self.shutdown_signal)
         result = await follow_shutdown(
             wait_for_exit, has_progressed, stall_s=stall_s, limit_s=total_s, authority=self.tools.authority
         )
@@ -387,6 +446,34 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
         except OSError as error:
             raise self.error(action, str(error)) from error
 
+    async def _stop_unit(self, action: str, *, kill: bool) -> None:
+        try:
+            if self._unit:
+                await self._unit.finish_stop(kill=kill)
+        except QUERY_ERRORS as error:
+            raise self.error(action, str(error)) from error
+
+    async def _launch(self, installed: Installed) -> Check:
+        """Start the server, and return its health once it accepts connections or has exited."""
+        await self._prepare_start(installed)
+        if self._unit is None:
+            await self._start(installed)
+            return await self._wait_until_ready(installed)
+        # A server that was started by hand beneath the mount point would keep the port.
+        await replace(self.server, hidden=True).kill()
+        await self._unit.request_start()
+        while (status := await self._unit.status()).has_job and not status.has_crashed:
+            if await self.server.is_running() and (progress := await self._recovery_progress()):
+                self.tools.progress(progress)
+            await self.server.pause()
+        self._unit.note_start()
+        return await self._wait_until_ready(installed)
+
+    async def _exit_reason(self) -> str:
+        if self._unit is None:
+            return await self.server.log_tail()
+        return f"{self.program} is not running on {self.parameters.data}, and {await self._unit.describe()}"
+
     async def _wait_until_ready(self, installed: Installed) -> Check:
         """Wait until the server accepts connections or exits, and return its health.
 
@@ -399,7 +486,7 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, Generic[Installed]):
                 if (check := await self._probe(installed)) is not None:
                     return check
             elif time.monotonic() - last_seen_s > START_GRACE_S:
-                return Check.failed(await self.server.log_tail())
+                return Check.failed(await self._exit_reason())
             if progress := await self._recovery_progress():
                 self.tools.progress(progress)
             await self.server.pause()

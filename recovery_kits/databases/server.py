@@ -53,6 +53,7 @@ class DatabaseServer:
     last_scan: list[Process] = field(default_factory=list)  # The result of the last process scan.
     # The size of each log file when this object last started the server.
     log_offsets: dict[Path, int] = field(default_factory=dict)
+    hidden: bool = False  # Selects the server whose directory a mount on `data` hides instead.
     _scan_cpu_s = (
         0.0  # The CPU time of the last process scan, which reads a file for every process on the host.
     )
@@ -152,6 +153,9 @@ class DatabaseServer:
         """
         with suppress(OSError):
             cwd = _PROC / str(process.pid) / "cwd"
+            if self.hidden:
+                is_on_host = (cwd.parent / "ns/mnt").samefile(_PROC / "self/ns/mnt")
+                return is_on_host and cwd.readlink() == self.data and not cwd.samefile(self.data)
             if cwd.samefile(self.data):
                 return True
             # A server that is just starting is still in `/`, the working directory of the agent's commands.

@@ -53,6 +53,8 @@ async def identity(parameters: DatabaseParameters, read_id: Callable[[Path], str
     """
     names = ("data", "config", "programs", "user", "port")
     values = {f"the parameter `{name}`": str(getattr(parameters, name) or "unset") for name in names}
+    if parameters.unit:
+        values["the parameter `unit`"] = parameters.unit
     if database_id := await asyncio.to_thread(read_id, parameters.data):
         values[f"the ID of the database in {parameters.data}"] = database_id
     return values

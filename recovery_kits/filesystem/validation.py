@@ -13,6 +13,7 @@ from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.filesystem.device import Device, FilesystemParameters
 from recovery_kits.filesystem.mounts import read_mounts, top_mount, unescape
+from recovery_kits.systemd.guard import requires_mount
 
 _FSTAB = Path("/etc/fstab")
 DISK_TIMEOUT_S = 2.0  # The timeout for checking that a bind mount's source directory or an image file exists.
@@ -108,7 +109,8 @@ def _mount_point_findings(point: Path) -> list[Finding]:
     if point.resolve() != point:
         problem = f"{point} contains a symbolic link and resolves to {point.resolve()}"
         return [Finding(problem, f'set mount_point = "{point.resolve()}"')]
-    if any(point.iterdir()):
+    # Package scripts create files beneath the mount point of a guarded unit, which never serves them.
+    if any(point.iterdir()) and not requires_mount(point):
         return [Finding(f"{point} contains files, which the mount will hide", "move the files elsewhere")]
     return []
 

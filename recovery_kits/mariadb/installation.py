@@ -99,7 +99,7 @@ def find_installation(parameters: DatabaseParameters, product: Product = MARIADB
             f"install {product.name.lower()}-server, or set `programs`",
         )
     data_config = data / "my.cnf"
-    file = parameters.config or (data_config if data_config.exists() else None)
+    file = parameters.config or (data_config if not parameters.unit and data_config.exists() else None)
     command = [server, *([f"--defaults-file={file}"] if file else []), f"--datadir={data}"]
     command += [f"--port={parameters.port}"] if parameters.port else []
     return MariadbInstallation(account.pw_name, account.pw_dir, tuple(command), client, file)

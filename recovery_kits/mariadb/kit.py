@@ -55,7 +55,7 @@ _SYSTEMD_PID = 1  # With socket activation, systemd creates the server's sockets
 
 
 class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
-    """Runs a MariaDB server on a data directory that moves between nodes, in place of mariadb.service."""
+    """Runs a MariaDB server on a data directory that moves between nodes."""
 
     kind = "mariadb"
     summary = "a MariaDB server whose data is on a protected filesystem"
@@ -103,18 +103,20 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
     def _unit_patterns(self) -> Sequence[str]:
         return "mariadb.service", "mariadb.socket", "mariadb@*.service", "mysql.service", "mysqld.service"
 
-    async def _start(self, installed: MariadbInstallation) -> None:
+    async def _prepare_start(self, installed: MariadbInstallation) -> None:
         data, settings = self.parameters.data, await installed.settings(self.tools.run)
         await asyncio.to_thread(require_same_product, data, settings)
         await asyncio.to_thread(_prepare_runtime_files, data, settings, installed.user)
         self._socket = settings.get("socket", "")
+
+    async def _start(self, installed: MariadbInstallation) -> None:
         error_log = await installed.error_log(self.tools.run)
         await self.server.start(
             self.tools.start,
             installed.user,
             installed.command,
             installed.environment,
-            own_log=data / error_log if error_log else None,
+            own_log=self.parameters.data / error_log if error_log else None,
         )
 
     async def _run_query(self, installed: MariadbInstallation) -> Check | None:
@@ -187,6 +189,8 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
         before, self._work_done = self._work_done, work_done(self.server.last_scan, unit_ms=1)
         if self._work_done - before < MIN_PROGRESS:
             return ""
+        if self._unit:  # The server logs to the journal.
+            return f"the server is busy; for details, run `journalctl -u {self._unit.name}`"
         return (await self.server.log_tail()).rpartition("; ")[2]
 
     async def _config_findings(self, installed: MariadbInstallation) -> list[Finding]:

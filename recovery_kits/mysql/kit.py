@@ -12,7 +12,7 @@ from recovery_kits.mariadb.kit import MariadbKit
 
 
 class MysqlKit(MariadbKit):
-    """Runs a MySQL server on a data directory that moves between nodes, in place of its systemd unit."""
+    """Runs a MySQL server on a data directory that moves between nodes."""
 
     kind = "mysql"
     summary = "a MySQL server whose data is on a protected filesystem"

@@ -61,7 +61,7 @@ class PostmasterInfo:
 
 
 class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
-    """Runs a PostgreSQL server on a data directory that moves between nodes, in place of its systemd unit."""
+    """Runs a PostgreSQL server on a data directory that moves between nodes."""
 
     kind = "postgresql"
     summary = "a PostgreSQL server whose data is on a protected filesystem"
@@ -114,7 +114,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
     def _unit_patterns(self) -> Sequence[str]:
         return unit_patterns()
 
-    async def _start(self, installed: PostgresqlInstallation) -> None:
+    async def _prepare_start(self, installed: PostgresqlInstallation) -> None:
         await self._kill("restore")  # Children of a killed postmaster may still be using the data.
         data = self.parameters.data
         if await asyncio.to_thread((data / "standby.signal").exists):
@@ -125,10 +125,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
                 "its data directory.",
             )
         await asyncio.to_thread((data / "postmaster.pid").unlink, missing_ok=True)
-        command = [str(installed.programs / "postgres"), "-D", str(data)]
-        command += ["-c", f"config_file={installed.config}", "-c", f"data_directory={data}"]
-        command += ["-p", str(self.parameters.port)] if self.parameters.port else []
-        show_setting = (*as_user(installed.user), *command, "-C")
+        show_setting = (*as_user(installed.user), *self._command(installed), "-C")
         directories = await self.tools.run(
             *show_setting, "unix_socket_directories", env=installed.environment
         )
@@ -139,7 +136,16 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
             directory = await self.tools.run(*show_setting, "stats_temp_directory", env=installed.environment)
             await asyncio.to_thread(make_directory, data / directory.strip(), installed.user)
         self._addresses.note_start()
+
+    async def _start(self, installed: PostgresqlInstallation) -> None:
+        command = self._command(installed)
         await self.server.start(self.tools.start, installed.user, command, installed.environment)
+
+    def _command(self, installed: PostgresqlInstallation) -> list[str]:
+        data = self.parameters.data
+        command = [str(installed.programs / "postgres"), "-D", str(data)]
+        command += ["-c", f"config_file={installed.config}", "-c", f"data_directory={data}"]
+        return command + (["-p", str(self.parameters.port)] if self.parameters.port else [])
 
     def _shutdown_workers(self) -> list[Process]:
         """Return the background processes. The others do work whenever a client tries to connect."""
@@ -212,7 +218,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
         return recovering[0].argv[0].removeprefix(TITLE).strip()
 
     async def _config_findings(self, installed: PostgresqlInstallation) -> list[Finding]:
-        return await findings(self.tools.run, self.parameters.data, installed)
+        return await findings(self.tools.run, self.parameters.data, installed, is_guarded=bool(self._unit))
 
 
 def _prepare_socket_dir(socket_dir: Path, data: Path, user: str) -> None:

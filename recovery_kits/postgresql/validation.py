@@ -19,11 +19,16 @@ DURABILITY_SETTINGS = {  # The settings that must be on, each with what a power 
 }
 
 
-async def findings(run: Run, data: Path, installed: PostgresqlInstallation) -> list[Finding]:
+async def findings(
+    run: Run, data: Path, installed: PostgresqlInstallation, *, is_guarded: bool = False
+) -> list[Finding]:
     """Check the data directory's permissions, Debian's automatic start, and the durability settings."""
     results = list(
         await asyncio.to_thread(
-            lambda: [*_permission_findings(data), *_autostart_findings(data, installed.version)]
+            lambda: [
+                *_permission_findings(data),
+                *(() if is_guarded else _autostart_findings(data, installed.version)),
+            ]
         )
     )
     try:

@@ -258,6 +258,9 @@ class Tools:
     report_forced_stop: Callable[[str], None] = field(default=lambda _text: None)
     # The resource's lasting faults. The agent ends them when the resource is deleted or reconfigured.
     conditions: KitConditions = field(default_factory=KitConditions, compare=False)
+    # The mount points of the `filesystem` resources that this resource depends on, directly or indirectly.
+    # Only the kits that run systemd units get them.
+    mounts: tuple[Path, ...] = ()
 
     @property
     def start(self) -> Run:

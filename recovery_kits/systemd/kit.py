@@ -4,12 +4,12 @@ Invariants:
 - If systemd cannot be queried, the check result is UNKNOWN. It is FAILED only if systemd hangs and the
   application's processes have exited.
 - `remove` returns only when systemd reports that the unit is stopped, and so is every service that it wraps.
+  With a guard, the same holds for the services that it triggers. A released unit is the only exception.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -18,6 +18,7 @@ from typing import Annotated
 import psutil
 from msgspec import Meta
 
+from agent.config.errors import BadParameter
 from agent.core.model import Thing
 from agent.system.programs import find_program
 from agent.system.text import shell_word
@@ -34,6 +35,9 @@ from recovery_kits.contract import (
 )
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
+from recovery_kits.sdk.units import RunsUnit
+from recovery_kits.systemd.guard import GUARDABLE, SHUTDOWN_UNIT, may_start, remove_guard
+from recovery_kits.systemd.guarded_unit import GuardedUnit
 from recovery_kits.systemd.health import (
     DAEMON_AGE_S,
     Degraded,
@@ -44,9 +48,9 @@ from recovery_kits.systemd.health import (
     check_without_process,
 )
 from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output, query_unit
+from recovery_kits.systemd.validation import load_findings, unit_requirements
 
 _ENABLED = frozenset({"enabled", "enabled-runtime"})
-_REQUIREMENT_PROPERTIES = "FragmentPath,DropInPaths,ExecStart,User,Group"
 # The share of `timeouts.quick_check` that the queries may take. A check that times out counts as a failure.
 _QUERY_TIMEOUT_SHARE = 0.75
 
@@ -58,16 +62,28 @@ class SystemdParameters:
     unit: Annotated[
         str,
         Meta(
-            description="The name of the unit, including its suffix. The unit must not be enabled, because "
-            "Kagemusha decides where it starts.",
+            description="The name of the unit, including its suffix. Without `guard`, the unit must not be "
+            "enabled, because Kagemusha decides where it starts.",
             pattern=r"^[A-Za-z0-9:_.\\@-]+\.(service|socket|target|timer|mount|path|slice|scope|swap)$",
             examples=["postgresql@15-main.service"],
             extra={"safe": True},
         ),
     ]
+    guard: Annotated[
+        bool,
+        Meta(
+            description="Install a drop-in that lets the unit start only on the active node, and tolerate "
+            "`systemctl restart` and package upgrades there. The unit may then stay enabled.",
+            extra={"since": 4},
+        ),
+    ] = False
+
+    def __post_init__(self) -> None:
+        if self.guard and not self.unit.endswith(GUARDABLE):
+            raise BadParameter("guard", f"only {', '.join(GUARDABLE)} units can be guarded; remove the key")
 
 
-class SystemdKit(Kit[SystemdParameters]):
+class SystemdKit(Kit[SystemdParameters], RunsUnit):
     """Manages one systemd unit, such as postgresql@15-main.service, as a resource."""
 
     kind = "systemd"
@@ -82,6 +98,12 @@ class SystemdKit(Kit[SystemdParameters]):
         self._restarts = dict[str, RestartHistory]()  # The history of the unit and of each member, by name.
         # The ID of the latest invocation in which a unit with RemainAfterExit had a daemon.
         self._daemon_seen = RuntimeRecord(self.kind, tools)
+        self._guarded = GuardedUnit(parameters.unit, tools) if parameters.guard else None
+
+    @classmethod
+    def can_probe_standby(cls, parameters: SystemdParameters) -> bool:
+        """Allow probes for strays, because `stand_by` starts nothing."""
+        return cls.can_check(parameters)
 
     @classmethod
     def touches(cls, parameters: SystemdParameters) -> tuple[Thing, ...]:
@@ -98,6 +120,8 @@ class SystemdKit(Kit[SystemdParameters]):
 
     async def remove(self) -> None:
         """Stop the systemd unit, verify that it is stopped, and warn if systemd had to kill it."""
+        if self._guarded and not self._guarded.prepare_stop():
+            return
         deadline, before = shutdown_deadline(self.tools), await self._with_parts("remove")
         running = [unit for unit in before if not unit.stopped]
         if before[0].load != "loaded" and not running:
@@ -114,6 +138,8 @@ class SystemdKit(Kit[SystemdParameters]):
 
     async def force_remove(self) -> None:
         """Send SIGKILL to every process of the unit, then stop the unit and verify that it is stopped."""
+        if self._guarded and not self._guarded.prepare_stop():
+            return
         running = [unit for unit in await self._with_parts("force-remove") if not unit.stopped]
         if not running:
             return
@@ -129,6 +155,24 @@ class SystemdKit(Kit[SystemdParameters]):
 
     async def quick_check(self) -> Check:
         """Check the unit's state, processes and restarts. Raise `WorksInPart` if it may not be working."""
+        return await (self._guarded.check(self._check_in_time) if self._guarded else self._check_in_time())
+
+    async def attend(self) -> None:
+        """Maintain the start guard on the owner, or remove one that is no longer configured."""
+        await (self._guarded.attend() if self._guarded else self._remove_guard())
+
+    async def stand_by(self) -> None:
+        """Maintain the start guard on a standby, or remove one that is no longer configured."""
+        await (self._guarded.stand_by() if self._guarded else self._remove_guard())
+
+    async def interruption(self, since_s: float) -> str:
+        """Describe a restart of a guarded unit that was requested outside the cluster, or return ""."""
+        return await self._guarded.interruption(since_s) if self._guarded else ""
+
+    async def _remove_guard(self) -> None:
+        await remove_guard(self.tools.run, self.parameters.unit)
+
+    async def _check_in_time(self) -> Check:
         try:
             async with asyncio.timeout(self.tools.limits.check_ms * _QUERY_TIMEOUT_SHARE / 1_000):
                 return await self._check("quick-check")
@@ -144,7 +188,7 @@ class SystemdKit(Kit[SystemdParameters]):
         return tuple(self._pids)
 
     async def validate(self) -> list[Finding]:
-        """Check that the unit can be loaded, and that neither it nor a unit that triggers it is enabled.
+        """Check that the unit can be loaded, and that systemd cannot start it on a standby.
 
         Also add a note for a unit whose state says little about the application.
         """
@@ -154,20 +198,11 @@ class SystemdKit(Kit[SystemdParameters]):
                 Finding("systemctl is not installed", "use the generic kit on nodes that do not run systemd")
             ]
         unit = await self._status_or_raise("validate")
-        if unit.load == "not-found":
-            return [
-                Finding(
-                    f"the unit {name} does not exist",
-                    "install the package that provides the unit, or correct `unit`",
-                )
-            ]
-        if unit.load == "masked":
-            return [Finding(f"{name} is masked", f"systemctl unmask {shell_word(name)}")]
-        if unit.load != "loaded":
-            return [
-                Finding(f"systemd cannot load {name}: {unit.load}", f"systemctl status {shell_word(name)}")
-            ]
+        if findings := load_findings(unit):
+            return findings
         notes = _monitoring_notes(unit)
+        if self._guarded:
+            return notes
         if unit.file in _ENABLED:
             return [
                 Finding(f"{name} starts automatically at boot", f"systemctl disable {shell_word(name)}"),
@@ -184,16 +219,7 @@ class SystemdKit(Kit[SystemdParameters]):
 
     async def relies_on(self) -> list[Same]:
         """Return the unit's files, executable, user and group, which must match on every node."""
-        output = await self.tools.run(
-            "systemctl", "show", f"--property={_REQUIREMENT_PROPERTIES}", "--", self.parameters.unit
-        )
-        properties = dict(line.partition("=")[::2] for line in output.splitlines())
-        files = [properties.get("FragmentPath", ""), *properties.get("DropInPaths", "").split()]
-        program = re.search(r"path=([^ ;]+)", properties.get("ExecStart", ""))
-        requirements = [Same("file", file) for file in files if file]
-        requirements += [Same("program", program[1])] if program else []
-        accounts = [Same("user", properties.get("User", "")), Same("group", properties.get("Group", ""))]
-        return requirements + [account for account in accounts if account.name and not account.name.isdigit()]
+        return await unit_requirements(self.tools.run, self.parameters.unit)
 
     async def _check(self, action: str) -> Check:
         """Return the resource's health, or raise `WorksInPart`. The `QUERY_ERRORS` propagate."""
@@ -228,7 +254,18 @@ class SystemdKit(Kit[SystemdParameters]):
             self._daemon_seen.write(unit.invocation)
         return restarts
 
+    async def _prepare_start(self, action: str) -> bool:
+        """Open or remove the start guard, and return whether the unit is running on the wrong data."""
+        try:
+            if self._guarded:
+                return await self._guarded.prepare_start()
+            await self._remove_guard()
+        except QUERY_ERRORS as error:
+            raise self.error(action, f"cannot start {self.parameters.unit}: {error}") from error
+        return False
+
     async def _start(self, action: str, verb: str) -> None:
+        verb = "restart" if await self._prepare_start(action) else verb
         unit = await self._status_or_raise(action)
         if verb == "start" and unit.active == "active":
             if (await self._check_or_raise(action)).health is not Health.FAILED:
@@ -246,6 +283,8 @@ class SystemdKit(Kit[SystemdParameters]):
         except KitError as error:
             output = await describe_output(self.tools.run, await self._status_or_raise(action))
             raise self.error(action, error.reason.removesuffix(".") + output) from error
+        if self._guarded:
+            self._guarded.note_start()
         if (check := await self._check_or_raise(action)).health is Health.FAILED:
             raise self.error(action, f"systemctl {verb} succeeded, but {check.why}")
 
@@ -253,7 +292,10 @@ class SystemdKit(Kit[SystemdParameters]):
         """Stop the unit, verify that the `running` units have stopped, and return their new states."""
         # Name the wrapped services too, because systemctl waits only for the units that it is given.
         names = dict.fromkeys([self.parameters.unit, *(unit.name for unit in running)])
-        await self._systemctl(action, names, "stop")
+        # During a host shutdown, a guarded unit's stop job is ordered after the handover that runs this stop.
+        is_shutdown = self._guarded and (await self._status_or_raise(action, SHUTDOWN_UNIT)).has_job
+        options = ["--job-mode=ignore-dependencies"] if is_shutdown else []
+        await self._systemctl(action, names, "stop", *options)
         after = [await self._status_or_raise(action, unit.name) for unit in running]
         for unit in after:
             if not unit.stopped:
@@ -277,9 +319,13 @@ class SystemdKit(Kit[SystemdParameters]):
             raise self.error(action, f"cannot query systemd: {error}") from error
 
     async def _with_parts(self, action: str) -> list[UnitStatus]:
-        """Return the state of the resource's unit, followed by those of the services that it wraps."""
+        """Return the state of the resource's unit, followed by those of the services that stop with it."""
         unit = await self._status_or_raise(action)
-        return [unit, *[await self._status_or_raise(action, name) for name in unit.parts]]
+        # A triggered service with a marker of its own is a resource, which is stopped in its turn.
+        jobs = [
+            name for name in (*unit.activates, *unit.connections) if self._guarded and not may_start(name)
+        ]
+        return [unit, *[await self._status_or_raise(action, name) for name in (*unit.parts, *jobs)]]
 
     async def _status_or_raise(self, action: str, other: str | None = None) -> UnitStatus:
         try:

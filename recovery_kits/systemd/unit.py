@@ -24,7 +24,9 @@ _PROPERTIES = (
     *("LoadState", "ActiveState", "SubState", "Result", "UnitFileState", "TriggeredBy", "Job", "SourcePath"),
     *("Type", "RemainAfterExit", "MainPID", "ControlGroup", "NRestarts", "InvocationID", "ExecMainCode"),
     *("ActiveEnterTimestampMonotonic", "ConsistsOf", "Wants", "Requires", *_COMMANDS),
+    *("Triggers", "Accept", "InactiveEnterTimestampMonotonic", "ExecMainStatus"),
 )
+_TERMINATED = "143"  # The exit status with which a JVM or a shell answers SIGTERM.
 _KILLED = "2"  # CLD_KILLED, as the value of ExecMainCode.
 
 
@@ -52,6 +54,10 @@ class UnitStatus:
     is_wrapper: bool  # The unit is a target or a service that runs nothing, and only groups other units.
     parts: tuple[str, ...]  # The services that stop when this wrapper stops.
     members: tuple[str, ...]  # The parts that also start when this wrapper starts.
+    activates: tuple[str, ...] = ()  # The unit that this timer, socket or path unit starts.
+    connections: tuple[str, ...] = ()  # The services that this socket has started, one for each connection.
+    stopped_at_s: float = 0.0  # The monotonic time of the latest stop, or 0 if it is unknown.
+    has_crashed: bool = False  # The unit has failed, or its current run is an automatic restart.
 
     @property
     def stopped(self) -> bool:
@@ -104,6 +110,10 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         is_wrapper=is_wrapper,
         parts=tuple(parts),
         members=tuple(part for part in parts if part in started),
+        activates=() if values["Accept"] == "yes" else _names(values["Triggers"]),
+        connections=_names(values["Triggers"]) if values["Accept"] == "yes" else (),
+        stopped_at_s=int(values["InactiveEnterTimestampMonotonic"] or 0) / 1e6,
+        has_crashed=_has_crashed(values),
     )
 
 
@@ -117,6 +127,15 @@ async def describe_output(run: Run, unit: UnitStatus) -> str:
                 lines = await run("journalctl", *options, f"_SYSTEMD_INVOCATION_ID={unit.invocation}")
     output = f": {last_lines(lines)}" if lines.strip() else ""
     return f"{output}; for details, run `journalctl -u {shell_word(unit.name)}`"
+
+
+def _has_crashed(values: Mapping[str, str]) -> bool:
+    if values["SubState"].startswith("auto-restart"):
+        return True
+    if values["ActiveState"] in {"active", "activating"}:  # A requested start resets the counter.
+        return values["NRestarts"] not in {"", "0"}
+    is_clean = values["Result"] in {"", "success"} or values["ExecMainStatus"] == _TERMINATED
+    return not is_clean and values["Job"] in {"", "0"}
 
 
 def _runs_nothing(values: Mapping[str, str]) -> bool:

@@ -57,7 +57,11 @@ def add_health(status: StatusReport, evidence: Evidence) -> StatusReport:
     """Return a copy of a status report that has verdicts, with the health state and its headlines."""
     health = compute_health(status, evidence)
     hierarchies = [with_problem_headline(status, view, health.problems) for view in status.hierarchies]
-    return replace(status, hierarchies=hierarchies, health=health)
+    # A restart that is due on a peer is no health problem, but every node's status shows it.
+    due = [
+        view for view in evidence.conditions if view.kind == "restart-due" and view not in status.conditions
+    ]
+    return replace(status, hierarchies=hierarchies, health=health, conditions=[*status.conditions, *due])
 
 
 def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:

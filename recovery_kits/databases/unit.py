@@ -1,0 +1,80 @@
+"""Starts and stops a database server through the distribution's systemd unit.
+
+systemctl does not wait for the jobs, so that the kit can follow the progress of a recovery or a shutdown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+
+from recovery_kits.contract import CommandFailed, Finding
+from recovery_kits.systemd.guarded_unit import GuardedUnit
+from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output, query_unit
+from recovery_kits.systemd.validation import load_findings
+
+STOP_REQUEST_TIMEOUT_S = 5.0  # If systemd hangs, the kit signals the server itself.
+# The cluster orders the stops. systemd would stop the units that require this one and never start them again,
+# and during a host shutdown it would wait for the handover.
+_STOP = ("stop", "--job-mode=ignore-dependencies")
+
+
+class ServerUnit(GuardedUnit):
+    """The guarded unit of a database server."""
+
+    async def status(self) -> UnitStatus:
+        """Return the unit's state."""
+        return await query_unit(self._tools.run, self.name)
+
+    async def request_start(self) -> None:
+        """Queue a start. The server is not running, so first kill whatever the unit still contains."""
+        status = await self.status()
+        if not status.has_job or status.has_crashed:
+            await self.finish_stop(kill=True)
+        await self._systemctl("start", "--no-block")
+
+    async def request_stop(self, main_pids: Collection[int]) -> bool:
+        """Queue a stop, and return whether it will reach the server, which may run outside the unit."""
+        try:
+            async with asyncio.timeout(STOP_REQUEST_TIMEOUT_S):
+                pids = (await self.status()).pids()
+                await self._systemctl(*_STOP, "--no-block")
+        except QUERY_ERRORS as error:
+            self._tools.log(f"cannot stop {self.name}: {str(error) or 'systemd does not respond'}")
+            return False
+        return not set(main_pids).isdisjoint(pids)
+
+    async def finish_stop(self, *, kill: bool) -> None:
+        """Wait until the unit has stopped, and clear its failure, which counts toward the start limit."""
+        status = await self.status()
+        if not status.stopped or status.has_job:
+            if kill:
+                with suppress(CommandFailed):  # The unit may have no process left.
+                    await self._systemctl("kill", "--signal=SIGKILL")
+            await self._systemctl(*_STOP)
+            status = await self.status()
+        if not status.stopped:
+            raise OSError(f"systemctl stop succeeded, but {self.name} is still {status}")
+        if status.active == "failed":
+            await self._systemctl("reset-failed")
+
+    async def describe(self) -> str:
+        """Return the unit's state and its last output, for an error message."""
+        status = await self.status()
+        return f"{self.name} is {status}{await describe_output(self._tools.run, status)}"
+
+    async def findings(self) -> list[Finding]:
+        """Check that systemd can load the unit, and that the unit runs a process."""
+        try:
+            status = await self.status()
+        except QUERY_ERRORS as error:
+            remedy = "remove `unit` if this node does not run systemd"
+            return [Finding(f"cannot query systemd: {error}", remedy, certain=False)]
+        if status.is_wrapper:
+            instance = next(iter(status.parts), self.name.replace(".service", "@INSTANCE.service"))
+            return [Finding(f"{self.name} is only a wrapper and runs no server", f'set unit = "{instance}"')]
+        return load_findings(status)
+
+    async def _systemctl(self, *arguments: str) -> None:
+        await self._tools.run("systemctl", "--no-ask-password", *arguments, "--", self.name)

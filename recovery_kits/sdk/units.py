@@ -1,0 +1,17 @@
+"""The interface of the kits whose application systemd may restart without the agent."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+
+class RunsUnit(ABC):
+    """An additional base class for a kit that can run a guarded systemd unit. It gets `tools.mounts`."""
+
+    @abstractmethod
+    async def interruption(self, since_s: float) -> str:
+        """Describe a restart or stop of the unit that was requested outside the cluster, or return "".
+
+        A finished restart counts if it is recent and later than the monotonic time `since_s`, because the
+        application may still be initializing. The method raises no exception.
+        """

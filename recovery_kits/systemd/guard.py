@@ -1,0 +1,162 @@
+"""The start guard: a drop-in with which systemd skips a unit unless this node owns it and has its mounts.
+
+The guard of a timer, socket or path unit also covers the service that it triggers, and the guard of a wrapper
+covers its parts. All functions are idempotent. The coroutines may raise the `QUERY_ERRORS`, and the others
+OSError. The ownership markers are on a tmpfs, so access to them never waits for a disk.
+
+Invariants:
+- The drop-in survives a reboot and the marker does not, so a node always boots as a standby.
+- Deleting a resource leaves its guard installed, because this node's data may be stale.
+- The guard uses conditions and not assertions or masks, so a skipped start succeeds for package scripts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from agent.system.atomic_file import replace_file
+from recovery_kits.contract import Run
+from recovery_kits.systemd.unit import query_unit
+
+UNITS = Path("/etc/systemd/system")
+NEEDRESTART = Path("/etc/needrestart/conf.d")
+# Contains a directory for each covered unit, with a file for each guard that allows it to start.
+MARKERS = Path("/run/kagemusha-guard")
+SHUTDOWN_UNIT = "kagemusha-shutdown.service"
+GUARDABLE = (".service", ".socket", ".timer", ".path", ".target")
+PREFIX = "zz-kagemusha-"  # Drop-ins apply in alphabetical order, and a later one can reset the conditions.
+_RELEASED = "released"
+
+
+async def install_guard(run: Run, unit: str, mounts: Collection[Path] = (), *, owner: bool = False) -> None:
+    """Install or update the guard of `unit`, without starting or stopping anything.
+
+    With `owner`, also allow the unit to start. Otherwise, an existing permission stays as it is.
+    """
+    status, installed = await query_unit(run, unit), await asyncio.to_thread(_installed_files, unit)
+    covered = {unit, *status.activates, *status.parts}
+    if status.is_wrapper or status.load != "loaded":  # systemd lists only the parts that it has loaded.
+        covered.update(_covered_by(installed))
+    if owner or may_start(unit):
+        allow_start(unit, covered)
+    files = {UNITS / f"{name}.d" / _file_name(unit): _drop_in(unit, name, mounts) for name in covered}
+    files[NEEDRESTART / _file_name(unit)] = _needrestart_settings(covered)
+    await _replace_files(run, unit, installed, files)
+
+
+async def remove_guard(run: Run, unit: str) -> None:
+    """Remove the guard of `unit` and its markers, without starting or stopping anything.
+
+    On a standby, disable the unit first. The agent reinstalls the guard of a resource that is configured.
+    """
+    await _replace_files(run, unit, await asyncio.to_thread(_installed_files, unit), {})
+    forbid_start(unit)
+
+
+def guarded_units() -> list[str]:
+    """Return the units whose guard is installed on this node. Performs blocking disk I/O."""
+    return sorted({path.stem.removeprefix(PREFIX) for path in UNITS.glob(f"*.d/{PREFIX}*.conf")})
+
+
+def guard_files(unit: str) -> list[Path]:
+    """Return the installed files of a unit's guard. Performs blocking disk I/O."""
+    return [*sorted(UNITS.glob(f"*.d/{_file_name(unit)}")), *NEEDRESTART.glob(_file_name(unit))]
+
+
+def requires_mount(point: Path) -> bool:
+    """Return whether an installed guard requires a mount on `point`. Performs blocking disk I/O."""
+    drop_ins = UNITS.glob(f"*.d/{PREFIX}*.conf")
+    return any(_mount_condition(point) in path.read_text(errors="replace").splitlines() for path in drop_ins)
+
+
+def allow_start(unit: str, covered: Iterable[str] = ()) -> None:
+    """Create the ownership marker of `unit`, and of the other units that its guard covers."""
+    for name in (*covered, unit):
+        (MARKERS / name).mkdir(mode=0o755, parents=True, exist_ok=True)
+        (MARKERS / name / unit).touch(mode=0o644)
+
+
+def forbid_start(unit: str) -> None:
+    """Delete the ownership markers of a unit's guard. A running unit keeps running."""
+    for marker in list(MARKERS.glob(f"*/{unit}")):
+        marker.unlink(missing_ok=True)
+
+
+def may_start(unit: str) -> bool:
+    """Return whether the unit's own guard has an ownership marker on this node."""
+    return (MARKERS / unit / unit).exists()
+
+
+def set_released(unit: str, *, released: bool) -> None:
+    """Request that the unit keeps running when its resource is stopped, or withdraw the request.
+
+    Do nothing on a standby. `GuardedUnit.is_released` states when the kits honor the request.
+    """
+    if may_start(unit):
+        (MARKERS / unit / unit).write_text(_RELEASED if released else "")
+
+
+def is_released(unit: str) -> bool:
+    """Return whether `set_released` has been called for the unit since the cluster last started it."""
+    return may_start(unit) and (MARKERS / unit / unit).read_text() == _RELEASED
+
+
+def _file_name(unit: str) -> str:
+    return f"{PREFIX}{unit}.conf"
+
+
+def _covered_by(files: Iterable[Path]) -> list[str]:
+    return [path.parent.stem for path in files if path.parent != NEEDRESTART]
+
+
+def _installed_files(unit: str) -> dict[Path, str]:
+    return {path: path.read_text(errors="replace") for path in guard_files(unit)}
+
+
+def _mount_condition(point: Path) -> str:
+    return f"ConditionPathIsMountPoint={str(point).replace('%', '%%')}"
+
+
+def _drop_in(unit: str, covered: str, mounts: Collection[Path]) -> str:
+    lines = [
+        f"# Written by Kagemusha, which allows {unit} to start only on the active node.",
+        "# Without this file, the unit could start on stale data.",
+        "[Unit]",
+        f"ConditionDirectoryNotEmpty={MARKERS / covered}",
+        *map(_mount_condition, sorted(mounts)),
+        "# At a host shutdown, the unit keeps running until the handover stops it.",
+        f"Before={SHUTDOWN_UNIT}",
+    ]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _needrestart_settings(units: Iterable[str]) -> str:
+    lines = (f"$nrconf{{override_rc}}{{'^' . quotemeta('{name}') . '$'}} = 0;\n" for name in sorted(units))
+    return "# Written by Kagemusha. `kage status` shows when a restart is due.\n" + "".join(lines)
+
+
+async def _replace_files(run: Run, unit: str, old: Mapping[Path, str], new: Mapping[Path, str]) -> None:
+    """Change a guard's files and reload systemd. A flag makes the next call finish an interrupted change."""
+    pending = MARKERS / f"{unit}.reload"
+    if old != new:
+        pending.parent.mkdir(mode=0o755, exist_ok=True)
+        pending.touch()
+        await asyncio.to_thread(_write_files, old, new)
+    if pending.exists():
+        await run("systemctl", "--no-ask-password", "daemon-reload")
+        pending.unlink(missing_ok=True)
+
+
+def _write_files(old: Mapping[Path, str], new: Mapping[Path, str]) -> None:
+    for path, text in new.items():
+        path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        replace_file(path, text.encode(), mode=0o644)
+    for path in old.keys() - new.keys():
+        path.unlink(missing_ok=True)
+        with suppress(OSError):  # The directory contains other files.
+            path.parent.rmdir()
+            if path.parent == NEEDRESTART:
+                NEEDRESTART.parent.rmdir()

@@ -1,0 +1,166 @@
+"""Tests of the start guard's life cycle and of tolerated interruptions, with a fake systemctl."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from agent.config.errors import BadParameter
+from recovery_kits.contract import CommandFailed, Health, KitError, Limits, Site
+from recovery_kits.systemd import SystemdKit, guard, guarded_unit, packages
+from recovery_kits.systemd.kit import SystemdParameters
+from recovery_kits.testing import tools
+
+UNIT = "web.service"
+
+
+class Host:
+    """A fake systemctl for one unit, which records each change and whether the marker existed then."""
+
+    def __init__(self, folder: Path) -> None:
+        self.state = {"LoadState": "loaded", "ActiveState": "active", "InvocationID": "first"}
+        self.calls, self.folder, self.reload_fails = list[tuple[str, bool]](), folder, False
+
+    async def __call__(self, *argv: str, **_options: object) -> str:
+        if argv[0] != "systemctl" or argv[1] == "show":
+            return "".join(f"{key}={value}\n" for key, value in self.state.items())
+        if (verb := argv[2]) != "daemon-reload":
+            self.state |= {"ActiveState": "inactive" if verb == "stop" else "active", "InvocationID": verb}
+        elif self.reload_fails:
+            raise CommandFailed(argv, 1, "Connection timed out")
+        self.calls.append((verb, guard.may_start(UNIT)))
+        return ""
+
+    def kit(self, *, nodes: int = 2, guarded: bool = True, **members: Any) -> SystemdKit:
+        site = Site(nodes=dict.fromkeys(["db-01", "db-02"][:nodes], ()), runtime_dir=self.folder)
+        own = replace(tools(self), site=site, **members)
+        return SystemdKit(SystemdParameters(unit=UNIT, guard=guarded), own)
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    for name, path in {"UNITS": "etc", "NEEDRESTART": "etc/needrestart/conf.d", "MARKERS": "run"}.items():
+        monkeypatch.setattr(guard, name, tmp_path / path)
+    monkeypatch.setattr(packages, "LOCKS", (tmp_path / "lock",))
+    monkeypatch.setattr(guarded_unit, "WAIT_SHARE", 0)
+    return Host(tmp_path)
+
+
+def run_once(task: Callable[[], Awaitable[None]]) -> None:
+    """Run a background task until it first sleeps."""
+    with pytest.MonkeyPatch.context() as patch, suppress(InterruptedError), asyncio.Runner() as loop:
+        patch.setattr(asyncio, "sleep", Mock(side_effect=InterruptedError))
+        loop.get_loop().run_until_complete(task())
+
+
+def test_install_and_removal_are_idempotent_and_leave_no_file(host: Host) -> None:
+    host.state["Triggers"] = UNIT
+    for _ in range(2):
+        asyncio.run(guard.install_guard(host, "web.timer", [Path("/srv/100%")], owner=True))
+    assert (guard.guarded_units(), len(guard.guard_files("web.timer"))) == (["web.timer"], 3)
+    assert (guard.requires_mount(Path("/srv/100%")), guard.requires_mount(Path("/srv"))) == (True, False)
+    for _ in range(2):
+        asyncio.run(guard.remove_guard(host, "web.timer"))
+    assert [*guard.UNITS.iterdir(), *guard.MARKERS.glob("*/*")] == []
+    assert [verb for verb, _ in host.calls] == ["daemon-reload"] * 2
+
+
+def test_failed_install_does_not_prevent_start_and_is_finished_later(host: Host) -> None:
+    host.state["ActiveState"], host.reload_fails = "inactive", True
+    asyncio.run(host.kit().restore())
+    host.reload_fails = False
+    run_once(host.kit().attend)
+    asyncio.run(host.kit().remove())
+    assert host.calls == [("start", True), ("daemon-reload", True), ("stop", False)]
+
+
+@pytest.mark.parametrize("lease_ms", [0, 1_000])
+def test_running_unit_gets_marker_only_on_owner(host: Host, lease_ms: int) -> None:
+    run_once(host.kit(authority=Mock(ms_left=lambda: lease_ms)).attend)
+    assert host.calls == [("daemon-reload", lease_ms > 0)]
+
+
+def test_guard_outlives_its_resource_but_not_its_key(host: Host) -> None:
+    guard.allow_start(UNIT)
+    run_once(host.kit().stand_by)
+    asyncio.run(host.kit().withdraw())
+    assert (guard.guarded_units(), guard.may_start(UNIT)) == ([UNIT], False)
+    run_once(host.kit(guarded=False).stand_by)
+    assert guard.guarded_units() == []
+
+
+@pytest.mark.parametrize(
+    ("nodes", "mounts", "state"), [(1, (), "active"), (2, (), "inactive"), (1, (Path("/"),), "inactive")]
+)
+def test_released_unit_keeps_running_only_on_sole_node_without_mounts(
+    host: Host, nodes: int, mounts: tuple[Path, ...], state: str
+) -> None:
+    kit = host.kit(nodes=nodes, mounts=mounts)
+    asyncio.run(kit.restore())
+    guard.set_released(UNIT, released=True)
+    asyncio.run(kit.remove())
+    assert (host.state["ActiveState"], asyncio.run(kit.quick_check()).health) == (state, Health.FAILED)
+
+
+def test_unit_that_started_before_its_mount_is_restarted(host: Host) -> None:
+    unmounted, mounted = host.kit(mounts=(host.folder,)), host.kit(mounts=(Path("/"),))
+    assert "before its data was mounted" in asyncio.run(unmounted.quick_check()).why
+    with pytest.raises(KitError, match="nothing is mounted"):
+        asyncio.run(unmounted.restore())
+    asyncio.run(mounted.restore())
+    assert (host.calls[-1], asyncio.run(mounted.quick_check()).health) == (("restart", True), Health.OK)
+
+
+@pytest.mark.parametrize(
+    ("state", "is_upgrading", "health"),
+    [
+        ("ActiveState=deactivating Job=7", False, Health.UNKNOWN),
+        ("ActiveState=inactive", False, Health.UNKNOWN),
+        ("ActiveState=inactive InactiveEnterTimestampMonotonic=1", False, Health.FAILED),
+        ("ActiveState=inactive InactiveEnterTimestampMonotonic=1", True, Health.UNKNOWN),
+        ("ActiveState=failed Result=exit-code ExecMainStatus=143", True, Health.UNKNOWN),
+        ("ActiveState=failed Result=signal", True, Health.FAILED),
+        ("ActiveState=activating SubState=auto-restart Job=7", True, Health.FAILED),
+    ],
+)
+def test_only_requested_interruption_of_guarded_unit_is_tolerated(
+    host: Host, monkeypatch: pytest.MonkeyPatch, *, state: str, is_upgrading: bool, health: Health
+) -> None:
+    monkeypatch.setattr(guarded_unit, "package_manager_start", lambda: 1.0 if is_upgrading else None)
+    guard.allow_start(UNIT)
+    host.state |= dict(pair.split("=") for pair in state.split())
+    assert asyncio.run(host.kit().quick_check()).health is health
+    assert asyncio.run(host.kit(guarded=False).quick_check()).health is Health.FAILED
+
+
+def test_endless_interruption_becomes_failure(host: Host) -> None:
+    guard.allow_start(UNIT)
+    host.state |= {"ActiveState": "deactivating", "Job": "7"}
+    kit = host.kit(limits=Limits(restore_most_ms=0))
+    assert [asyncio.run(kit.quick_check()).health for _ in range(2)] == [Health.UNKNOWN, Health.FAILED]
+
+
+@pytest.mark.usefixtures("host")
+def test_package_manager_is_detected_while_it_holds_its_lock() -> None:
+    script = "import fcntl, sys; f = open(sys.argv[1], 'w'); fcntl.lockf(f, 2); print(); sys.stdin.read()"
+    before, argv = time.monotonic(), [sys.executable, "-uc", script, str(packages.LOCKS[0])]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout
+        holder.stdout.readline()
+        assert before - 1 < (packages.package_manager_start() or 0) <= time.monotonic()
+    assert packages.package_manager_start() is None
+
+
+def test_mount_unit_cannot_be_guarded() -> None:
+    with pytest.raises(BadParameter, match="can be guarded"):
+        SystemdParameters(unit="srv.mount", guard=True)
