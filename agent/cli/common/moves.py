@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.api.analysis.lookup import find_hierarchy
-from agent.api.analysis.verdict import (
+from agent.api.analysis.service_state import (
     failed_on,
 )
 from agent.api.client import AgentClient

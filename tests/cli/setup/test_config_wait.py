@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import json
+import time
+from argparse import Namespace
+from pathlib import Path
 
 import pytest
 
+from agent.api.client import AgentClient
+from agent.api.reports import ChangeReport
+from agent.cli.setup.config import follow_change
 from agent.core.ids import NodeId
 from agent.reconfig.progress import ChangeResult
 from agent.reconfig.protocol import State
@@ -64,3 +70,23 @@ def test_change_that_stays_pending_exits_4(
 def test_unknown_change_is_an_error(kage: Kage, capsys: pytest.CaptureFixture[str], change: str) -> None:
     assert kage("config", "wait", change) == 1
     assert f'knows no configuration change "{change}"' in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("progress", "notes"),
+    [("Any wording.", ["warning: w"]), ("a, b: committing\nRun `kage config wait 2`.", None)],
+)
+def test_result_keeps_notes_of_first_response_but_not_its_progress(
+    monkeypatch: pytest.MonkeyPatch, progress: str, notes: list[str] | None
+) -> None:
+    first = ChangeReport(
+        accepted=True,
+        text=f"{progress}\nwarning: w",
+        outcome="pending",
+        nodes={"a": "committing"},
+        notes=notes,
+    )
+    last = ChangeReport(accepted=True, text="a: active", outcome="applied")
+    monkeypatch.setattr(AgentClient, "config_change", lambda *_: last)
+    options = Namespace(socket=Path("unused"), json=True, timeout=60_000)
+    assert follow_change(options, first, time.monotonic()).text == "a: active\nwarning: w"
