@@ -11,7 +11,7 @@ from tests.simulation.mutations import Patch, mutant
 @mutant
 def identity_conflict_ignored() -> list[Patch]:
     """Let a node start a hierarchy although a peer has the same resources under another hierarchy name."""
-    return [(identity_conflicts, "conflict_reason", lambda state, spec, vouched_off: "")]
+    return [(identity_conflicts, "ineligibility", lambda state, spec, vouched_off: None)]
 
 
 @mutant
