@@ -36,6 +36,7 @@ from agent.storage.notice_log import NoticeLog
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.config.fakes import GOOD, KITS, SOURCE
 from tests.notify.messages import ME, make_message, notice
+from tests.notify.test_incident import incident, stored_message
 from tests.support.services import make_conditions
 from tests.support.waiting import on_loop, until
 
@@ -74,6 +75,19 @@ def subscribe(clients: Any, name: str) -> tuple[str, str]:
     queue = sqs.create_queue(QueueName=name, Attributes={"FifoQueue": "true"} if is_fifo else {})["QueueUrl"]
     sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=f"arn:aws:sqs:{REGION}:123456789012:{name}")
     return topic, queue
+
+
+@on_loop
+async def test_sns_accepts_long_japanese_incident_and_passes_its_id_on(clients: Any) -> None:
+    topic, queue = subscribe(clients, "pager")
+    async with session() as aws:
+        await SnsDestination(SnsParameters(topic=topic), aws).send(
+            stored_message(incident(output="障害" * 99), "ja")
+        )
+    received = json.loads(clients("sqs").receive_message(QueueUrl=queue)["Messages"][0]["Body"])
+    assert received["Subject"].startswith("[prod] shop is down")
+    assert "shop が停止しました" in received["Message"]
+    assert received["MessageAttributes"]["incident_id"]["Value"] == "prod/shop/outage/7"
 
 
 @pytest.mark.parametrize("name", ["ops", "ops.fifo"])

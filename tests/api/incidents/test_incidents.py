@@ -256,7 +256,7 @@ def test_flapping_service_keeps_its_third_incident_open(
 @pytest.mark.parametrize(
     "commands",
     [
-        ["switchover app", "restart app"],
+        ["switchover app", "restart app", "restart app-db"],
         ["stop app", "start app"],
         ["maintenance on a --move", "maintenance off a"],
         ["drill node-lost a --yes"],
