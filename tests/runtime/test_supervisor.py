@@ -24,6 +24,7 @@ from agent.notify.notifier import Notifier
 from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.rolling_restart import RollingRestart
 from agent.runtime import supervisor
+from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.external import ExternalRequests
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.move_targets import MoveTargets
@@ -62,6 +63,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "notify": (Notifier, "run"),
     "history": (NoticeReplicator, "run"),
     "readiness": (Readiness, "run"),
+    "client paths": (ClientPathMonitor, "run"),
     "paths": (PathMonitor, "run"),
     "shortfalls": (KnownShortfalls, "run"),
     "switchback": (MoveTargets, "run"),

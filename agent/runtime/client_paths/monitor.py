@@ -207,10 +207,11 @@ class ClientPathMonitor:
 
         The port that has worked takes precedence, because clients still use it if a new owner has another.
         """
-        worked, kit = {key.port for key in self._verified.keys if key.tag == tag}, self._get_kits().get(tag)
+        worked = {key.port for key in self._verified.keys if key.tag == tag}
         if owner != self._context.me:
             reports = (report for report in self._reported_by(owner) if report.owner == owner)
             return sorted({report.port for report in reports if report.tag == tag} or worked)
+        kit: object = self._get_kits().get(tag)
         detected = kit.detected_port() if isinstance(kit, ServesClients) else None
         return [detected] if detected and (detected in worked or not worked) else sorted(worked)
 
