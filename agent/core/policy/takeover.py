@@ -125,7 +125,7 @@ def _placement_view(context: NodeContext, name: HierarchyId, at: Instant) -> Pla
     # Use the longest value, so that nodes with different configurations count their turns from the same time.
     runs_ms = max([cluster.runs_ms, *[peer.runs_ms for peer in context.state.peers.values()]])
     votes_free_at = later(settled_at, runs_ms)
-    if owner is not None and any(spec.avoid for spec in cluster.hierarchies):
+    if owner is not None:
         # Promises outlast the detection of a lost owner. With a long margin, the first two nodes in line
         # would campaign at the same time, and either could win.
         lost_at = free_since if free_since is not None else at
