@@ -56,6 +56,12 @@ class Verdict:
         """Let the next failure count at once, because the resource is already known to have failed."""
         self._failures = self.fall
 
+    @property
+    def is_from_failure(self) -> bool:
+        """Return whether `check` reports a failure, even one that is UNKNOWN until `fall` is reached."""
+        health = self.check.health
+        return health is Health.FAILED or (health is Health.UNKNOWN and self._failures > 0)
+
     def record(self, result: Check) -> None:
         """Count the result of one check. Until a check has passed, fewer than `fall` failures are UNKNOWN."""
         self._failures = self._failures + 1 if result.health is Health.FAILED else 0
@@ -251,7 +257,7 @@ class HealthChecks:
         """Give the core a tracked result that it lacks, and request a check if the health has changed."""
         check = monitor.verdict.check
         if monitor.probe.tracked:
-            is_negative = check.health is Health.FAILED and monitor.probe.failed_as_expected
+            is_negative = monitor.verdict.is_from_failure and monitor.probe.failed_as_expected
             result = TrackResult(check.health, shorten_reason(self._redact(check.why)), is_negative)
             if self._records[tag].track != result:
                 self._feed(Tracked(boottime_ms(), tag, result))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -233,12 +234,18 @@ async def test_standby_awaits_exclusive_check_only_while_its_server_responds(
                 report = a.node_context.peer_report(PEER, NAME)
                 return report.why_not if report else ""
 
-            spec = a.node_context.machines[NAME].spec
+            def awaits_check() -> set[bool]:
+                """Return the results for a reworded report and for that of release 0.3.0."""
+                spec, report = a.node_context.machines[NAME].spec, a.node_context.peer_report(PEER, NAME)
+                assert report is not None
+                variants = replace(report, why_not="reworded"), replace(report, phrase=None)
+                return {_awaits_check(a.agent.config, spec, PEER, variant) for variant in variants}
+
             await until(lambda: "failed: the status is 503" in reason())
-            assert _awaits_check(a.agent.config, spec, PEER, reason()) is exclusive
+            assert awaits_check() == {exclusive}
             on_b.reply = b"not HTTP\r\n\r\n"
             await until(lambda: "failed: the status is" not in reason())
-            assert not _awaits_check(a.agent.config, spec, PEER, reason())
+            assert awaits_check() == {False}
 
 
 @on_loop

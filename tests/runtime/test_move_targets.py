@@ -23,7 +23,7 @@ from agent.core.enums import Phase
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import BringInService
 from agent.executor.preflight import blocking_findings, check_timeout_s
-from agent.runtime import move_targets, readiness
+from agent.runtime import move_targets, readiness, readiness_schedule
 from recovery_kits.contract import Finding, Permission
 from recovery_kits.generic import GenericKit
 from tests.api.verdict_cases import with_standby
@@ -33,6 +33,12 @@ from tests.support.waiting import on_loop, until
 
 NO_RESPONSE = Finding("EC2 did not respond", "retry when AWS responds", certain=False, access=True)
 Findings = dict[str, list[Finding]]
+
+
+@pytest.fixture(autouse=True)
+def only_requested_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Postpone the scheduled readiness checks, which would race with those that a test requests."""
+    monkeypatch.setattr(readiness_schedule, "SETTLE_S", 600.0)
 
 
 @pytest.fixture

@@ -24,6 +24,7 @@ from agent.core.resources import standby_probes
 from agent.core.state import ProbeFinding
 from agent.process.runner import Runner
 from agent.runtime import readiness as module
+from agent.runtime import readiness_schedule
 from agent.runtime.agent import Agent
 from agent.runtime.fingerprint import ABSENT, HostFacts
 from agent.runtime.readiness import StandbyCheck
@@ -44,6 +45,12 @@ from tests.support.in_process_agent import (
 )
 from tests.support.in_process_pair import DEAD_AFTER
 from tests.support.waiting import on_loop, until
+
+
+@pytest.fixture(autouse=True)
+def only_requested_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Postpone the scheduled readiness checks, which would race with those that a test requests."""
+    monkeypatch.setattr(readiness_schedule, "SETTLE_S", 600.0)
 
 
 @asynccontextmanager
