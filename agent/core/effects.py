@@ -240,7 +240,7 @@ class Kind(Enum):
     Each member declares its value, the protocol version that introduced it, and its course.
     """
 
-    _value_: str
+    value: str
     since: int
     course: Lasting | Derived | None
 

@@ -115,8 +115,9 @@ class KitFactory:
     def use(self, new_kits: Mapping[Tag, Kit[Any]]) -> Mapping[Tag, Kit[Any]]:
         """Make the given kits active, trigger the preloading of their AWS clients, and return them."""
         # A new kit reports its own conditions, and may not know the subjects of its predecessor.
-        replaced = {tag for tag, kit in self.kits.items() if new_kits.get(tag) is not kit}
-        self._conditions.drop(lambda condition: condition.tag in replaced)
+        for tag, kit in self.kits.items():
+            if new_kits.get(tag) is not kit and isinstance(kit.tools.conditions, ResourceConditions):
+                kit.tools.conditions.clear_all()
         self.kits = new_kits
         self._kits_changed.set()
         return new_kits

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId, Tag
@@ -18,11 +18,19 @@ class ResourceConditions(KitConditions):
     table: Conditions
     hierarchy: HierarchyId
     tag: Tag
+    _keys: dict[tuple[str, str], None] = field(default_factory=dict)  # The active kinds and subjects.
 
     def set(self, kind: str, subject: str, text: Text) -> None:
         """Activate or update a condition of the resource."""
         self.table.set(Kind(kind), f"{self.tag}/{subject}", text, hierarchy=self.hierarchy, tag=self.tag)
+        self._keys[kind, subject] = None
 
     def clear(self, kind: str, subject: str, text: Text | None = None) -> None:
         """End a condition of the resource, if it is active."""
         self.table.clear(Kind(kind), f"{self.tag}/{subject}", text)
+        self._keys.pop((kind, subject), None)
+
+    def clear_all(self) -> None:
+        """End every condition that this kit has set, without an event."""
+        for kind, subject in list(self._keys):
+            self.clear(kind, subject)

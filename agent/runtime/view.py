@@ -15,7 +15,7 @@ import msgspec
 from agent.comm.stats import PeerInfo
 from agent.core.conditions import Condition
 from agent.core.context import NodeContext
-from agent.core.enums import REMOVALS, OnShutdown, PeerStanding, Phase, Reason
+from agent.core.enums import REMOVALS, OnShutdown, PathState, PeerStanding, Phase, Reason
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Maintenance, Register
 from agent.core.model import Hierarchy
@@ -79,6 +79,14 @@ class ClusterView:
     def conditions(self) -> list[Condition]:
         """Return the core's active conditions."""
         return list(find_conditions(self._node_context))
+
+    def failed_paths(self, peer: NodeId) -> list[str]:
+        """Return the comm paths on which heartbeats between this node and `peer` do not get through."""
+        return [
+            name
+            for name, path in self._node.state.peers[peer].paths.items()
+            if path.state is not PathState.UP
+        ]
 
     def has_majority(self, at: Instant) -> bool:
         """Return whether this node has quorum, so that the unreachable nodes cannot form a majority."""

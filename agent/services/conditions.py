@@ -6,10 +6,13 @@ report, and the pool coordinator passes them on.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from agent.comm.rpc import EMPTY, Method, json_of
+from agent.core.effects import Kind
+from agent.core.phrases import message
 from agent.core.protocol_version import CONDITIONS_VERSION
+from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.system.condition_view import ConditionView
 from agent.system.conditions import limit_for_peers
@@ -38,4 +41,17 @@ class ClusterConditions:
         return [*(view for views in replies.values() for view in views), *self._of_workers()], [*failures]
 
     async def _handle_list(self, _request: None) -> list[ConditionView]:
-        return limit_for_peers([*self.local(), *self._of_workers()])
+        return limit_for_peers([*self.local(), *self._path_faults(), *self._of_workers()])
+
+    def _path_faults(self) -> Iterator[ConditionView]:
+        """Yield this node's failed comm paths, which a third node cannot observe."""
+        for peer in self._context.peers:
+            if paths := self._context.cluster.failed_paths(peer):
+                text = message("paths-fail", peer=peer, names=paths)
+                yield ConditionView(
+                    node=self._context.me,
+                    kind=Kind.PATH_DOWN.value,
+                    subject=peer,
+                    text=in_english(text),
+                    phrase=text,
+                )

@@ -15,8 +15,10 @@ from agent.i18n import texts
 from agent.notify.contract import NotSentError
 from agent.services.conditions import LIST
 from agent.system.clock import boottime_ms
+from recovery_kits.contract import Check, KitError
 from tests.services.pools.test_maintenance import POOL
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
+from tests.support.virtual_cluster.devices import VirtualKit
 from tests.support.virtual_cluster.host import Host
 
 pytestmark = pytest.mark.slow
@@ -118,6 +120,9 @@ def test_kit_conditions_affect_only_their_hierarchy_and_end_with_a_move_or_a_del
         assert (await owner.kage("switchover", "app")).code == 0
         assert [view.subject for view in owner.status().conditions] == ["lb/certificates"]
         await expect(standby, "it expires")
+        await on(owner, owner.agent.conditions.set, Kind.UNGUARDED, "lb", "set by a service", tag=Tag("lb"))
+        await apply(owner, text + resource_toml("app", "lb", start="200ms"))  # This replaces the kit.
+        assert [view.text for view in owner.status().conditions] == ["set by a service"]
         await apply(owner, text)
         await expect(standby)
 
@@ -155,6 +160,7 @@ def test_condition_of_a_worker_reaches_every_voter_in_the_readers_language(
         await on(worker, worker.agent.conditions.set, Kind.STORE_FAILED, "disk", text)
         await asyncio.sleep(10)
         monkeypatch.setenv("KAGE_LANG", "ja")
+        assert f"warning: {texts('ja').render(text)}" in (await worker.kage("status")).stdout
         for name in "abe":
             await expect(cluster[name], texts("ja").render(text))
         await on(worker, worker.agent.conditions.clear, Kind.STORE_FAILED, "disk")
@@ -173,5 +179,52 @@ def test_policy_violation_is_shown_on_both_nodes_until_the_last_policy_is_delete
         await apply(cluster["a"], TEXT)
         for name in "ab":
             await expect(cluster[name])
+
+    simulate(scenario)
+
+
+def test_path_between_two_other_nodes_lowers_health_unless_one_of_them_is_lost() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("abc"))
+        cluster.network.cut("b", "c")
+        await asyncio.sleep(15)
+        await expect(cluster["a"], "On b: Heartbeats to c do not get through on net1")
+        cluster.network.heal()
+        await asyncio.sleep(15)
+        await expect(cluster["a"])
+        cluster["c"].power_off()
+        await asyncio.sleep(15)
+        assert "On b" not in (await cluster["a"].kage("status", "--check")).stdout
+
+    simulate(scenario)
+
+
+def test_inconclusive_check_and_failing_kit_task_lower_the_health_on_the_peer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    faults, quick_check = set[str](), VirtualKit.quick_check
+
+    async def check(kit: VirtualKit) -> Check:
+        return Check.unknown("no response") if "check" in faults else await quick_check(kit)
+
+    async def attend(_kit: VirtualKit) -> None:
+        while True:
+            await asyncio.sleep(1)
+            if "task" in faults:
+                raise KitError("no response")
+
+    monkeypatch.setattr(VirtualKit, "quick_check", check)
+    monkeypatch.setattr(VirtualKit, "attend", attend)
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(TEXT)
+        standby = cluster["b" if cluster.hosts_running("app-db") == ["a"] else "a"]
+        for fault in ("check", "task"):
+            faults.add(fault)
+            await asyncio.sleep(90)
+            assert (await standby.kage("status", "--check")).code != 0, fault
+            faults.clear()
+            await asyncio.sleep(65)
+            await expect(standby)
 
     simulate(scenario)
