@@ -90,8 +90,12 @@ class Supervisor:
         self._failures[name] = earlier + 1, now
         cause = _describe(error)
         _log.error("The task %s failed: %s", name, cause, exc_info=None if earlier else error)
-        text, lifetime_s = message("task-failed", task=name, why=cause), _backoff_s(earlier) + STABLE_S
-        self._conditions.set(Kind.DUTY_BROKE, name, text, announce=not earlier, lifetime_s=lifetime_s)
+        if not earlier:
+            self._conditions.set(
+                Kind.DUTY_BROKE, name, message("task-failed", task=name, why=cause), announce=True
+            )
+        text, lifetime_s = message("task-failing", task=name, why=cause), _backoff_s(earlier) + STABLE_S
+        self._conditions.set(Kind.DUTY_BROKE, name, text, announce=False, lifetime_s=lifetime_s)
         return earlier
 
     async def _keep_running(self, job: Job, attempt: asyncio.Task[None]) -> None:

@@ -26,6 +26,7 @@ from agent.system.condition_view import ConditionView
 DAY_MS = 86_400_000
 MAX_TEXT_CHARS = 1_000  # The limit for each string in a view. The event has the whole text.
 MAX_SHARED_BYTES = 64 << 10
+_WORST_FIRST = {"down": 0, "unknown": 1, "degraded": 2, "healthy": 3}
 
 
 class _Entry(NamedTuple):
@@ -123,10 +124,10 @@ def condition_view(condition: Condition, node: str) -> ConditionView:
 
 
 def limit_for_peers(views: Iterable[ConditionView]) -> list[ConditionView]:
-    """Return as many of the conditions that lower the health state as fit into one message, worst first."""
+    """Return as many of the conditions as fit into one message, worst first."""
     selected, size = list[ConditionView](), 0
-    for view in sorted(views, key=lambda view: (view.state != "down", view.state != "unknown")):
-        if view.state != "healthy" and (size := size + len(msgspec.json.encode(view))) <= MAX_SHARED_BYTES:
+    for view in sorted(views, key=lambda view: _WORST_FIRST.get(view.state, 0)):
+        if (size := size + len(msgspec.json.encode(view))) <= MAX_SHARED_BYTES:
             selected.append(view)
     return selected
 

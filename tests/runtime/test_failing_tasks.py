@@ -46,7 +46,7 @@ def test_task_is_failing_until_it_runs_stably_or_returns(
             for _ in range(200):
                 await asyncio.sleep(7)
                 assert [found.text for found in conditions.active()] == [
-                    message("task-failed", task="job", why="RuntimeError: injected")
+                    message("task-failing", task="job", why="RuntimeError: injected")
                 ]
             repaired.append(True)
             await asyncio.sleep(supervisor.BACKOFF_S[-1] + (6 if returns else STABLE_S + 1))

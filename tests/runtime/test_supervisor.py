@@ -15,6 +15,7 @@ import pytest
 from agent import daemon
 from agent.api import server
 from agent.api.client import AgentClient
+from agent.api.incidents.reporter import IncidentReporter
 from agent.comm.comm import Comm
 from agent.comm.rpc import PeerUnavailableError
 from agent.core.effects import Severity
@@ -64,6 +65,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "history": (NoticeReplicator, "run"),
     "readiness": (Readiness, "run"),
     "client paths": (ClientPathMonitor, "run"),
+    "incidents": (IncidentReporter, "run"),
     "paths": (PathMonitor, "run"),
     "shortfalls": (KnownShortfalls, "run"),
     "switchback": (MoveTargets, "run"),

@@ -288,7 +288,12 @@ def _peer_problems(status: StatusReport, evidence: Evidence) -> Iterator[Problem
     groups = dict[tuple[str, str], list[ConditionView]]()
     for view in evidence.conditions:
         is_observed = view.kind == "path-down" and view.subject in {status.node, *absent}
-        if view.node not in absent and not is_observed and _is_in_scope(status, view):
+        if (
+            view.state != HEALTHY
+            and view.node not in absent
+            and not is_observed
+            and _is_in_scope(status, view)
+        ):
             groups.setdefault((view.service, view.text), []).append(view)
     for views in groups.values():
         yield _condition_problem("peer-warning", views[0], nodes=sorted({view.node for view in views}))

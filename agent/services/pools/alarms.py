@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from agent.core.effects import Kind, Lasting, Severity
+from agent.core import effects
+from agent.core.effects import Kind, Severity
 from agent.core.phrases import Phrase, message
 from agent.runtime.context import ServiceContext
 
@@ -60,7 +61,7 @@ class DebouncedAlarm:
         for name, since in self._since.items():
             if now - since >= DEBOUNCE_S and name not in self._reported and (problem := problems[name]):
                 self._reported.add(name)
-                if isinstance(self._kind.course, Lasting):
+                if isinstance(self._kind.course, effects.Lasting):
                     self._context.conditions.set(self._kind, name, problem)
                 else:
                     self._context.emit(self._kind, self._severity, problem)

@@ -135,6 +135,9 @@ CASES = {
         ("peer-warning",),
         Evidence(conditions=[replace(UNGUARDED, kind="new", state="new")]),
     ),
+    "condition without effect": Case(
+        status(), "healthy", (), Evidence(conditions=[replace(UNGUARDED, state="healthy")])
+    ),
     "conditions not reported": Case(
         status(), "degraded", ("conditions-unknown",), Evidence(unreported=["db-02"])
     ),
