@@ -29,7 +29,6 @@ POLL_INTERVAL_S = 1.0
 INSPECTION_INTERVAL_S, RESTART_DUE_INTERVAL_S = 60.0, 10.0
 # The shares of `timeouts.quick_check` for waiting until an interruption ends, and for one query of systemd.
 WAIT_SHARE, QUERY_SHARE = 0.6, 0.2
-_RESTART_DUE = "restart-due"
 
 
 class GuardedUnit:
@@ -76,7 +75,7 @@ class GuardedUnit:
     def prepare_stop(self) -> bool:
         """Forbid further starts, and return whether the caller must stop the unit."""
         self._stands_by = True
-        self._tools.conditions.clear(_RESTART_DUE, self.name)
+        self._tools.conditions.clear("restart-due", self.name)
         if self.is_released:
             return False
         guard.forbid_start(self.name)
@@ -189,9 +188,9 @@ class GuardedUnit:
         pids = [pid for unit in await self._with_members() for pid in unit.pids()]
         if path := await replaced_program(self._tools.run, pids):
             text = message("restart-due", unit=self.name, node=self._tools.node, path=path)
-            self._tools.conditions.set(_RESTART_DUE, self.name, text)
+            self._tools.conditions.set("restart-due", self.name, text)
         else:
-            self._tools.conditions.clear(_RESTART_DUE, self.name)
+            self._tools.conditions.clear("restart-due", self.name)
         return bool(path)
 
     async def _with_members(self) -> list[UnitStatus]:

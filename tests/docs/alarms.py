@@ -24,7 +24,8 @@ def alarm_kinds() -> frozenset[Kind]:
         kind for kind in Kind if isinstance(kind.course, Lasting) and kind.course.severity is Severity.ALARM
     )
     modules = (ast.parse(path.read_text()) for path in sorted(AGENT.rglob("*.py")))
-    return frozenset(declared).union(*map(alarm_kinds_in, modules))
+    # An incident carries its severity as data, which the analysis cannot follow.
+    return frozenset({*declared, Kind.INCIDENT}).union(*map(alarm_kinds_in, modules))
 
 
 def alarm_kinds_in(module: ast.AST) -> Iterator[Kind]:

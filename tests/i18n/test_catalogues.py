@@ -72,7 +72,9 @@ def message_calls() -> Iterator[tuple[str, set[str], str]]:
 
     A call whose ID is computed yields one item for each possible ID.
     """
-    for path in sorted((Path(__file__).parents[2] / "agent").rglob("*.py")):
+    root = Path(__file__).parents[2]
+    kits = (path for path in root.glob("recovery_kits/**/*.py") if "agent.core.phrases" in path.read_text())
+    for path in sorted((*root.glob("agent/**/*.py"), *kits)):
         source = path.read_text()
         for call in ast.walk(ast.parse(source)) if "from agent.core.phrases import" in source else ():
             if isinstance(call, ast.Call) and isinstance(call.func, ast.Name) and call.func.id == "message":
