@@ -42,6 +42,7 @@ ADDED_FIELDS = {
     "pool-order": {"why", "vacate"},
     "pool-report": {"vacates", "maintenance", "conditions"},
     "pool-show": {"drain", "in_maintenance", "maintenance"},
+    "takeover-needs": {"path", "phrase"},
 }
 
 
