@@ -42,6 +42,7 @@ from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.local_replica import LocalReplica
 from recovery_kits.mirror.md.array import STOP_REFUSED_WITHIN_S, Array, ArrayState
+from recovery_kits.mirror.md.extra_slot import has_extra_slot, remove_extra_slot
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.recognition import LegRefusedError
 from recovery_kits.mirror.md.superblock import NoLeg
@@ -49,6 +50,8 @@ from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.parameters import MirrorParameters
+from recovery_kits.mirror.recording.launcher import HelperLauncher
+from recovery_kits.mirror.recording.supervisor import Recording
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.link import Link, former_peers
 from recovery_kits.mirror.replication.unsent import UnsentWrites
@@ -111,6 +114,14 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
         )
         unsent_file = tools.site.state_dir / "mirror" / f"{tools.tag}.owed.json"
         self._unsent = UnsentWrites(unsent_file, spec.runtime / ".relay", tools.log)
+        self._recording = Recording(
+            spec,
+            self._array,
+            helpers=HelperLauncher(spec, tools.run),
+            unsent=self._unsent,
+            create_link=self._create_link,
+            log=tools.log,
+        )
         self._in_use_error = ""  # the error message if the last stop failed because the device was in use
         self._inspection: asyncio.Task[None] | None = None
         self._found: FoundDisk | None = None  # the result of the last inspection
@@ -260,9 +271,11 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
             chunk_kib=self.parameters.bitmap_chunk_kib,
             relays=self._relays,
             unsent=self._unsent,
+            recording=self._recording,
         )
         self._controls.source = source
         with self._as_kit_error("attend"):
+            self._recording.adopt(self.tools.replicas.in_sync())
             await source.attend()
 
     async def stand_by(self) -> None:
@@ -361,6 +374,9 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
                     f"{reason}; to initialize the mirror, see `kage mirror create {self.tools.tag}`",
                 )
             await self._mapping.apply(found.layout)
+            legs = 1 + len(self._spec.peers)
+            if found.leg is not None and has_extra_slot(found.leg.superblock, legs):
+                await self._disk_reader.run(lambda: remove_extra_slot(Path(self._spec.leg), legs))
             await self._array.assemble(read_only=True)
         await self.tools.replicas.agree({self.tools.node})
         await self._mark_targets_for_full_resync()
@@ -389,7 +405,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
             if uses := users(state.name):
                 self._in_use_error = f"{self._spec.device} is in use: {', '.join(uses)}"
                 raise self.error("remove", self._in_use_error)
-            stopping = asyncio.ensure_future(self._array.stop())
+            stopping = asyncio.ensure_future(self._stop_array())
             try:
                 await asyncio.wait({stopping}, timeout=timeout_s)
                 await self._unblock(stopping)
@@ -398,6 +414,17 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
                 stopping.cancel()
         self._controls.source = None
         await self._disconnect()
+
+    async def _stop_array(self) -> None:
+        """End any recording, so that the superblocks suit a source of any release, and stop the array."""
+        self._recording.adopt(self.tools.replicas.in_sync())
+        if self._recording.record is not None:
+            try:
+                await self._unsent.load()
+                await self._recording.end("the mirror is stopping")
+            except (OSError, NbdError) as error:
+                self.tools.log(f"cannot end the recording before the mirror stops: {error}")
+        await self._array.stop()
 
     async def _unblock(self, stopping: asyncio.Future[None]) -> None:
         """Disconnect unresponsive targets until the array's stop has succeeded or failed.
@@ -471,7 +498,10 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles):
     def _links(self) -> list[Link]:
         """Return the links to all targets, including nodes that have left the hierarchy."""
         nodes = (*self._spec.peers, *former_peers(self._spec))
-        return [Link(self._spec, node, self._relays, self._unsent) for node in nodes]
+        return [self._create_link(node) for node in nodes]
+
+    def _create_link(self, node: str) -> Link:
+        return Link(self._spec, node, self._relays, self._unsent)
 
     def _local_disk_failure(self, state: ArrayState) -> str:
         """Return a message if the local disk has failed, has bad blocks or hangs, and otherwise ""."""

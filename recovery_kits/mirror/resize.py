@@ -5,7 +5,7 @@ Invariants:
   resynced to all replicas.
 - A filesystem that is smaller than the mirror therefore indicates an interrupted run, which the next run
   completes.
-- No leg is detached unless the source's disk has unused space or an earlier run was interrupted.
+- No connection is replaced unless the source's disk has unused space or an earlier run was interrupted.
 """
 
 from __future__ import annotations
@@ -159,14 +159,14 @@ class Growth:
         return state
 
     async def _refresh_leg_size(self, controller: LegController) -> None:
-        """Reconnect a target so that the kernel sees its disk's new size, and wait until it is in sync again.
+        """Replace a target's connection, so that the kernel sees the new size of its disk.
 
         An established NBD connection keeps the size that the disk had when the connection was made.
         """
-        controller.request_resync(full=False)
+        controller.request_new_connection()
         try:
             async with asyncio.timeout(_RECONNECT_TIMEOUT_S):
-                while controller.must_reattach or not controller.in_sync:  # noqa: ASYNC110 (the kernel sends no event)
+                while controller.needs_new_connection or controller.must_reattach or not controller.in_sync:  # noqa: ASYNC110 (the kernel sends no event)
                     await asyncio.sleep(_POLL_INTERVAL_S)
         except TimeoutError:
             detail = f": {controller.last_error}" if controller.last_error else ""

@@ -28,6 +28,7 @@ from recovery_kits.mirror.nbd.devices import DeadLinkListener
 from recovery_kits.mirror.nbd.io_stats import LatencyMonitor, StallTimer, read_io_counters
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
+from recovery_kits.mirror.recording.supervisor import Recording
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 from recovery_kits.mirror.replication.leg_controller import LegContext, LegController
@@ -67,6 +68,7 @@ class Source:
         chunk_kib: int | None = None,
         relays: RelayLauncher,
         unsent: UnsentWrites,
+        recording: Recording | None = None,
     ) -> None:
         """Create the source. `resync_limit` (bytes per second) and `chunk_kib` are the configured values."""
         self._spec, self._array, self._tools, self._settings = spec, array, tools, settings
@@ -88,6 +90,7 @@ class Source:
             log=tools.log,
             relays=relays,
             unsent=unsent,
+            recording=recording,
             local_latency_ms=self._disk_latency_ms,
         )
         self.controllers: Mapping[str, LegController] = {
@@ -98,7 +101,7 @@ class Source:
         self._probe_stalled_ms = (
             0  # the time for which the periodic read of the local disk has been timing out
         )
-        self._replica = replica
+        self._replica, self._recording = replica, recording
         self.state: ArrayState | None = None  # the most recently read state of the array
         self.mismatch_warning = ""  # the message about a mismatch that the last `verify` found, or ""
         self._disk_name = spec.disk_name
@@ -119,6 +122,9 @@ class Source:
             await self._refresh_state()
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._configure_array())
+                group.create_task(self._release_abandoned_hold())
+                if self._recording is not None:
+                    group.create_task(self._recording.keep_ready(lambda: self.state))
                 group.create_task(self._in_sync_set.run())
                 group.create_task(self._watch_dead_links(dead_links))
                 group.create_task(self._poll_state())
@@ -130,6 +136,7 @@ class Source:
                 for controller in self.controllers.values():
                     group.create_task(self._run_controller(controller))
                     group.create_task(controller.identify_running_resync())
+                    group.create_task(controller.update_timeouts())
                 for controller in self._former_controllers:
                     group.create_task(self._detach_former_peer(controller))
 
@@ -143,11 +150,12 @@ class Source:
             try:
                 async with self.bitmap_lock:
                     await self.apply_resync_limit()
-                    # The previous agent may have exited while the array was frozen to add a leg.
-                    await self._array.thaw()
+                    if not self._is_recording:
+                        # The previous agent may have exited while the array was frozen to add a leg.
+                        await self._array.thaw()
                     await self._array.refuse_discards()  # An older agent may have left discards enabled.
                     await self._array.require_stable_writes()
-                    if not self._former_controllers:
+                    if not self._former_controllers and not self._is_recording:
                         await self._set_raid_disks()
             except OSError as error:
                 if str(error) != reported:
@@ -156,6 +164,23 @@ class Source:
                 await asyncio.sleep(_CHECK_INTERVAL_S)
             else:
                 return
+
+    @property
+    def _is_recording(self) -> bool:
+        return self._recording is not None and self._recording.record is not None
+
+    async def end_recording(self, reason: str) -> None:
+        """End any recording, which keeps md from running a pass. Raises OSError and NbdError."""
+        if self._recording is not None:
+            await self._recording.end(reason)
+
+    async def _release_abandoned_hold(self) -> None:
+        """Let writes continue if both a guard and the previous agent were killed during a hold."""
+        if self._recording is not None and self.state is not None:
+            try:
+                await self._recording.helpers.release_writes(self.state.name)
+            except OSError as error:
+                self._tools.log(f"cannot release the writes that the previous agent has held: {error}")
 
     async def _set_raid_disks(self) -> None:
         """Set the array's number of slots to the number of nodes. A failure is only logged.

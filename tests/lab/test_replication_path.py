@@ -36,7 +36,7 @@ def wait_replicating_over(cluster: MirroredCluster, name: str) -> None:
 
 
 @pytest.mark.usefixtures("built")
-def test_new_comm_path_restarts_nothing_and_is_used_by_the_next_connection(
+def test_new_comm_path_restarts_nothing_and_is_used_without_a_command(
     request: pytest.FixtureRequest,
 ) -> None:
     with MirroredCluster(SLOW_CHECKS, kind=DEFAULT_GUEST) as cluster:
@@ -49,9 +49,6 @@ def test_new_comm_path_restarts_nothing_and_is_used_by_the_next_connection(
             apply_comm_path(cluster, "eni-2")
         apply_comm_path(cluster, "eni-1")
         assert all('comm_path = "eni-1"' in cluster.api(node).config().text for node in NODES)
-        wait_replicating_over(cluster, "eni-0")
-
-        cluster.kage_text(SOURCE, "mirror", "resync", TAG, TARGET)
         wait_replicating_over(cluster, "eni-1")
         assert cluster.in_service(SOURCE)
         assert cluster.events(SOURCE, "action-finished") == actions

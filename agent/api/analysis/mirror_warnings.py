@@ -37,7 +37,7 @@ def mirror_warnings(mirror: MirrorReport) -> Iterator[str]:
 def _connection_warnings(mirror: MirrorReport) -> Iterator[str]:
     """Yield warnings about problems that only a new replication connection fixes.
 
-    The source never replaces a working connection automatically.
+    A source of release 0.3.0 or earlier never replaces a working connection by itself.
     """
     for node, node_status in mirror.nodes.items():
         leg = mirror.leg(node)
@@ -47,7 +47,8 @@ def _connection_warnings(mirror: MirrorReport) -> Iterator[str]:
         if leg.address and leg.preferred_address not in {"", leg.address}:
             yield (
                 f"replication to {node} uses {leg.address} instead of {leg.preferred_address} on the "
-                f"configured comm path. To switch to that path: kage mirror resync {arguments}"
+                "configured comm path. A source newer than 0.3.0 returns to that path when it works. "
+                f"To force that, at the cost of a resync: kage mirror resync {arguments}"
             )
         if node_status.details is not None and node_status.details.outdated_server:
             # `pause` returns before the leg is detached, and the target polls for an idle server.

@@ -37,6 +37,7 @@ LAST_SLOT: Final = 0xFEFF  # Higher role values mean "spare", "faulty" or "journ
 _FAULTY = 0xFFFE
 _UPDATE_SECONDS = (1 << 40) - 1  # mask for the seconds of a timestamp; the higher bits are microseconds
 _WRITE_MOSTLY = 1
+_RESYNC_OFFSET_AT = 208
 
 
 class Feature(IntFlag):
@@ -177,6 +178,29 @@ def _parse(block: bytes) -> Superblock | NoLeg:
         recovered_bytes=recovery_offset * SECTOR if Feature.RECOVERY_OFFSET in feature else None,
         bitmap_space_bytes=log_at - SUPERBLOCK_AT - SUPERBLOCK_BYTES,
     )
+
+
+def is_clean(block: bytes) -> bool:
+    """Return whether the raw superblock `block` shows an idle array that needs no resync."""
+    return block[_RESYNC_OFFSET_AT : _RESYNC_OFFSET_AT + 8] == b"\xff" * 8
+
+
+def with_raid_disks(block: bytes, raid_disks: int) -> bytes:
+    """Return a copy of the raw superblock `block` with another number of slots and the checksum updated."""
+    changed = bytearray(block)
+    struct.pack_into("<I", changed, _RAID_DISKS_AT, raid_disks)
+    return with_feature(bytes(changed), Feature(0))
+
+
+def without_other_legs(block: bytes) -> bytes:
+    """Return a copy of the raw superblock `block` in which only its own leg has a slot."""
+    leg, changed = parse_superblock(block), bytearray(block)
+    if isinstance(leg, NoLeg):
+        raise OSError(leg.problem)
+    for number, role in enumerate(leg.roles):
+        if number != leg.number and role <= LAST_SLOT:
+            struct.pack_into("<H", changed, _ROLES_AT + 2 * number, _FAULTY)
+    return with_feature(bytes(changed), Feature(0))
 
 
 def with_feature(block: bytes, feature: Feature) -> bytes:

@@ -41,6 +41,7 @@ _USED_FLAGS = Flag.HAS_FLAGS | Flag.READ_ONLY | Flag.FLUSH | Flag.FUA
 _TIMEVAL_BYTES = 16
 _BLOCK_DEVICES = Path("/sys/block")
 _EVENT_BYTES = 65_536
+_CHANGE_TIMEOUT_S = 10.0
 # asyncio's shared thread pool may be full of calls that wait for the mirror that a request would unblock.
 # Each request has a shorter timeout of its own.
 _NETLINK = BlockingRunner("the NBD driver", timeout_s=3_600.0, max_pending=256)
@@ -95,6 +96,37 @@ async def reconfigure(index: int, sock: socket.socket, *, identifier: str, timeo
             "cannot reconnect the NBD device yet: the kernel still considers the old connection alive",
             errno.EALREADY,
         )
+
+
+async def set_timeouts(
+    index: int, *, identifier: str, request_s: int, dead_connection_s: int, drops_connection: bool = True
+) -> None:
+    """Change the timeouts that `connect` describes. Raises NbdError.
+
+    Without `drops_connection`, a late request keeps waiting, but is resent if the socket has been replaced.
+    """
+    payload = u32(_INDEX, index) + _identifier_attribute(identifier)
+    payload += u64(_TIMEOUT_S, request_s if drops_connection else 0) + u64(_DEAD_TIMEOUT_S, dead_connection_s)
+
+    def apply() -> None:
+        _send_command(_RECONFIGURE, payload)
+        if not drops_connection:
+            (_BLOCK_DEVICES / f"nbd{index}/queue/io_timeout").write_text(str(1_000 * request_s))
+
+    await _run_in_thread(_CHANGE_TIMEOUT_S, f"nbd{index}: set the timeouts", apply)
+
+
+async def grow(index: int, size_bytes: int, *, identifier: str) -> None:
+    """Enlarge a connected NBD device to `size_bytes`, unless it is that large already. Raises NbdError."""
+    if size_bytes > 512 * int(_first_line(_BLOCK_DEVICES / f"nbd{index}/size") or size_bytes):
+        payload = u32(_INDEX, index) + _identifier_attribute(identifier) + u64(_SIZE_BYTES, size_bytes)
+        subject = f"nbd{index}: grow"
+        await _run_in_thread(_CHANGE_TIMEOUT_S, subject, lambda: _send_command(_RECONFIGURE, payload))
+
+
+def sends_flushes(index: int) -> bool:
+    """Return whether an NBD device was created for a server that needs flushes, which cannot be changed."""
+    return _first_line(_BLOCK_DEVICES / f"nbd{index}/queue/write_cache") == "write back"
 
 
 async def disconnect(index: int, *, timeout_s: float = 30.0) -> None:

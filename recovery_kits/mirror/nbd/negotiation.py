@@ -94,6 +94,12 @@ class Session:
         async with self._wire.step():
             await self._request(protocol.WRITE, offset, length, data)
 
+    async def write(self, offset: int, data: bytes) -> None:
+        """Write `data`, and return when it is on the target's disk. Raises NbdError."""
+        async with self._wire.step():
+            await self._request(protocol.WRITE, offset, len(data), data)
+        await self.read(offset, len(data))  # An async relay acknowledges at once, but a read waits.
+
     def detach(self, *, user_timeout_ms: int) -> socket.socket:
         """End the session and return its socket in blocking mode, ready for the kernel.
 

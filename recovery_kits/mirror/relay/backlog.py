@@ -15,6 +15,7 @@ from __future__ import annotations
 import fcntl
 import json
 import mmap
+import re
 import struct
 import time
 from collections import deque
@@ -146,7 +147,7 @@ def read_marked_regions(path: Path) -> Iterator[tuple[int, int]]:
     with path.open("rb") as file:
         (region_bytes,) = _REGION.unpack(file.read(_REGION.size))
         marks = file.read()
-    for region in (index for index, mark in enumerate(marks) if mark):
+    for region in (mark.start() for mark in re.finditer(b"\1", marks)):
         yield region * region_bytes, (region + 1) * region_bytes - 1
 
 

@@ -77,6 +77,10 @@ class LagTracker:
         """Return whether the target has confirmed every write that the relay accepted before `until`."""
         return self._report is not None and self._report.at_ms - self._report.lag_ms >= until
 
+    def is_delivered(self) -> bool:
+        """Return whether the target has every write that a relay has acknowledged so far."""
+        return self._unsent.unsent_regions(self._node) == []
+
     def add_unsent_chunks(self, local: Leg, to_copy: Chunks | FullResync) -> Chunks | FullResync:
         """Extend the chunks to resync, which come from the bitmaps, with the previous relay's unsent writes.
 

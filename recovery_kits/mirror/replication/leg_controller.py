@@ -11,6 +11,7 @@ import asyncio
 import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any
 
 from agent.core.ids import Instant, later
@@ -18,6 +19,7 @@ from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.md.extra_slot import can_rejoin_without_extra_slot
 from recovery_kits.mirror.md.leg import Leg, read_leg
 from recovery_kits.mirror.md.recognition import (
     LegRefusedError,
@@ -27,10 +29,14 @@ from recovery_kits.mirror.md.recognition import (
     require_same_sectors,
 )
 from recovery_kits.mirror.md.rejoin import FullResync
-from recovery_kits.mirror.md.superblock import NoLeg
+from recovery_kits.mirror.md.superblock import SUPERBLOCK_AT, SUPERBLOCK_BYTES, NoLeg, with_raid_disks
+from recovery_kits.mirror.md.sysfs import IDLE
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
+from recovery_kits.mirror.recording.record import BlockRecord, Phase
+from recovery_kits.mirror.recording.supervisor import Recording, fail_leg
 from recovery_kits.mirror.relay.launcher import RelayLauncher
+from recovery_kits.mirror.replication.handover import Handover, ReturnSchedule
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 from recovery_kits.mirror.replication.lag import LagTracker
 from recovery_kits.mirror.replication.leg_health import POLL_INTERVAL_S, LegHealth
@@ -52,7 +58,8 @@ from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
 
 _CONNECT_TIMEOUT_S = 5.0  # The timeout for each address of a target.
-_FAIL_WAIT_S = 0.05
+_RETURN_POLL_MS = 1_000  # The interval at which a recorded target is probed, and the timeout of a probe.
+_HANDOVER_ATTEMPTS = 4
 _STEP_BACKOFF_MS = (500, 1_000, 2_000, 5_000, 10_000)  # The backoff after a failed step.
 # The backoff after a target stalled during a resync. Each such attempt blocks writes, but the resync must
 # start within a minute of the repair.
@@ -79,6 +86,7 @@ class LegContext:
     clock_ms: Callable[[], Instant]
     log: Callable[[str], None]
     relays: RelayLauncher  # Opens the connections that use TLS or async mode.
+    recording: Recording | None = None  # Without it, every absence and new connection costs a bitmap resync.
 
 
 class LegController:
@@ -106,6 +114,10 @@ class LegController:
         self._quarantine = SlowQuarantine()
         self._slot: int | None = None
         self._resync_kind = UNION  # The kind of the last resync that was started and not completed.
+        self._array_state: ArrayState | None = None
+        self._handover_attempts_left = 0
+        self._return_schedule = ReturnSchedule()
+        self._copy_start = (Instant(0), 0)  # When this agent started a copier, and the bytes left then.
 
     def adopt_device(self) -> None:
         """Adopt the NBD device that a previous run of the agent connected, if there is one.
@@ -115,14 +127,45 @@ class LegController:
         self.link.find_device()
         self.must_reattach = self.link.index is not None and self._lag.has_leftover_relay
 
+    async def update_timeouts(self) -> None:
+        """Apply this release's timeouts to an adopted async device, so that a recorder can take it over."""
+        if self._context.spec.mode == "async" and self.member is MemberStatus.IN_SYNC and not self.link.dead:
+            try:
+                await self.link.apply_timeouts()
+            except NbdError as error:
+                self._context.log(f"{self.node}: {error}")
+
+    @property
+    def _record(self) -> BlockRecord | None:
+        recording = self._context.recording
+        return recording.record if recording is not None and recording.node == self.node else None
+
+    @property
+    def _recording(self) -> Recording:
+        assert self._context.recording is not None
+        return self._context.recording
+
+    @property
+    def is_recorded(self) -> bool:
+        """Return whether the leg's device leads to a recorder instead of the target."""
+        return self._record is not None and self._record.phase <= Phase.RECORDING
+
     def update(self, state: ArrayState) -> None:
         """Update the leg's status, health and resync progress from md's `state` and the I/O counters."""
         md_member = state.member(self.link.device)
         status, now = member_status(md_member), self._context.clock_ms()
         self._slot = md_member.slot if md_member is not None else self._slot
+        self._array_state = state
+        if self.is_recorded:  # The kernel's timeouts watch the recorder.
+            self.member, self.in_sync = MemberStatus.ABSENT, False
+            return
+        if self._record is not None:  # md's view changes briefly; `Recording.find_problem` detects failures.
+            status = MemberStatus.COPYING
         if self.in_sync is None:
             self.in_sync = status is MemberStatus.IN_SYNC and self._context.in_sync_set.is_listed(self.node)
         self.member = self._lag.update(status, now, in_sync=self.in_sync)
+        if self._context.recording is not None and self.link.is_replacing:
+            return
         relay_failed = self.link.dead or self._lag.is_relay_hung
         if relay_failed and self.member is not MemberStatus.ABSENT and self._lag.may_have_unsent:
             self.must_reattach = True  # The relay's unsent writes are lost.
@@ -138,9 +181,17 @@ class LegController:
 
     async def step(self) -> bool:
         """Execute the next step that the policy chooses for this leg, and return whether anything changed."""
-        match decide(self._facts(), self._health.dead_after_ms):
+        if self._record is not None and (reason := self._find_reason_to_end_recording()):
+            return await self._run_step(partial(self._detach, reason))
+        if self.is_recorded:
+            return await self._poll_recorded_target()
+        return await self._execute(decide(self._facts(), self._health.dead_after_ms))
+
+    async def _execute(self, step: LegStep) -> bool:
+        match step:
             case LegStep.REST:
-                return False
+                planned = await self._choose_planned_step()
+                return planned is not None and await self._run_step(planned)
             case LegStep.EXCLUDE:
                 return self._set_in_sync(in_sync=False)
             case LegStep.INCLUDE:
@@ -150,13 +201,139 @@ class LegController:
             case LegStep.DETACH:
                 if self.member is MemberStatus.COPYING and self._health.stalled_ms:
                     self._resync_backoff.record_failure(self._context.clock_ms())
-                detached = await self._run_step(self._detach)
+                detached = await self._run_step(self._record_or_detach)
                 if detached and self._health.too_slow_ms:
                     self._delay_slow_leg()
                 return detached
             case LegStep.ATTACH:
                 self._health.too_slow_ms = 0
                 return await self._run_step(self._attach)
+
+    async def _choose_planned_step(self) -> Callable[[], Awaitable[None]] | None:
+        """Return the work that a responsive leg has waiting, if any."""
+        now = self._context.clock_ms()
+        if self._context.recording is None or self._health.stalled_ms or not self._step_backoff.may_try(now):
+            return None
+        if (record := self._record) is not None:
+            if record.phase is Phase.COMPLETE:
+                return self._complete_catch_up
+            return self._start_copier if self._recording.needs_copier else None
+        state = self._array_state
+        if not self.in_sync or state is None or state.degraded or state.sync_action != IDLE:
+            return None
+        is_due = self.needs_new_connection or (
+            self._can_hand_over()
+            and await self._return_schedule.is_due(
+                self.link, now, timeout_s=self._health.dead_after_ms / 4_000
+            )
+        )
+        return self._hand_over if is_due else None
+
+    def _find_reason_to_end_recording(self) -> str:
+        assert self._array_state is not None
+        if self.is_recorded and self.must_reattach:
+            return "the leg must be attached again"
+        return self._recording.find_problem(self._array_state)
+
+    async def _record_or_detach(self) -> None:
+        """Let writes continue without the excluded target, and record them if the target has failed."""
+        recording, state = self._context.recording, self._array_state
+        has_failed = self.member is MemberStatus.IN_SYNC and (self.link.dead or self._health.stalled_ms > 0)
+        is_wanted = has_failed and not (self.paused or self.full_resync_requested or self._health.too_slow_ms)
+        if recording is None or state is None or not is_wanted or not recording.can_start(state):
+            await self._detach()
+            return
+        try:
+            await recording.start(self.link, state)
+        except _STEP_ERRORS as error:
+            self._context.log(f"{self.node}: cannot record the missed blocks: {str(error) or 'timed out'}")
+            await self._detach("the recorder did not start")
+        else:
+            self.must_reattach = self.full_resync_requested
+            self._context.log(
+                f"{self.node}: the replica no longer receives writes; recording the missed blocks"
+            )
+
+    async def _poll_recorded_target(self) -> bool:
+        facts = self._facts()
+        if self.paused or not facts.may_try or facts.agreed_status is not AgreedStatus.NO:
+            return False
+        if await self.link.is_reachable(timeout_s=_RETURN_POLL_MS / 1_000):
+            return await self._run_step(self._catch_up)
+        self.last_error = f"the disk server on port {self._context.spec.port} does not respond"
+        self._step_backoff.defer(later(self._context.clock_ms(), _RETURN_POLL_MS))
+        return False
+
+    async def _catch_up(self) -> None:
+        """Replace the recorder with the returned target, or end the recording if it does not apply."""
+        self.link.async_directory = self._lag.create_relay_directory()
+        async with await self.link.open(timeout_s=_CONNECT_TIMEOUT_S) as session:
+            local, remote = await self._read_local_leg(), await read_leg(session.read)
+            obstacle = self._recording.find_obstacle(local, remote)
+            if session.sector_bytes is None or not self.link.can_continue_with(session):
+                obstacle = "the target has another kind of disk server"
+            if not obstacle:
+                await self._probe(session)
+                self.link.dead = False
+                self._health = LegHealth(self._context.spec, self._context.local_latency_ms)
+                await self._run_with_stall_timeout(self._recording.switch(self.link, session, local))
+                return
+        await self._detach(obstacle)
+
+    async def _start_copier(self) -> None:
+        assert self._record is not None
+        now, size_bytes = self._copy_start = self._context.clock_ms(), self._record.missing_bytes
+        self.progress = Progress(UNION, Extents(size_bytes), now)
+        self._context.log(f"{self.node}: copying the {size_bytes} bytes that the replica has missed")
+        try:
+            await self._run_with_stall_timeout(self._recording.start_copier())
+        except _STEP_ERRORS:
+            self.must_reattach = True
+            raise
+
+    async def _complete_catch_up(self) -> None:
+        async def complete() -> None:
+            async with asyncio.timeout(_ADD_TIMEOUT_S), self._context.add_lock:
+                await self._recording.complete()
+
+        await self._run_with_stall_timeout(complete())
+
+    @property
+    def needs_new_connection(self) -> bool:
+        """Return whether a call of `request_new_connection` has not taken effect yet."""
+        return self._handover_attempts_left > 0
+
+    def request_new_connection(self) -> None:
+        """Request a new connection for a healthy leg. The leg is reattached only if that keeps failing."""
+        if self._can_hand_over():
+            self._handover_attempts_left = _HANDOVER_ATTEMPTS
+        else:
+            self.request_resync(full=False)
+
+    def _can_hand_over(self) -> bool:
+        has_same_mode = self._lag.may_have_unsent == (self._context.spec.mode == "async")
+        recording, state = self._context.recording, self._array_state
+        is_complete = state is not None and not state.degraded
+        return recording is not None and recording.helpers.can_hold and has_same_mode and is_complete
+
+    async def _hand_over(self) -> None:
+        assert self._array_state is not None
+        handover = Handover(self.link, self._lag, self._recording.helpers, self._require_same_leg)
+        try:
+            await handover.run(self._array_state.name)
+        except _STEP_ERRORS:
+            self.must_reattach = self.must_reattach or self._handover_attempts_left == 1
+            self._handover_attempts_left = max(self._handover_attempts_left - 1, 0)
+            raise
+        self._handover_attempts_left = 0
+        self._context.log(f"{self.node}: replication continues on a new connection to {self.link.address}")
+
+    async def _require_same_leg(self, session: Session) -> None:
+        """Raise LegRefusedError, and request a reattach, unless `session` leads to the unchanged leg."""
+        local, remote = await self._read_local_leg(), await read_leg(session.read)
+        if mismatch := leg_mismatch(local, remote, self._slot):
+            self.must_reattach = True
+            raise LegRefusedError(mismatch)
 
     def _delay_slow_leg(self) -> None:
         """Delay the next attach of a leg that was dropped as too slow, and log the reason."""
@@ -184,7 +361,7 @@ class LegController:
     def request_resync(self, *, full: bool) -> None:
         """Request that the leg is detached and attached again, with a full resync if `full` is set."""
         self.full_resync_requested, self._health.too_slow_ms = full, 0
-        self.must_reattach = self.member is not MemberStatus.ABSENT
+        self.must_reattach = self.member is not MemberStatus.ABSENT or (full and self.is_recorded)
         self.retry_now()
 
     def _facts(self) -> LegFacts:
@@ -204,7 +381,14 @@ class LegController:
         )
 
     def _track_resync(self, now: Instant, state: ArrayState) -> None:
-        if self.member is MemberStatus.COPYING:
+        if (record := self._record) is not None:
+            started_at, size_bytes = self._copy_start
+            if self.progress is not None and size_bytes and now > started_at:
+                copied_bytes = max(size_bytes - record.missing_bytes, 0)
+                self.progress.update(
+                    now, copied_bytes / size_bytes, 1_000 * copied_bytes // (now - started_at)
+                )
+        elif self.member is MemberStatus.COPYING:
             if self.progress is None:  # A previous agent started this resync; see `identify_running_resync`.
                 extents = Extents(state.size_bytes)
                 self.progress = Progress(FULL, extents, now, resumed=True, start_fraction=state.sync_fraction)
@@ -224,7 +408,7 @@ class LegController:
 
         Such a resync is reported as a full resync until the leg's superblock shows that it is bitmap-based.
         """
-        if (assumed := self.progress) is None:
+        if (assumed := self.progress) is None or self._record is not None:
             return
         try:
             leg, local = await self._context.array.read_member(self.link.device), await self._read_local_leg()
@@ -254,7 +438,8 @@ class LegController:
         try:
             await step()
         except _STEP_ERRORS as error:
-            reason = str(error) or f"the {step.__name__.strip('_')} step timed out"
+            name = (step.func if isinstance(step, partial) else step).__name__
+            reason = str(error) or f"the {name.strip('_').replace('_', ' ')} step timed out"
             if reason != self.last_error:
                 self._context.log(f"{self.node}: {reason}")
             self.last_error, self.refused = reason, isinstance(error, LegRefusedError)
@@ -278,30 +463,21 @@ class LegController:
         async with asyncio.timeout(remaining_s):
             # Only half of the time is spent on this address, because the target may have a third one.
             async with await self.link.open_next_address(timeout_s=remaining_s / 2) as session:
-                local, remote = await self._read_local_leg(), await read_leg(session.read)
-                if mismatch := leg_mismatch(local, remote, self._slot):
-                    self.must_reattach = True
-                    raise LegRefusedError(mismatch)
+                await self._require_same_leg(session)
                 await self.link.reconnect(session)
             await self._probe_runner.run(self.link.probe)
         self._health.record_reconnect()
         self._context.log(f"{self.node}: reconnected to the disk server at {self.link.address}")
 
-    async def _detach(self) -> None:
+    async def _detach(self, reason: str = "") -> None:
         """Fail the leg in md, disconnect its NBD device and remove the leg from the array.
 
         The disconnect fails the requests that wait for this leg, and md continues with the other legs.
         """
         array, device, self.progress = self._context.array, self.link.device, None
-        failing = asyncio.ensure_future(array.fail(device))
-        try:
-            await asyncio.wait(
-                {failing}, timeout=_FAIL_WAIT_S
-            )  # md may block until the pending requests fail.
-            await self.link.disconnect()
-            await failing
-        finally:
-            failing.cancel()
+        if self._record is None:
+            await fail_leg(array, self.link, device)
+        await self._end_recording(reason or f"{self.node} was detached")
         await array.remove(device)
         self._context.queue.release(self.node)
         self.link.find_device()
@@ -310,11 +486,20 @@ class LegController:
             f"{self.node}: the replica was detached from the mirror and no longer receives writes"
         )
 
+    async def _end_recording(self, reason: str) -> None:
+        if self._context.recording is not None:
+            await self._context.recording.end(reason)
+
     async def _attach(self) -> None:
         """Connect to the target, validate its leg, and add the leg to the array to be resynced."""
+        await self._end_recording(f"{self.node} is out of sync too")
         self.link.async_directory = self._lag.create_relay_directory()
         async with await self.link.open(timeout_s=_CONNECT_TIMEOUT_S) as session:
             local, remote = await self._read_local_leg(), await read_leg(session.read)
+            if can_rejoin_without_extra_slot(local, remote):
+                block = await session.read(SUPERBLOCK_AT, SUPERBLOCK_BYTES)
+                await session.write(SUPERBLOCK_AT, with_raid_disks(block, local.superblock.raid_disks))
+                remote = await read_leg(session.read)
             to_copy = self._lag.add_unsent_chunks(local, plan_resync(local, remote, session.description))
             if self.full_resync_requested:
                 to_copy = FullResync("an operator requested it")
@@ -334,7 +519,7 @@ class LegController:
             self.progress = None
             await self.link.disconnect()
             raise
-        self.full_resync_requested = False
+        self.full_resync_requested, self._handover_attempts_left = False, 0
         await self._lag.after_attach()
 
     async def _read_local_leg(self) -> Leg:
@@ -428,7 +613,7 @@ class LegController:
         return {
             "node": self.node,
             "state": self._state(),
-            "address": self.link.address if self.link.index is not None else "",
+            "address": self.link.address if self.link.index is not None and not self.is_recorded else "",
             "preferred_address": self.link.preferred_address,
             # The outage of a detached leg continues, but no write waits for it.
             "stalled_ms": 0 if self.member is MemberStatus.ABSENT else self._health.stalled_ms,
@@ -436,6 +621,7 @@ class LegController:
             "slow_ms": self.slow_ms,
             "why": self.last_error or self._context.in_sync_set.last_error,
             **(self._lag.details() if self.in_sync else {}),
+            **({"lag_bytes": self._record.missing_bytes} if self._record and self.is_recorded else {}),
             "last_resync": last,
             **copying,
         }

@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from agent.system.blocking import BlockingRunner
@@ -21,16 +22,16 @@ from recovery_kits.linux import sockets
 from recovery_kits.mirror.md.leg import read_direct
 from recovery_kits.mirror.nbd import devices
 from recovery_kits.mirror.nbd.io_stats import IoCounters, read_io_counters
-from recovery_kits.mirror.nbd.negotiation import Session, negotiate
-from recovery_kits.mirror.nbd.protocol import NbdError
+from recovery_kits.mirror.nbd.negotiation import Session, greet, negotiate
+from recovery_kits.mirror.nbd.protocol import Flag, NbdError
+from recovery_kits.mirror.nbd.wire import create_client_wire
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
 
 # Requests on a dead connection wait for the agent's decision, because md fails a leg at the first I/O error.
 _DEAD_CONNECTION_TIMEOUT_S = 24 * 3_600
-# An async relay delays replies on purpose, so the agent, not the kernel, decides when the target has stalled.
-_ASYNC_REQUEST_TIMEOUT_S = 3_600
+_DEAD_POLL_INTERVAL_S = 0.005
 _PROBE_BYTES = 4_096
 # At a disconnect, an async relay has this long to answer the remaining requests before it is killed.
 _RELAY_GRACE_S, _RELAY_POLL_INTERVAL_S = 0.5, 0.05
@@ -66,6 +67,7 @@ class Link:
         self._identifier = spec.identifier(node)
         self.index: int | None = None  # The index of the NBD device, or None if there is no device.
         self.dead = False  # the kernel has lost the connection
+        self.is_replacing = False  # The connection is being closed on purpose, so `dead` is no failure.
         # The directory in which the next async relay records its unsent writes.
         self.async_directory: Path | None = None
         self._has_used_tls = False  # The target has used TLS, so cleartext is never tried again.
@@ -130,6 +132,24 @@ class Link:
         """Open an NBD session over the target's next address, because the current address has just failed."""
         return await self._open((self._path_index + 1) % len(self._addresses), timeout_s)
 
+    async def open_address(self, address: str, *, timeout_s: float) -> Session:
+        """Open an NBD session over one of the target's addresses. Raises NbdError."""
+        return await self._open(self._addresses.index(address), timeout_s)
+
+    async def is_reachable(self, *, timeout_s: float, preferred_only: bool = False) -> bool:
+        """Return whether the disk server sends its greeting. This needs no relay and displaces no client."""
+        paths = [self._spec.preferred_path] if preferred_only else range(len(self._addresses))
+        for path_index in paths:
+            address, own = self._addresses[path_index], self._spec.own_addresses[path_index:]
+            with suppress(NbdError, OSError):
+                wire = create_client_wire(address, self._spec.port, self._spec.tag, timeout_s)
+                async with wire.step():
+                    await wire.connect(address, self._spec.port, own[0] if own else None)
+                    await greet(wire)
+                wire.close()
+                return True
+        return False
+
     async def connect(self, session: Session) -> None:
         """Hand the session's socket to the kernel, which creates the leg's NBD device."""
         size_bytes, flags = session.size_bytes, session.flags
@@ -140,12 +160,12 @@ class Link:
                 flags,
                 identifier=self._identifier,
                 # The kernel resends a request from a dead connection only after this timeout has expired.
-                request_timeout_s=_ASYNC_REQUEST_TIMEOUT_S
-                if self.async_directory
-                else request_timeout_s(self._spec),
+                request_timeout_s=request_timeout_s(self._spec),
                 dead_connection_timeout_s=_DEAD_CONNECTION_TIMEOUT_S,
             )
         self.dead, self.events_complete = False, True
+        if self.async_directory:
+            await self.apply_timeouts()
         self._record_server(is_current=session.sector_bytes is not None)
 
     async def reconnect(self, session: Session) -> None:
@@ -163,6 +183,69 @@ class Link:
                 raise
         self.events_complete = True
         self._record_server(is_current=session.sector_bytes is not None)
+
+    async def apply_timeouts(self) -> None:
+        """Give the device the timeouts of a connection to the target. Raises NbdError."""
+        assert self.index is not None
+        await devices.set_timeouts(
+            self.index,
+            identifier=self._identifier,
+            request_s=request_timeout_s(self._spec),
+            dead_connection_s=_DEAD_CONNECTION_TIMEOUT_S,
+            # An async relay delays replies on purpose, so the agent decides when its target has stalled.
+            drops_connection=self._spec.mode == "sync",
+        )
+
+    async def divert(self, sock: socket.socket) -> None:
+        """Replace the dead connection with a recorder's socket. Raises NbdError.
+
+        If the recorder dies or hangs, the kernel soon fails the leg, even if no agent is running.
+        """
+        assert self.index is not None
+        await self._set_strict_timeouts(dead_connection_s=request_timeout_s(self._spec))
+        sock.setblocking(True)
+        await devices.reconfigure(self.index, sock, identifier=self._identifier)
+
+    @contextmanager
+    def replacing(self) -> Iterator[None]:
+        """Mark the block in which the caller ends the working connection and calls `replace`."""
+        self.is_replacing = True
+        try:
+            yield
+        finally:
+            self.is_replacing = False
+
+    async def wait_until_dead(self) -> None:
+        """Wait, without a timeout, for the kernel's event, which must not be taken for a later failure."""
+        while not self.dead:  # noqa: ASYNC110 (`Source` sets a plain attribute)
+            await asyncio.sleep(_DEAD_POLL_INTERVAL_S)
+
+    def can_continue_with(self, session: Session) -> bool:
+        """Return whether the existing device sends the flushes that the server of `session` needs."""
+        return self.index is not None and (
+            Flag.FLUSH not in session.flags or devices.sends_flushes(self.index)
+        )
+
+    async def replace(self, session: Session) -> None:
+        """Continue with `session` after a planned end of the connection, and adopt the disk's size.
+
+        Raises NbdError.
+        """
+        assert self.index is not None
+        # `devices.reconfigure` needs a request timeout to detect that the kernel has taken the socket.
+        await self._set_strict_timeouts(dead_connection_s=_DEAD_CONNECTION_TIMEOUT_S)
+        await self.reconnect(session)
+        await self.apply_timeouts()
+        await devices.grow(self.index, session.size_bytes, identifier=self._identifier)
+
+    async def _set_strict_timeouts(self, *, dead_connection_s: int) -> None:
+        assert self.index is not None
+        await devices.set_timeouts(
+            self.index,
+            identifier=self._identifier,
+            request_s=request_timeout_s(self._spec),
+            dead_connection_s=dead_connection_s,
+        )
 
     async def disconnect(self, *, in_sync: bool = False) -> None:
         """Disconnect the leg's NBD device, if there is one. Its waiting requests fail.

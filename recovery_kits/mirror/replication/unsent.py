@@ -105,18 +105,26 @@ class UnsentWrites:
         name = self._nodes.get(node)
         return LagReport.read(self._node_directory(node) / name / "report") if name else None
 
+    def unsent_regions(self, node: str) -> list[tuple[int, int]] | None:
+        """Return the first and last byte of each region of `node`'s leg that may have an unsent write.
+
+        Return None if the regions are unknown.
+        """
+        if node not in self._nodes:
+            return []
+        if not (name := self._nodes[node]):
+            return None
+        try:
+            return list(read_marked_regions(self._node_directory(node) / name / "record"))
+        except (OSError, ValueError):
+            return None
+
     def unsent_chunks(self, node: str, data_offset_bytes: int, chunk_bytes: int) -> Chunks | None:
         """Return the bitmap chunks that the last relay to `node` may not have delivered.
 
         Return None if they are unknown.
         """
-        if node not in self._nodes:
-            return Chunks()
-        if not (name := self._nodes[node]):
-            return None
-        try:
-            regions = list(read_marked_regions(self._node_directory(node) / name / "record"))
-        except (OSError, ValueError):
+        if (regions := self.unsent_regions(node)) is None:
             return None
         return Chunks.from_ranges(
             (max(first - data_offset_bytes, 0) // chunk_bytes, (last - data_offset_bytes) // chunk_bytes)
@@ -155,6 +163,13 @@ class UnsentWrites:
             await self._killer.run(lambda: kill_relays(self._node_directory(node)))
         except OSError as error:
             self._log(f"{node}: cannot kill the relay that waits for this target: {error}")
+
+    async def stop_relay(self, node: str) -> None:
+        """Kill any async relay to `node`, and wait until its write record is final. Raises TimeoutError."""
+        async with asyncio.timeout(_KILL_TIMEOUT_S):
+            while node in self._nodes and self._is_relay_running(node):
+                await self.abandon(node)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _is_relay_running(self, node: str) -> bool:
         name = self._nodes[node]

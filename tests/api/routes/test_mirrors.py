@@ -373,7 +373,7 @@ def test_leg_on_another_comm_path_gets_a_remark(agent: FakeAgent, client: AgentC
     assert fetch_remarks(agent, client, BOTH, db_01=on_path, db_02=target_details()) == []
     (remark,) = fetch_remarks(agent, client, BOTH, db_01=off_path, db_02=target_details())
     assert remark.startswith("replication to db-02 uses 10.0.6.4 instead of 10.0.7.4")
-    assert remark.endswith(f"comm path. To switch to that path: kage mirror resync {TAG} db-02")
+    assert remark.endswith(f"To force that, at the cost of a resync: kage mirror resync {TAG} db-02")
 
 
 def test_server_of_an_earlier_release_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:

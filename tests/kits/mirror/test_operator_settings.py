@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -226,6 +227,7 @@ async def run_verify(world: World, monkeypatch: pytest.MonkeyPatch, **state: int
             "slow_disk_warning": "",
             "slow_targets_warning": "",
             "disk_stalled_ms": 0,
+            "end_recording": AsyncMock(),
             "mismatch_warning": "",
         }
         world.kit._controls.source = SimpleNamespace(controllers={"db-02": controller}, **calm)  # type: ignore[assignment]

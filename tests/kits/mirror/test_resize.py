@@ -46,10 +46,10 @@ class FakeLegController:
     ) -> None:
         self.link = SimpleNamespace(has_current_server=current)
         self.node, self.in_sync, self.must_reattach, self.last_error = node, in_sync, False, ""
+        self.needs_new_connection = False
         self._returns, self.reconnects = returns, 0
 
-    def request_resync(self, *, full: bool) -> None:
-        assert not full
+    def request_new_connection(self) -> None:
         self.reconnects += 1
         if not self._returns:
             self.in_sync, self.last_error = False, "Connection refused"

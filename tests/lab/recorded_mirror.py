@@ -1,0 +1,221 @@
+"""Harness for a mirror with large chunks under overlapping writers, whose target leaves and returns."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import combinations
+from typing import Any
+
+from recovery_kits.mirror.recording import program
+from tests.lab import block_writers, recording_traps
+from tests.lab.block_writers import BLOCK_BYTES, read_ids
+from tests.lab.disk import some
+from tests.lab.guest import Guest, GuestProcess, poll_until
+from tests.lab.lab import DEFAULT_GUEST, NODES, VmLab
+from tests.lab.leg_images import read_image
+from tests.lab.mirror_lab import MirrorLab, live_pids, wait_settled
+from tests.lab.write_history import WriteHistory
+from tests.lab.writes import TIMEOUT_S
+from tests.machines.machine import PROJECT, wait_until
+from tests.released.checkout import checkout
+from tests.support.logs import tails
+
+DEVICE, DISK_MB, CHUNK_KIB = "/dev/md/dir1", 200, 16 << 10
+BLOCKS = (180 << 20) // BLOCK_BYTES
+FEW_BLOCKS = 1_024  # Writes during a rejoin stay here, so that they do not hide blocks that were not copied.
+# The writers get only idle time, because they would starve the kit on the single core of a guest.
+_PROGRAM = ("chrt", "--idle", "0", sys.executable, "-I", "-S", block_writers.__file__)
+
+
+class RecordedMirror:
+    """A mirror in service on its first node, with the acknowledged writes recorded on the host."""
+
+    def __init__(self, lab: VmLab, **parameters: Any) -> None:
+        self.lab, self.mirror = lab, MirrorLab(lab, bitmap_chunk_kib=CHUNK_KIB, **parameters)
+        self.source, self.target = lab.nodes[:2]
+        self.history = WriteHistory()
+        self._writers: GuestProcess | None = None
+        self._cuts = 0
+        self._install_traps()
+        if len(lab.nodes) == len(NODES):
+            self.mirror.set_up_without_resync()
+        else:
+            self._set_up_with_resync()
+        self.write(FEW_BLOCKS)  # md records a cleared bitmap only after a write.
+        self.stop_writers()
+
+    @property
+    def guest(self) -> Guest:
+        """Return the source's guest."""
+        return self.lab.guests[self.source]
+
+    @property
+    def log(self) -> str:
+        """Return the log of the source's current driver."""
+        return self.mirror.drivers[self.source].output
+
+    def leg(self) -> dict[str, Any]:
+        """Return the source's report on the target."""
+        return self.mirror.leg(self.source, self.target)
+
+    def write(self, blocks: int) -> None:
+        """Restart the writers on the first `blocks` blocks, and wait for some acknowledgements."""
+        self.stop_writers()
+        first = self.history.start_run()
+        argv = (*_PROGRAM, "write", DEVICE, str(blocks), str(first))
+        self._writers = self.guest.spawn(*argv, log=f"writers.{first}")
+        self.wait_for_writes()
+
+    def wait_for_writes(self, more: int = 60) -> None:
+        """Wait until `more` additional writes have been acknowledged, and assert that none has failed."""
+
+        def count() -> int:
+            assert self._writers is not None
+            assert self._writers.running, self._writers.output[-2_000:]
+            return self._writers.output.count("\n")
+
+        wanted = count() + more
+        wait_until(lambda: count() >= wanted, TIMEOUT_S, f"{more} more writes are acknowledged")
+
+    def stop_writers(self) -> None:
+        """Stop the writers, and assert that none of their writes has failed."""
+        if (writers := self._writers) is not None:
+            writers.stop(TIMEOUT_S)
+            assert writers.wait(0) == 0, writers.output[-2_000:]
+            wait_until(lambda: writers.output.endswith("stopped\n"), TIMEOUT_S, "all acknowledgements arrive")
+            self.history.record(writers.output.removesuffix("stopped\n"))
+            self._writers = None
+
+    def cut(self, node: str) -> None:
+        """Cut a node's power, which loses a random part of its unflushed writes."""
+        self._cuts += 1
+        self.lab.power_cut(node, some(seed=self._cuts))
+        if node == self.source and self._writers is not None:
+            self.history.record(self._writers.output)
+            self._writers = None
+
+    def wait_for_spare(self) -> None:
+        """Wait until the source has loaded its spare recorder, which takes long on a busy host."""
+        poll_until(lambda: bool(live_pids(self.guest, program.RECORDER)), TIMEOUT_S, "a recorder is loaded")
+
+    def settle(self) -> None:
+        """Wait until md has cleared every bit, so that old bits cannot hide a lost one."""
+        wait_settled([self.lab.disk(self.source)], 0)
+
+    def lose_target(self) -> None:
+        """Cut the target's power under load, and let the recorder note writes all over the mirror."""
+        self.wait_for_spare()
+        self.write(BLOCKS)
+        self.cut(self.target)
+        self.wait_recording()
+        self.wait_for_writes()
+        self.write(FEW_BLOCKS)
+
+    def wait_recording(self) -> None:
+        """Wait until the source reports the target as unreachable, and assert that it is recording."""
+        assert "lag_bytes" in self.mirror.wait_leg(self.source, "unreachable", node=self.target)
+
+    def restart_agent(self, *, release: str = "") -> None:
+        """Kill the source's driver if it runs, and start another, optionally with the code of a release."""
+        if self.mirror.drivers[self.source].running:
+            self.mirror.kill_driver(self.source)
+        if release:
+            self.install_release(self.source, release)
+        self.mirror.start_driver(self.source)
+        self.mirror.call(self.source, "voters", in_sync=self.without_target)
+        self.mirror.call(self.source, "attend")
+
+    def boot_source(self, *, release: str = "") -> None:
+        """Boot the source, and bring the mirror in service there without the target."""
+        self.lab.start(self.source)
+        if release:
+            self.install_release(self.source, release)
+        else:
+            self._install_traps()
+        self.mirror.start_driver(self.source)
+        self.mirror.promote(self.source, in_sync=self.without_target)
+
+    @property
+    def without_target(self) -> tuple[str, ...]:
+        """Return all nodes except the target."""
+        return tuple(node for node in self.lab.nodes if node != self.target)
+
+    def install_release(self, node: str, commit: str) -> None:
+        """Make the node's next driver run the code of a release, until the guest reboots."""
+        for package in ("agent", "recovery_kits"):
+            self.lab.guests[node].run(
+                "mount", "--bind", str(checkout(commit) / package), str(PROJECT / package)
+            )
+
+    def arm(self, trap: str) -> None:
+        """Set a trap on the source; see `recording_traps`."""
+        self.guest.write(str(recording_traps.ARMED), trap)
+
+    def wait_trapped(self) -> None:
+        """Wait until the recording has stopped at the trap."""
+        poll_until(lambda: recording_traps.SPRUNG.name in self.guest.run("ls", "/run"), TIMEOUT_S, "trapped")
+
+    def open_trap(self) -> None:
+        """Let a trapped process continue."""
+        self.guest.run("rm", "-f", str(recording_traps.SPRUNG))
+
+    def signal_helpers(self, signal: str, *names: str) -> None:
+        """Send a signal to the source's helper processes with these names, of which one must be running."""
+        pids = [pid for name in names for pid in live_pids(self.guest, name)]
+        assert pids, f"none of {names} is running, so this fault would have no effect"
+        self.guest.run("kill", f"-{signal}", *pids, check=False)
+
+    def check_rejoin(self) -> dict[str, Any]:
+        """Wait until all replicas are in sync, check their data, and return the target's last resync."""
+        if self._writers is None:
+            self.write(FEW_BLOCKS)
+        self.mirror.wait_requested_set(self.source, self.lab.nodes)
+        self.wait_for_writes()
+        self.stop_writers()
+        # A read waits for the backlog of an async relay.
+        read = "dd if=/dev/${leg##*/} iflag=direct count=1 of=/dev/null"
+        self.guest.shell(f"for leg in /sys/block/md*/slaves/nbd*; do {read}; done", TIMEOUT_S)
+        legs = [self.read_leg(node) for node in self.lab.nodes]
+        assert [self.history.lost_blocks(leg) for leg in legs] == [[]] * len(legs), "lost writes"
+        for one, other in combinations(legs, 2):
+            assert self.history.diverged_blocks(one, other) == []
+        state = self.guest.shell(
+            "cd -P /sys/block/md*/md/dev-[vd]*/..; cat degraded raid_disks suspend_hi"
+        ).split()
+        assert state == ["0", str(len(legs)), "0"]
+        resync: dict[str, Any] = self.leg()["last_resync"]
+        return resync
+
+    def read_leg(self, node: str) -> list[int]:
+        """Return the id of the write in each block of a node's disk."""
+        image = self.lab.disk(node)
+        return list(read_ids(image, BLOCKS, read_image(image).superblock.data_offset_bytes))
+
+    def _install_traps(self) -> None:
+        self.guest.shell(f"echo 'import {recording_traps.__name__} as t; t.install()' >>{program.__file__}")
+
+    def _set_up_with_resync(self) -> None:
+        mirror = self.mirror
+        for node in self.lab.nodes:
+            mirror.start_driver(node)
+        mirror.control(self.source, "create")
+        assert (job := mirror.wait_job(self.source))["state"] == "done", job
+        for node in self.lab.nodes[1:]:
+            mirror.call(node, "stand_by")
+        mirror.promote(self.source, in_sync=(self.source,))
+        mirror.wait_requested_set(self.source, self.lab.nodes)
+
+
+@contextmanager
+def recorded_mirror(nodes: Sequence[str] = NODES, **parameters: Any) -> Iterator[RecordedMirror]:
+    """Provide a new mirror with the given kit parameters, and print the guests' logs afterwards."""
+    with VmLab(tuple(nodes), DISK_MB, kind=DEFAULT_GUEST) as lab:
+        try:
+            lab.start()
+            yield RecordedMirror(lab, **parameters)
+        finally:
+            for log in sorted(lab.logs.glob("*.hands.*")):
+                print(f"--- {log.name}", log.read_text(), sep="\n")
+            print(tails(lab.logs))

@@ -1,0 +1,247 @@
+"""Tests that a returning replica receives only the blocks that it missed, and that no fault loses data."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from recovery_kits.mirror.recording import copier
+from recovery_kits.mirror.recording.program import COPIER, GUARD, RECORDER
+from tests.lab.disk import DiskFault
+from tests.lab.guest import poll_until
+from tests.lab.lab import ADDRESSES
+from tests.lab.leg_images import read_image
+from tests.lab.recorded_mirror import BLOCKS, DEVICE, FEW_BLOCKS, RecordedMirror, recorded_mirror
+from tests.lab.writes import TIMEOUT_S
+from tests.released.checkout import checkout
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500), pytest.mark.usefixtures("built")]
+
+RELEASE = "6b329d11"  # 0.3.0 knows nothing of recordings.
+THREE_NODES = tuple(ADDRESSES)
+MAX_RECORDED_BYTES = 48 << 20  # A bitmap resync copies 190 MiB.
+CLEAR_DELAY_S = 16  # md would have cleared an unprotected bit after three of its passes.
+TRAPS = {
+    "starting-trusted": "write faulty",
+    "starting-distrusted": "write raid_disks",
+    "recording": "",
+    "switching": "write raid_disks",
+    "copying": "write suspend_lo",
+    "finishing": "write recovery_start",
+    "complete": "is_in_sync ",
+}
+WITH_TARGET = ("switching", "copying", "finishing", "complete")
+
+
+def reach(rig: RecordedMirror, state: str) -> None:
+    """Lose the target under load, and stop the recording in `state`."""
+    if state.startswith("starting"):
+        rig.wait_for_spare()
+        rig.arm(TRAPS[state])
+        rig.write(BLOCKS)
+        rig.cut(rig.target)
+    else:
+        rig.lose_target()
+    if state in WITH_TARGET:
+        rig.arm(TRAPS[state])
+        rig.mirror.start(rig.target)
+    if TRAPS[state]:
+        rig.wait_trapped()
+
+
+def assert_target_is_marked_or_complete(rig: RecordedMirror) -> None:
+    """Assert that the target's superblock forbids a promotion, unless the disk has every known write."""
+    leg = read_image(rig.lab.disk(rig.target)).superblock
+    assert leg.slot is None or leg.is_recovering or not rig.history.lost_blocks(rig.read_leg(rig.target))
+
+
+@pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=pytest.mark.long)])
+def test_rebooted_target_gets_only_missed_blocks_across_agent_restarts(mode: str) -> None:
+    with recorded_mirror(mode=mode, tls=True) as rig:
+        rig.lose_target()
+        rig.restart_agent()
+        rig.wait_recording()
+        assert rig.leg()["lag_bytes"] > 0
+        assert not rig.leg()["address"]
+        rig.arm(TRAPS["copying"])
+        rig.mirror.start(rig.target)
+        rig.wait_trapped()
+        assert rig.leg()["state"] == "copying"
+        assert rig.mirror.requested_sets(rig.source) == [[rig.source]]
+        assert read_image(rig.lab.disk(rig.target)).superblock.is_recovering
+        rig.restart_agent()
+        assert 0 < rig.check_rejoin()["bytes"] < MAX_RECORDED_BYTES
+        assert "discarded" not in rig.log
+        rig.settle()
+
+
+def test_bitmap_covers_recorded_writes_after_recorder_agent_and_source_die() -> None:
+    with recorded_mirror() as rig:
+        rig.wait_for_spare()
+        rig.cut(rig.target)  # The array is idle, so the first write also changes md's event counter.
+        rig.write(BLOCKS)
+        rig.wait_recording()
+        rig.write(FEW_BLOCKS)
+        rig.mirror.kill_driver(rig.source)
+        rig.signal_helpers("KILL", RECORDER)
+        rig.wait_for_writes()
+        rig.mirror.start(rig.target)
+        time.sleep(CLEAR_DELAY_S)
+        rig.cut(rig.source)
+        rig.boot_source()
+        assert rig.check_rejoin()["kind"] == "union"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["sync", "async"])
+@pytest.mark.parametrize("state", TRAPS)
+def test_faults_in_each_state_lose_no_acknowledged_write(state: str, mode: str) -> None:
+    faults = ["agent", "source"]
+    faults += [] if state == "complete" else ["helper"]
+    faults += ["target"] if state in WITH_TARGET else []
+    checkout(RELEASE)
+    with recorded_mirror(mode=mode) as rig:
+        for fault in (*faults, "downgrade"):
+            rig.settle()
+            reach(rig, state)
+            inject(rig, state, fault)
+            rig.open_trap()
+            rig.write(FEW_BLOCKS)
+            if fault == "target" or state not in WITH_TARGET:
+                rig.mirror.start(rig.target)
+            print(f"{mode}, {state}, {fault}: {rig.check_rejoin()}", flush=True)
+        assert rig.history.overlaps
+
+
+def inject(rig: RecordedMirror, state: str, fault: str) -> None:
+    """Inject a fault, and bring the source back if the fault has hit it."""
+    if fault == "helper":
+        rig.signal_helpers("KILL", *((GUARD,) if state == "switching" else (RECORDER, COPIER)))
+    elif fault == "target":
+        rig.cut(rig.target)
+        assert_target_is_marked_or_complete(rig)
+    elif fault == "source":
+        rig.cut(rig.source)
+        if state in WITH_TARGET and rig.mirror.parameters["mode"] == "sync":
+            assert_target_is_marked_or_complete(rig)
+        rig.boot_source()
+    else:
+        rig.mirror.kill_driver(rig.source)
+        rig.write(FEW_BLOCKS)  # Writes continue without an agent.
+        rig.restart_agent(release=RELEASE if fault == "downgrade" else "")
+
+
+@pytest.mark.long
+def test_target_of_earlier_release_gets_only_missed_blocks_and_takes_over() -> None:
+    checkout(RELEASE)
+    with recorded_mirror(tls=True) as rig:
+        rig.lose_target()
+        rig.lab.start(rig.target)
+        rig.install_release(rig.target, RELEASE)
+        rig.mirror.start_driver(rig.target)
+        rig.mirror.call(rig.target, "stand_by")
+        assert rig.check_rejoin()["bytes"] < MAX_RECORDED_BYTES
+        rig.mirror.call(rig.source, "remove")
+        rig.mirror.call(rig.source, "stand_by")
+        rig.source, rig.target = rig.target, rig.source
+        rig.mirror.promote(rig.source, in_sync=rig.lab.nodes)
+        assert rig.check_rejoin()["bytes"] < MAX_RECORDED_BYTES
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", ["", RELEASE], ids=["current", "0.3.0"])
+def test_third_node_takes_over_during_recording(release: str) -> None:
+    checkout(RELEASE)
+    with recorded_mirror(THREE_NODES) as rig:
+        first, _, third = THREE_NODES
+        rig.lose_target()
+        rig.mirror.start(rig.target)
+        assert rig.check_rejoin()["bytes"] < MAX_RECORDED_BYTES
+        rig.settle()
+        rig.lose_target()
+        time.sleep(CLEAR_DELAY_S)
+        rig.cut(first)
+        rig.cut(third)
+        rig.source = third
+        rig.boot_source(release=release)
+        rig.mirror.start(rig.target)
+        rig.mirror.start(first)
+        assert rig.check_rejoin()["kind"] == "union" or release
+        assert "full resync" not in rig.log or release
+
+
+@pytest.mark.long
+def test_second_lost_target_ends_recording_and_both_get_bitmap_resyncs() -> None:
+    with recorded_mirror(THREE_NODES) as rig:
+        rig.settle()
+        rig.lose_target()
+        rig.cut(THREE_NODES[2])
+        rig.wait_for_writes()
+        for node in THREE_NODES[1:]:
+            rig.mirror.start(node)
+        assert rig.check_rejoin()["kind"] == "union"
+        assert rig.mirror.leg(rig.source, THREE_NODES[2])["last_resync"]["kind"] == "union"
+
+
+@pytest.mark.long
+def test_hung_recorder_and_stopped_mirror_fall_back_to_bitmap() -> None:
+    with recorded_mirror() as rig:
+        rig.lose_target()
+        rig.mirror.kill_driver(rig.source)
+        rig.signal_helpers("STOP", RECORDER)
+        rig.wait_for_writes()
+        rig.restart_agent()
+        rig.mirror.start(rig.target)
+        assert rig.check_rejoin()["kind"] == "union"
+        rig.settle()
+        rig.lose_target()
+        rig.stop_writers()
+        rig.mirror.call(rig.source, "remove")
+        assert read_image(rig.lab.disk(rig.source)).superblock.raid_disks == 2
+        rig.mirror.promote(rig.source, in_sync=rig.without_target)
+        rig.mirror.start(rig.target)
+        assert rig.check_rejoin()["kind"] == "union"
+
+
+@pytest.mark.long
+def test_recorder_does_not_stand_in_for_failed_local_disk() -> None:
+    with recorded_mirror() as rig:
+        rig.lose_target()
+        rig.stop_writers()
+        rig.guest.data.set_fault(DiskFault.FAIL)
+        write = f"dd if=/dev/zero of={DEVICE} bs=4k count=1 oflag=direct; echo status $?"
+        writer = rig.guest.spawn("sh", "-c", write, log="dd")
+        poll_until(lambda: "status" in writer.output, TIMEOUT_S, "the write has ended")
+        assert "status 1" in writer.output
+
+
+@pytest.mark.long
+def test_copier_that_skips_blocks_fails_the_check() -> None:
+    """This negative control also shows that md copies nothing after the copier."""
+    with recorded_mirror() as rig:
+        rig.guest.run("sed", "-i", "s/if write and/if offset % 7 and write and/", copier.__file__)
+        rig.lose_target()
+        rig.mirror.start(rig.target)
+        with pytest.raises(AssertionError, match="lost writes"):
+            rig.check_rejoin()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_grow_and_return_to_comm_path_keep_replica_in_sync(mode: str) -> None:
+    with recorded_mirror(mode=mode, tls=True, disk="/dev/dm-0", leg_mb=190) as rig:
+        preferred, other = ADDRESSES[rig.target]
+        rig.write(FEW_BLOCKS)
+        rig.lab.cut(rig.target, "eth0")
+        poll_until(lambda: rig.leg()["address"] == other, TIMEOUT_S, "the leg uses the other path")
+        rig.mirror.wait_leg(rig.source, "in-sync")
+        resync, requests = rig.check_rejoin(), rig.mirror.requested_sets(rig.source)
+        rig.write(BLOCKS)
+        rig.lab.heal()
+        poll_until(lambda: f"new connection to {preferred}" in rig.log, TIMEOUT_S, "the leg has returned")
+        rig.mirror.enlarge(200)
+        rig.mirror.control(rig.source, "grow")
+        assert "the mirror grew" in rig.mirror.wait_job(rig.source)["text"]
+        assert rig.check_rejoin() == resync
+        assert rig.mirror.requested_sets(rig.source) == requests
