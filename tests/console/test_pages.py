@@ -219,7 +219,7 @@ def test_moved_service_is_not_shown_as_uninterrupted_before_events_arrive(
     began = {"kind": "in-service", "time": 1_794_999_000.0, "hierarchy": "groupware", "peer": None}
     node.agent.stored_events = [structs.replace(event(1), node=began_on, **began)]
     window = ConsolePage(browser, node)  # The status shows groupware on db-01.
-    window.page.locator(".ran .lane i.on").nth(0 if unbroken else 1).wait_for(state="attached")
+    window.page.locator(".ran .lane i.on").wait_for(state="attached")
     assert window.page.get_by_text(english("page.unbroken")).count() == unbroken
     window.page.close()
 
@@ -265,8 +265,8 @@ def test_overview_shows_outage_while_all_backends_are_down(node: Node, browser: 
     window.wait_for(english("page.nothing"))
     node.agent.details["db-01"] = kit_details(pool="shop", members=[{"name": FIRST, "state": "down"}])
     window.page.wait_for_selector("body.tone-down")
-    assert "shop is down" in window.page.inner_text("#headline")
-    assert "shop is down" in window.page.title()
+    assert "the pool shop has no healthy backend" in window.page.inner_text("#headline")
+    assert "the pool shop has no healthy backend" in window.page.title()
     assert "kage pools" in window.page.inner_text(".todo")
     assert english("page.nothing") not in window.page.inner_text(".todo")
     assert english("page.unbroken") not in window.page.inner_text(".ran")

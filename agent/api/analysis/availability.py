@@ -156,7 +156,7 @@ def _agent_runs(node: str, events: Events, unreachable: Collection[str]) -> Iter
 
 
 def _silence_start(event: EventView) -> float:
-    """Return the start time of the heartbeat silence or agent downtime that `event` reports."""
+    """Return the start time of the heartbeat silence, agent downtime or stop that `event` reports."""
     return event.time - (event.took_ms or 0) / 1_000
 
 
@@ -207,7 +207,11 @@ def _state_changes(
             new_kind, reason = states.apply(event, kind)
             served, reason = _as_served(new_kind, reason, pools_down)
             if served != before:
-                yield _StateChange(event.time, node, served, reason)
+                # A stop that no earlier event announced interrupted the service when it began.
+                is_unannounced = event.kind == "out-of-service" and before == UP
+                yield _StateChange(
+                    _silence_start(event) if is_unannounced else event.time, node, served, reason
+                )
             kind = OFF if event.kind in _STOP_EVENTS else new_kind
         if run.until is None:
             return
@@ -245,7 +249,11 @@ def _hierarchy_events(hierarchy: str, run: _AgentRun, tags: Collection[str] = ()
     return (
         event
         for event in run.events
-        if (event.hierarchy == hierarchy or (event.kind in _POOL_EVENTS and event.tag in tags))
+        if (
+            event.hierarchy == hierarchy
+            or event.kind == "fencing-myself"
+            or (event.kind in _POOL_EVENTS and event.tag in tags)
+        )
         and event.time <= (run.until or event.time)
     )
 

@@ -18,7 +18,7 @@ export function recentHistory(model, hierarchy) {
   const isServing = ["ok", "warning"].includes(summary(model.status, hierarchy).tone);
   // If the service works again, the report predates the end of its last outage, whose length is therefore unknown.
   const downtimes = gaps.filter(({ open }) => !open || !isServing);
-  const isUnbroken = isServing && spans.length === 1 && spans[0].open && !gaps.length;
+  const isUnbroken = isServing && spans.length === 1 && spans[0].open && spans[0].node === hierarchy.owner && !gaps.length;
   const found = incidents(downtimes);
   const zoomed = model.zoom?.name === hierarchy.name ? found.find(({ from, to }) => from <= model.zoom.at && model.zoom.at <= to) : undefined;
   const margin = zoomed && Math.max(MIN_MARGIN_S, (zoomed.to - zoomed.from) / 4);

@@ -131,7 +131,11 @@ def test_first_screen_explains_loss_of_all_backends(cluster: Cluster, browser: A
         with overview(browser, cluster, "db-01") as page:
             cluster.wait_until(lambda: cluster.api("db-01").health().state != "down", TIMEOUT_S, "it serves")
             backends.kill_all()
-            shared = ["shop is down: 0 of", english("advice.start-backends", pool="shop"), "kage pools"]
+            shared = [
+                english("headline.no-backends", pool="shop", owner="db-01"),
+                english("advice.start-backends", pool="shop"),
+                "kage pools",
+            ]
             more = [english("page.fact-down"), "Connection refused", f"{VIRTUAL_ADDRESS}:{WEB_PORT}"]
             assert_incident(page, cluster, "db-01", "backends-down", shared=shared, more=more)
     finally:
