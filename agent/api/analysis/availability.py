@@ -251,7 +251,7 @@ def _hierarchy_events(hierarchy: str, run: _AgentRun, tags: Collection[str] = ()
         for event in run.events
         if (
             event.hierarchy == hierarchy
-            or event.kind == "fencing-myself"
+            or (event.hierarchy is None and event.kind == "fencing-myself")
             or (event.kind in _POOL_EVENTS and event.tag in tags)
         )
         and event.time <= (run.until or event.time)
