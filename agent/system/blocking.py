@@ -45,8 +45,13 @@ class DiskRunner:
         """
         await self._lock.acquire()
         access = asyncio.ensure_future(self._runner.run(lambda: self._run_in_thread(work)))
-        access.add_done_callback(lambda _: self._lock.release())
+        access.add_done_callback(self._end_turn)
         return await asyncio.shield(access)
+
+    def _end_turn(self, access: asyncio.Future[Any]) -> None:
+        self._lock.release()
+        if not access.cancelled():
+            access.exception()  # asyncio would log an error that a cancelled caller never retrieves.
 
     def _run_in_thread(self, work: Callable[[], T]) -> T:
         if self._thread_setup is not None:
