@@ -167,6 +167,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.services.drills import DrillRunner, Faults
     from agent.services.explain import Explainer
     from agent.services.health_policies import HierarchyHealth
+    from agent.services.hosts.service import HostService
     from agent.services.inspection import Inspector
     from agent.services.name_collision import NameCollisionDetector
     from agent.services.pools.coordinator import Coordinator
@@ -203,6 +204,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         ),
         explainer=Explainer(context),
         inspector=Inspector(context, agent.activity, lambda: agent.kits),
+        hosts=HostService(context),
         sign_outs=SignOuts(context),
         topology=TopologyCollector(context, lambda: agent.node.state, agent.machine, lambda: agent.kits),
         planner=IncidentSimulator(context, agent.history.notices_by_node, agent.comm.incarnation),

@@ -51,6 +51,7 @@ from agent.api.transport.caller import caller_headers
 from agent.decoding import decode_json
 from agent.pools.reports import PoolShown
 from agent.pools.start_order import Together
+from agent.services.hosts import messages as hosts
 from agent.system.instance_lock import is_restarting
 
 T = TypeVar("T")
@@ -190,6 +191,13 @@ class AgentClient:
         """Remove a lost majority of the voters. With `dry_run`, only describe the effects and the risk."""
         body = msgspec.json.encode({"nodes_are_off": nodes_are_off, "dry_run": dry_run})
         return self._command("/v1/quorum/force", body)
+
+    def host(self, node: str, request: hosts.HostRequest) -> hosts.HostReport:
+        """Have `node` inspect or change its host. Raise `NotOffered` if the local agent is too old."""
+        client = copy.copy(self)
+        client._timeout_s += hosts.TIMEOUT_S  # noqa: SLF001
+        body = msgspec.json.encode({"node": node, "request": request})
+        return client._post_command("/v1/host", body, hosts.HostReport)  # noqa: SLF001
 
     def explain(self, name: str) -> list[ExplanationView]:
         """Return each node's reason for running or not running a hierarchy.

@@ -109,6 +109,7 @@ class FakeAgent:
             explainer=_Explainer(self),
             inspector=_Inspector(self),
             drills=_Drills(self),
+            hosts=None,
             sign_outs=_SignOuts(),
             **dict.fromkeys(
                 ("announcements", "collision_detector", "health", "planner", "topology")

@@ -8,6 +8,7 @@ from agent.api.routes.balancers import BalancerEndpoints
 from agent.api.routes.cluster import ClusterEndpoints
 from agent.api.routes.config import ConfigEndpoints
 from agent.api.routes.history import HistoryEndpoints
+from agent.api.routes.hosts import HostEndpoints
 from agent.api.routes.inspection import InspectionEndpoints
 from agent.api.routes.instances import InstanceEndpoints
 from agent.api.routes.maintenance import MaintenanceEndpoints
@@ -39,6 +40,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
         *BalancerEndpoints(reports, core).operations(with_timeout),
         *InstanceEndpoints(services.pools, privileged=api.privileged).operations(with_timeout),
+        *HostEndpoints(services.hosts).operations(),
         *QuorumEndpoints(services.forced_quorum).operations(),
         *ConfigEndpoints(reports, services.reloader, services.config_coordinator).operations(
             with_timeout, guard

@@ -12,6 +12,7 @@ from agent.services.approvals import Approvals
 from agent.services.conditions import ClusterConditions
 from agent.services.explain import Explainer
 from agent.services.health_policies import HierarchyHealth
+from agent.services.hosts.service import HostService
 from agent.services.inspection import Inspector
 from agent.services.name_collision import NameCollisionDetector
 from agent.services.pools.coordinator import Coordinator
@@ -36,6 +37,7 @@ class Services:
     tasks: Approvals
     conditions: ClusterConditions
     explainer: Explainer
+    hosts: HostService
     inspector: Inspector
     topology: TopologyCollector
     planner: IncidentSimulator

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from agent.cli.guided import host
 from agent.cli.guided.protect import database, engines, storage
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
+from agent.services.hosts import system
 
 UNIT, ENGINE = "postgresql@15-main.service", engines.ENGINES["postgresql"]
 AS_UNIT = f'{{ kit = "systemd", unit = "{UNIT}" }}'
@@ -39,7 +39,7 @@ def running_unit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make this process the running server of `UNIT`, whose data directory is the working directory."""
     output = f"Id={UNIT}\nActiveState=active\nMainPID={os.getpid()}\nPartOf=postgresql.service\n"
     server = engines.Server(kit=ENGINE.kit, unit=UNIT, data=".", config=None, port=1, listens_everywhere=True)
-    monkeypatch.setattr(host, "run", lambda *_: output)
+    monkeypatch.setattr(system, "run", lambda *_: output)
     monkeypatch.setattr(engines, "find_server", lambda *_: server)
     monkeypatch.setattr(engines, "starts_at_boot", lambda _: False)
     monkeypatch.setattr(storage, "plan_host", lambda _: [])

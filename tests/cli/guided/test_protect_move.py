@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided import host
 from agent.cli.guided.protect import tree_copy
 from agent.cli.guided.protect.cluster import RejectedError
 from agent.cli.guided.protect.engines import Server, move_postgresql_config
 from agent.cli.guided.protect.move import Move, load_record
 from agent.cli.guided.protect.tree_copy import TreeCopy
 from agent.cli.guided.steps import StepError
+from agent.services.hosts import system
 
 
 class KilledError(BaseException):
@@ -54,7 +54,7 @@ class Database:
         self.move = Move(server=server, target=folder / "mirror/data", record=folder / "record.json")
         self.calls_left = float("inf")
         self._commit()
-        monkeypatch.setattr(host, "run", self._run)
+        monkeypatch.setattr(system, "run", self._run)
 
     def start(self) -> None:
         self.is_up = self.move.essential.exists()
@@ -126,7 +126,7 @@ def test_repeated_signals_at_any_step_leave_the_database_online(
     handler, outcomes = signal.getsignal(number), set[tuple[bool, bool]]()
     for first_signal in range(8):
         database, calls = Database(tmp_path / str(first_signal), monkeypatch), count()
-        monkeypatch.setattr(host, "run", run)
+        monkeypatch.setattr(system, "run", run)
         with suppress(KeyboardInterrupt):
             database.run_move()
         outcomes.add((database.is_up, database.is_active))

@@ -32,6 +32,7 @@ from agent.runtime import (
 )
 from agent.runtime.client_paths.verified import PathKey
 from agent.services import approvals, drill_cleanup, drills, explain, inspection, sign_outs, topology, what_if
+from agent.services.hosts.messages import HostRecord, HostReport, HostRequest
 from agent.services.pools import messages, override_sync
 from agent.services.pools.hooks import HookRecord
 from agent.storage.notice_log import LoggedNotice
@@ -114,6 +115,9 @@ FORMATS: dict[str, Any] = {
     "resource-activity request": inspection.ActivityQuery,
     "resource-activity response": inspection.Activity,
     "shortfalls request": known_shortfalls._Announcement,
+    "host request": HostRequest,
+    "host response": HostReport,
+    "host record": HostRecord,
     "sign-outs request": sign_outs._Entries,
     "sign-outs response": sign_outs._Entries,
     "conditions response": list[ConditionView],

@@ -1,0 +1,119 @@
+"""Executes a host request on this host. The functions block, and must not run on an event loop.
+
+Invariants:
+- The earlier state of a unit or directory is recorded on disk before it is changed.
+- A unit is guarded before it is enabled or loses its data, and until its data is back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import assert_never
+
+from agent.services.hosts import directories, mirror_setup, system
+from agent.services.hosts.messages import (
+    HostError,
+    HostReport,
+    HostRequest,
+    Inspect,
+    Prepare,
+    PrepareMirror,
+    Revert,
+)
+from agent.services.hosts.record import load_record, save_record
+from recovery_kits.systemd import guard
+from recovery_kits.systemd.unit import QUERY_ERRORS
+
+
+def execute(request: HostRequest, state_dir: Path) -> HostReport:
+    """Execute a request, and return its result or the reason for its failure."""
+    try:
+        _require_application_units(request)
+        match request:
+            case Inspect():
+                return _inspect(request, state_dir)
+            case PrepareMirror():
+                _prepare_mirror(request, state_dir)
+            case Prepare():
+                _prepare(request, state_dir)
+            case Revert():
+                _revert(request, state_dir)
+            case _:
+                assert_never(request)
+        return HostReport(record=load_record(state_dir, request.hierarchy))
+    except HostError as error:
+        return HostReport(error=error.text, hint=error.hint)
+    except QUERY_ERRORS as error:
+        return HostReport(error=str(error))
+
+
+def _require_application_units(request: HostRequest) -> None:
+    for unit in request.units:
+        if system.is_system_unit(unit):
+            raise HostError(f"{unit} is needed on every node", "name only the application's own units")
+
+
+def _inspect(request: Inspect, state_dir: Path) -> HostReport:
+    for path in request.directories:
+        directories.require_replaceable(Path(path), state_dir)
+    if request.disk:
+        mirror_setup.needs_mdadm_change()
+    return HostReport(
+        record=load_record(state_dir, request.hierarchy),
+        units={unit: system.unit_state(unit) for unit in request.units},
+        disk=mirror_setup.describe_disk(request.disk) if request.disk else None,
+    )
+
+
+def _prepare_mirror(request: PrepareMirror, state_dir: Path) -> None:
+    record, point = load_record(state_dir, request.hierarchy), mirror_setup.mount_point(request.hierarchy)
+    changed = mirror_setup.configure_mdadm() if mirror_setup.needs_mdadm_change() else []
+    if not point.is_dir():
+        directories.make_mount_point(point)
+        changed.append(point)
+    record.files = sorted({*record.files, *map(str, changed)})
+    save_record(state_dir, request.hierarchy, record)
+
+
+def _prepare(request: Prepare, state_dir: Path) -> None:
+    record, paths = load_record(state_dir, request.hierarchy), list(map(Path, request.directories))
+    for path in paths:
+        directories.require_replaceable(path, state_dir)
+    record.units = {unit: system.unit_state(unit) for unit in request.units} | record.units
+    save_record(state_dir, request.hierarchy, record)
+    for unit in request.units:
+        if unit in request.unguarded:
+            system.set_enabled(unit, enabled=False)
+        elif not request.keeps_running:  # On the active node, the kit installs the guard.
+            guard.forbid_start(unit)
+            asyncio.run(guard.install_guard(system.run_async, unit, paths))
+            if unit in request.enabled:
+                system.set_enabled(unit, enabled=True)
+    if request.keeps_running:
+        return
+    system.stop_units(request.units)
+    for path in paths:
+        if str(path) not in record.originals or directories.has_entries(path):
+            record.originals[str(path)] = str(directories.unused_name(path)) if path.exists() else ""
+            save_record(state_dir, request.hierarchy, record)
+            if path.exists():
+                directories.rename(path, Path(record.originals[str(path)]))
+        original = record.originals[str(path)]
+        directories.make_mount_point(path, Path(original) if original else None)
+
+
+def _revert(request: Revert, state_dir: Path) -> None:
+    record = load_record(state_dir, request.hierarchy)
+    for path in request.directories:
+        if (original := record.originals.pop(path, None)) is not None:
+            directories.require_replaceable(Path(path), state_dir)
+            directories.put_back(Path(path), Path(original) if original else None)
+    earlier = {unit: record.units.pop(unit) for unit in request.units if unit in record.units}
+    for unit, state in earlier.items():
+        system.set_enabled(unit, enabled=state.enabled)
+        asyncio.run(guard.remove_guard(system.run_async, unit))
+    for unit, state in earlier.items():
+        if state.running:
+            system.start_unit(unit)
+    save_record(state_dir, request.hierarchy, record)

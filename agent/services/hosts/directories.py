@@ -1,0 +1,86 @@
+"""Replaces an application's directory with an empty mount point, and puts it back. The functions block.
+
+Invariants:
+- No file is deleted, and no directory of the operating system or of Kagemusha is renamed.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from itertools import count
+from pathlib import Path
+
+from agent.services.hosts import system
+from agent.services.hosts.messages import HostError
+from recovery_kits.filesystem.mounts import is_below, read_mounts
+
+ORIGINAL_SUFFIX = ".before-kagemusha"
+# A directory of an application may neither contain one of these trees nor be inside one.
+_SYSTEM_TREES = (
+    *("/boot", "/dev", "/proc", "/run", "/sys", "/bin", "/sbin", "/lib", "/lib64"),
+    *("/usr/bin", "/usr/sbin", "/usr/lib", "/usr/lib64", "/etc/systemd", "/etc/ssh", "/etc/kagemusha"),
+    *("/var/lib/dpkg", "/var/lib/rpm", "/var/lib/systemd", "/var/log/journal", "/opt/kagemusha"),
+)
+_SHARED = ("/home", "/mnt", "/root", "/tmp", "/usr/local", "/usr/share", "/var/cache", "/var/tmp")  # noqa: S108
+
+
+def mounts_in(path: Path) -> list[str]:
+    """Return the mount points at or below a directory."""
+    return [mount.mount_point for mount in read_mounts() if is_below(mount.mount_point, str(path))]
+
+
+def require_replaceable(path: Path, state_dir: Path) -> None:
+    """Raise HostError unless a directory, which need not exist, can become a mount point."""
+    if path.resolve() != path:
+        raise HostError(f"{path} is a link to {path.resolve()}", "use the same directory on every node")
+    trees = (*map(Path, _SYSTEM_TREES), state_dir)
+    if str(path) in _SHARED or any(path.is_relative_to(tree) or tree.is_relative_to(path) for tree in trees):
+        raise HostError(f"{path} is needed on every node", "name only the application's own directories")
+    if path.exists() and not path.is_dir():
+        raise HostError(f"{path} is not a directory", "name the directory that contains the data")
+    if mounts := mounts_in(path):
+        raise HostError(
+            f"a filesystem is mounted on {mounts[0]}, so the mirror cannot be mounted on {path}",
+            "name directories inside that filesystem, or see docs/how-to/convert-to-mirror.md",
+        )
+
+
+def unused_name(path: Path, suffix: str = ORIGINAL_SUFFIX) -> Path:
+    """Return a path beside `path` that does not exist."""
+    names = (Path(f"{path}{suffix}" + (f"-{number}" if number > 1 else "")) for number in count(1))
+    return next(name for name in names if not os.path.lexists(name))
+
+
+def has_entries(path: Path) -> bool:
+    """Return whether `path` is a directory that is not empty."""
+    return path.is_dir() and any(path.iterdir())
+
+
+def rename(old: Path, new: Path) -> None:
+    """Rename a directory durably. `new` may be an empty directory."""
+    old.rename(new)
+    system.run("sync", "--", str(new.parent))
+
+
+def make_mount_point(path: Path, original: Path | None = None) -> None:
+    """Create a directory that every user can reach, with the owner, mode, ACL and label of any `original`."""
+    for directory in (*reversed(path.parents), path):
+        if not directory.exists():
+            directory.mkdir()
+            directory.chmod(0o755)
+    if original is not None and original.exists():
+        os.chown(path, original.stat().st_uid, original.stat().st_gid)
+        shutil.copystat(original, path)
+    system.run("sync", "--", str(path.parent))
+
+
+def put_back(path: Path, original: Path | None) -> None:
+    """Give the `original` its name back, or remove the mount point if there was no directory."""
+    if original is None:
+        if path.is_dir() and not has_entries(path):
+            path.rmdir()
+    elif original.exists():
+        if has_entries(path):  # A package script has created files beneath the mount point.
+            rename(path, unused_name(path, ".unused"))
+        rename(original, path)

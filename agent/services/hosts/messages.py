@@ -1,0 +1,97 @@
+"""The requests with which a guided command inspects and changes a host, and the record of those changes.
+
+Invariants:
+- A request names units and directories. It never contains a command or the content of a file.
+- Every request is idempotent.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+TIMEOUT_S = 900.0  # A request may have to stop a database, or to rebuild the initramfs.
+
+Name = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9._-]*\Z")]
+UnitName = Annotated[
+    str, msgspec.Meta(pattern=r"^[A-Za-z0-9:_.\\@-]+\.(service|socket|target|timer|mount|path)\Z")
+]
+AbsolutePath = Annotated[str, msgspec.Meta(pattern=r"^/[^\x00-\x1f]*\Z")]
+
+
+class HostError(Exception):
+    """A host cannot be inspected or changed. `hint` is the next step for the operator."""
+
+    def __init__(self, text: str, hint: str = "") -> None:
+        super().__init__(text)
+        self.text, self.hint = text, hint
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="action"):
+    """The fields that all requests have."""
+
+    hierarchy: Name
+    units: list[UnitName] = []  # In start order.
+    directories: list[AbsolutePath] = []  # The application's own paths, on which its data is mounted.
+
+
+class Inspect(Request, frozen=True, kw_only=True, tag="inspect"):
+    """A request to describe the units and the disk, and to verify that the host can be prepared."""
+
+    disk: AbsolutePath | None = None  # The disk of a new mirror.
+
+
+class PrepareMirror(Request, frozen=True, kw_only=True, tag="prepare-mirror"):
+    """A request to create the mirror's mount point, and to keep mdadm from assembling the mirror."""
+
+
+class Prepare(Request, frozen=True, kw_only=True, tag="prepare"):
+    """A request to guard and stop the units, and to replace the directories with empty mount points."""
+
+    enabled: list[UnitName] = []  # The units to enable behind their guard, as on the active node.
+    unguarded: list[UnitName] = []  # The units to disable instead, because they get no guard.
+    keeps_running: bool = False  # The host is the active node, whose units the cluster will adopt.
+
+
+class Revert(Request, frozen=True, kw_only=True, tag="revert"):
+    """A request to undo `Prepare`, which also starts the units that were running before it."""
+
+
+HostRequest = Inspect | PrepareMirror | Prepare | Revert
+
+
+class UnitState(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a unit on one host."""
+
+    exists: bool = True
+    enabled: bool = False  # systemd or Debian's start.conf starts the unit at boot.
+    running: bool = False
+
+
+class HostRecord(msgspec.Struct, kw_only=True):
+    """The state of one host before it was prepared for a hierarchy."""
+
+    units: dict[str, UnitState] = {}
+    # The path to which each directory was renamed, or "" if the directory did not exist.
+    originals: dict[str, str] = {}
+    files: list[str] = []  # The mount point and the mdadm files that `PrepareMirror` created or edited.
+
+
+class DiskState(msgspec.Struct, frozen=True, kw_only=True):
+    """A disk that holds no recognised data."""
+
+    path: str  # A name that survives a reboot, if the disk has one.
+    size_bytes: int
+    is_blank: bool
+
+
+class HostReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The response to a request."""
+
+    error: str = ""  # The reason why the request failed, or "".
+    hint: str = ""
+    record: HostRecord = msgspec.field(default_factory=HostRecord)
+    units: dict[str, UnitState] = {}
+    disk: DiskState | None = None
+    outdated: list[str] = []  # The nodes whose agents are not known to support requests and start guards.

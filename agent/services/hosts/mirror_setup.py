@@ -1,0 +1,90 @@
+"""Inspects the disk of a new mirror, and configures mdadm for it. The functions block."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import uuid
+from pathlib import Path
+
+from agent.services.hosts import system
+from agent.services.hosts.messages import DiskState, HostError
+from agent.system.atomic_file import replace_file
+from agent.system.programs import find_program
+from recovery_kits.linux.disks import is_unstable_name
+from recovery_kits.mirror.disk import DiskContent, inspect_disk
+from recovery_kits.mirror.md.sysfs import device_size_bytes
+from recovery_kits.mirror.validation import assembly_findings
+
+_MDADM_CONFIGS = (Path("/etc/mdadm/mdadm.conf"), Path("/etc/mdadm.conf"))
+_MDADM_DEFAULTS = Path("/etc/default/mdadm")
+_INITRAMFS_PENDING = "# kage protect has yet to run update-initramfs.\n"
+BLANK_DISK_HINT = "choose a blank disk; docs/how-to/convert-to-mirror.md shows how to keep a disk's files"
+
+
+def mount_point(name: str) -> Path:
+    """Return the directory on which the filesystem of the hierarchy `name` is mounted."""
+    return Path("/mnt", name)
+
+
+def stable_name(disk: str, links: Path = Path("/dev/disk/by-id")) -> str:
+    """Return a name of a disk that survives a reboot, or `disk` if it is one or if the disk has none."""
+    names = [str(link) for link in links.glob("*") if is_unstable_name(disk) and link.resolve() == Path(disk)]
+    return min(names, default=disk)
+
+
+def describe_disk(disk: str) -> DiskState:
+    """Describe the disk of a new mirror. Raise HostError if it is missing or holds data."""
+    if not Path(disk).is_block_device():
+        raise HostError(
+            f"{disk} is not a block device", "name each node's disk: --mirror NODE=DISK,NODE=DISK"
+        )
+
+    async def read(offset: int, length: int) -> bytes:
+        return os.pread(file.fileno(), length, offset)
+
+    with Path(disk).open("rb") as file:
+        found = asyncio.run(inspect_disk(disk, uuid.uuid4(), read, system.run_async))
+    if found.content not in {DiskContent.BLANK, DiskContent.UNRECOGNISED}:
+        raise HostError(found.problem, BLANK_DISK_HINT)
+    is_blank = found.content is DiskContent.BLANK
+    return DiskState(path=stable_name(disk), size_bytes=device_size_bytes(Path(disk)), is_blank=is_blank)
+
+
+def needs_mdadm_change() -> bool:
+    """Return whether `configure_mdadm` must run. Raise HostError if it cannot, or would be unsafe."""
+    if find_program("mdadm") is None:
+        raise HostError("mdadm is not installed, and a mirror needs it", "install mdadm on every node")
+    configs = [path for path in _MDADM_CONFIGS if path.exists()]
+    is_pending = any(_INITRAMFS_PENDING in path.read_text() for path in configs)
+    if findings := assembly_findings():
+        has_arrays = any(Path("/sys/block").glob("md*/md/dev-*"))
+        if has_arrays or any(re.search(r"(?im)^auto\b", path.read_text()) for path in configs):
+            raise HostError(
+                f"{findings[0].problem}, and this host's own arrays may depend on automatic assembly",
+                f"give each of them an ARRAY line, then {findings[0].remedy}",
+            )
+    return bool(findings) or is_pending
+
+
+def configure_mdadm() -> list[Path]:
+    """Keep mdadm from assembling the mirror at boot and from reading it monthly. Return the edited files."""
+    default = _MDADM_CONFIGS[0] if _MDADM_CONFIGS[0].parent.is_dir() else _MDADM_CONFIGS[1]
+    paths = [path for path in _MDADM_CONFIGS if path.exists()] or [default]
+    for path in paths:
+        if assembly_findings((path,)):
+            text = path.read_text() if path.exists() else ""
+            added = f"\n# Only Kagemusha may assemble its mirrors.\nAUTO -all\n{_INITRAMFS_PENDING}"
+            replace_file(path, (text + added).encode(), mode=0o644)
+    if _MDADM_DEFAULTS.exists():
+        text = re.sub(r"(?m)^AUTOCHECK=.*", "AUTOCHECK=false", _MDADM_DEFAULTS.read_text())
+        replace_file(_MDADM_DEFAULTS, text.encode(), mode=0o644)
+    for timer in ("mdcheck_start.timer", "mdcheck_continue.timer", "raid-check.timer"):
+        if system.starts_at_boot(timer):
+            system.systemctl("disable", "--now", timer)
+    if find_program("update-initramfs"):
+        system.run("update-initramfs", "-u")
+    for path in paths:
+        replace_file(path, path.read_text().replace(_INITRAMFS_PENDING, "").encode(), mode=0o644)
+    return [path for path in (*paths, _MDADM_DEFAULTS) if path.exists()]

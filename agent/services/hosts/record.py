@@ -1,0 +1,34 @@
+"""Stores the `HostRecord` of each hierarchy in the state directory. The functions block."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from agent.decoding import decode_json
+from agent.services.hosts.messages import HostError, HostRecord
+from agent.system.atomic_file import replace_file
+
+
+def load_record(state_dir: Path, hierarchy: str) -> HostRecord:
+    """Return the record of a hierarchy, which is empty if this host was not prepared for it."""
+    path = _path(state_dir, hierarchy)
+    try:
+        return decode_json(path.read_bytes(), type=HostRecord)
+    except FileNotFoundError:
+        return HostRecord()
+    except msgspec.DecodeError as error:
+        raise HostError(f"cannot read {path}: {error}", "repair or delete the file") from error
+
+
+def save_record(state_dir: Path, hierarchy: str, record: HostRecord) -> None:
+    """Write a record durably, or delete its file if it is empty."""
+    if record == HostRecord():
+        _path(state_dir, hierarchy).unlink(missing_ok=True)
+    else:
+        replace_file(_path(state_dir, hierarchy), msgspec.json.encode(record))
+
+
+def _path(state_dir: Path, hierarchy: str) -> Path:
+    return state_dir / "hosts" / f"{hierarchy}.json"

@@ -1,0 +1,81 @@
+"""Passes the host requests of root on this node to the node that is to execute them.
+
+Invariants:
+- A node executes one request at a time, in a worker thread.
+- No request changes a unit that the node's active configuration manages, or reverts a directory that it does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import cast
+
+from msgspec.structs import replace
+
+from agent.comm.rpc import Method, PeerUnavailableError, json_of
+from agent.core.ids import NodeId
+from agent.reconfig.validation import PROTOCOL_VERSION
+from agent.runtime.context import ServiceContext
+from agent.services.hosts.messages import TIMEOUT_S, HostReport, HostRequest, Inspect, Prepare, Revert
+from agent.system.blocking import BlockingRunner
+
+FIRST_VERSION = 4  # The first protocol version with host requests and start guards.
+HOST = Method("host", json_of(cast("type[HostRequest]", HostRequest)), json_of(HostReport), TIMEOUT_S)
+
+
+class HostService:
+    """Both ends of the host request."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._context, self._lock = context, asyncio.Lock()
+        self._runner = BlockingRunner("the host", timeout_s=TIMEOUT_S, max_pending=1)
+        context.rpc.register(HOST, self._handle)
+
+    async def submit(self, node: NodeId, request: HostRequest) -> HostReport:
+        """Have `node` execute a request. An inspection of this node also lists the outdated nodes."""
+        if node == self._context.me:
+            report = await self._handle(request)
+            is_inspection = isinstance(request, Inspect)
+            return replace(report, outdated=await self._find_outdated()) if is_inspection else report
+        if node not in self._context.peers:
+            return HostReport(error=f"{node} is not a voting node", hint="`kage nodes` lists the nodes")
+        try:
+            return await self._context.rpc.call(node, HOST, request)
+        except PeerUnavailableError as error:
+            return HostReport(error=str(error))
+
+    async def _find_outdated(self) -> list[str]:
+        context = self._context
+        versions, silent = await context.rpc.call_all(context.config.guests, PROTOCOL_VERSION, None)
+        versions |= dict.fromkeys(silent, max(context.config.new_syntax.values(), default=0))
+        versions |= {node: context.cluster.protocol_version(node) for node in context.peers}
+        return [node for node, version in versions.items() if version < FIRST_VERSION]
+
+    async def _handle(self, request: HostRequest) -> HostReport:
+        async with self._lock:
+            if conflict := self._find_conflict(request):
+                return HostReport(error=conflict)
+            try:
+                return await self._runner.run(lambda: self._execute(request))
+            except OSError as error:
+                return HostReport(error=str(error.strerror or error))
+
+    def _execute(self, request: HostRequest) -> HostReport:
+        # Most agents never get a request, so they need not load the kits that the actions use.
+        from agent.services.hosts.actions import execute  # noqa: PLC0415
+
+        return execute(request, self._context.state_dir)
+
+    def _find_conflict(self, request: HostRequest) -> str:
+        if not isinstance(request, Prepare | Revert):
+            return ""
+        names = {f"unit {unit}" for unit in request.units}
+        names |= {f"mount point {path}" for path in request.directories if isinstance(request, Revert)}
+        conflicts = (
+            f"the {managed.name} belongs to the resource {resource.tag}"
+            for hierarchy in self._context.config.cluster.hierarchies
+            for resource in hierarchy.resources
+            for managed in resource.touches
+            if managed.name in names
+        )
+        return next(conflicts, "")

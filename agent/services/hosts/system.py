@@ -1,0 +1,149 @@
+"""Runs programs on the local host, and queries and changes its systemd units. The functions block."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+from agent.services.hosts.messages import HostError, UnitState
+from agent.system.programs import find_program
+from recovery_kits.sdk.results import last_lines
+from recovery_kits.systemd.unit import query_unit
+
+TIMEOUT_S = 3_600.0  # A large database can take this long to shut down, or to be flushed to disk.
+ENABLED = frozenset({"enabled", "enabled-runtime"})
+POSTGRESQL_CONFIGS = Path("/etc/postgresql")
+_DEBIAN_POSTGRESQL = re.compile(r"postgresql@([^-]+)-(.+)\.service")
+_START_MODE = re.compile(r"^[ \t]*(auto|manual)\b", re.MULTILINE)
+_SYSTEM_UNIT = re.compile(
+    r"(kagemusha(-(apps|shutdown|softdog))?|systemd-(journald|logind|networkd|resolved|udevd)|dbus|sshd?"
+    r"|networking|NetworkManager)\.(service|socket)|(basic|default|multi-user|network|sysinit)\.target"
+)
+_PROPERTIES = (
+    "Id",
+    "LoadState",
+    "ActiveState",
+    "UnitFileState",
+    "FragmentPath",
+    "MainPID",
+    "TriggeredBy",
+    "PartOf",
+)
+
+
+def run(program: str, *arguments: str) -> str:
+    """Run a program and return its output. Raise HostError if it is missing, fails or times out."""
+    if (path := find_program(program)) is None:
+        raise HostError(f"{program} is not installed", f"install {program}, and run the same command again")
+    command = " ".join((program, *arguments))
+    try:
+        done = subprocess.run(
+            (path, *arguments),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=TIMEOUT_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired as error:
+        raise HostError(f"`{command}` did not finish within {TIMEOUT_S:g} s") from error
+    if done.returncode:
+        raise HostError(f"`{command}` failed: {last_lines(done.stderr or done.stdout)}")
+    return done.stdout
+
+
+def systemctl(*arguments: str) -> str:
+    """Run systemctl without prompting for a password, and return its output."""
+    return run("systemctl", "--no-ask-password", *arguments)
+
+
+def show_unit(unit: str) -> dict[str, str]:
+    """Return the main properties of a unit. A property that the unit lacks is an empty string."""
+    output = systemctl("show", f"--property={','.join(_PROPERTIES)}", "--", unit)
+    return dict.fromkeys(_PROPERTIES, "") | dict(line.partition("=")[::2] for line in output.splitlines())
+
+
+def is_running(unit: str) -> bool:
+    """Return whether a unit is active, or is starting or stopping."""
+    return show_unit(unit)["ActiveState"] not in {"inactive", "failed"}
+
+
+def starts_at_boot(unit: str) -> bool:
+    """Return whether a unit is enabled."""
+    return show_unit(unit)["UnitFileState"] in ENABLED
+
+
+def disable(unit: str) -> None:
+    """Keep a unit from starting at boot, without stopping it."""
+    before = show_unit(unit)
+    file = Path(before["FragmentPath"]).resolve()
+    systemctl("disable", *(["--runtime"] if before["UnitFileState"] == "enabled-runtime" else []), "--", unit)
+    # `disable` also deletes the link to a unit file that is outside systemd's search path.
+    if before["FragmentPath"] and show_unit(unit)["LoadState"] == "not-found":
+        systemctl("link", "--", str(file))
+
+
+async def run_async(*argv: str, **_: object) -> str:
+    """Adapt `run` to the kits' `Run` interface, for use with `asyncio.run`."""
+    return run(*argv)
+
+
+def is_system_unit(unit: str) -> bool:
+    """Return whether a node needs the unit in order to be a member of the cluster, or to be administered."""
+    return _SYSTEM_UNIT.fullmatch(unit) is not None
+
+
+def start_conf(unit: str) -> Path | None:
+    """Return the file with which Debian decides whether a PostgreSQL unit starts at boot, or None."""
+    match = _DEBIAN_POSTGRESQL.fullmatch(unit)
+    path = POSTGRESQL_CONFIGS / match[1] / match[2] / "start.conf" if match else None
+    return path if path is not None and path.exists() else None
+
+
+def unit_state(unit: str) -> UnitState:
+    """Return whether a unit exists, starts at boot and is running."""
+    properties, start = show_unit(unit), start_conf(unit)
+    enabled = properties["UnitFileState"] in ENABLED
+    if start is not None:
+        enabled = "auto" in _START_MODE.findall(start.read_text()) or properties["UnitFileState"] == "enabled"
+    # Debian's template loads for any name, even if no such database cluster exists.
+    lacks_cluster = start is None and POSTGRESQL_CONFIGS.is_dir() and _DEBIAN_POSTGRESQL.fullmatch(unit)
+    return UnitState(
+        exists=properties["LoadState"] == "loaded" and not lacks_cluster,
+        enabled=enabled,
+        running=properties["ActiveState"] not in {"inactive", "failed"},
+    )
+
+
+def set_enabled(unit: str, *, enabled: bool) -> None:
+    """Set whether a unit starts at boot, without starting or stopping it."""
+    if unit_state(unit).enabled == enabled:
+        return
+    if (start := start_conf(unit)) is not None:
+        start.write_text(_START_MODE.sub("auto" if enabled else "manual", start.read_text()))
+        run("sync", "--", str(start))
+        systemctl("daemon-reload")
+    if not enabled:
+        disable(unit)
+    elif start is None:
+        systemctl("enable", "--", unit)
+
+
+def start_unit(unit: str) -> None:
+    """Start a unit, even if it has reached its start limit."""
+    if show_unit(unit)["ActiveState"] == "failed":
+        systemctl("reset-failed", "--", unit)
+    systemctl("start", "--", unit)
+
+
+def stop_units(units: Sequence[str]) -> None:
+    """Stop units in reverse order, each with the services that it has triggered or wraps."""
+    for unit in reversed(units):
+        status = asyncio.run(query_unit(run_async, unit))
+        others = list(filter(is_running, (*status.activates, *status.connections, *status.parts)))
+        if others or status.has_job or not status.stopped:
+            systemctl("stop", "--", unit, *others)
