@@ -313,13 +313,8 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, Generic[Inst
 
     async def validate(self) -> list[Finding]:
         """Check that this node can start the server, that systemd does not, and that commits are durable."""
-        if self._unit is None:
-            return [*await self._validate_data(), *await asyncio.to_thread(self._enabled_units)]
-        # On a standby, `data` contains at most what the package has created beneath the mount point.
-        return [
-            *([] if self._unit.missing_mount() else await self._validate_data()),
-            *await self._unit.findings(),
-        ]
+        of_units = await (self._unit.findings() if self._unit else asyncio.to_thread(self._enabled_units))
+        return [*await self._validate_data(), *of_units]
 
     async def relies_on(self) -> list[Same]:
         """Return the executable, user and configuration files outside `data` that all nodes must share."""
@@ -346,8 +341,12 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, Generic[Inst
             for unit in sorted(units)
         ]
 
+    def _is_unmounted(self) -> bool:
+        """Return whether `data` contains at most what the package has created beneath the mount point."""
+        return bool(self._unit and self._unit.missing_mount())
+
     async def _validate_data(self) -> list[Finding]:
-        if not await asyncio.to_thread(self.parameters.data.exists):
+        if self._is_unmounted() or not await asyncio.to_thread(self.parameters.data.exists):
             return []  # The data is present only on the node where its filesystem is mounted.
         try:
             return await self._config_findings(await asyncio.to_thread(self._find_installation))

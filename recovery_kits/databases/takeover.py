@@ -46,16 +46,17 @@ class ConfigTree:
         return [path for path in self.files if path.exists()]
 
 
-async def identity(parameters: DatabaseParameters, read_id: Callable[[Path], str]) -> dict[str, str]:
+async def identity(parameters: DatabaseParameters, read_id: Callable[[Path], str] | None) -> dict[str, str]:
     """Return the values that are equal on two nodes only if both would start the same database.
 
     `read_id` returns the ID that is stored in a data directory, or "" if this node does not have the data.
+    It is None if a takeover would mount other data on that directory.
     """
     names = ("data", "config", "programs", "user", "port")
     values = {f"the parameter `{name}`": str(getattr(parameters, name) or "unset") for name in names}
     if parameters.unit:
         values["the parameter `unit`"] = parameters.unit
-    if database_id := await asyncio.to_thread(read_id, parameters.data):
+    if read_id and (database_id := await asyncio.to_thread(read_id, parameters.data)):
         values[f"the ID of the database in {parameters.data}"] = database_id
     return values
 

@@ -95,7 +95,7 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
 
     async def standby_identity(self) -> Mapping[str, str]:
         """Return the identity of the database that this node would start."""
-        return await identity(self.parameters, takeover.database_id)
+        return await identity(self.parameters, None if self._is_unmounted() else takeover.database_id)
 
     def _find_installation(self) -> MariadbInstallation:
         return find_installation(self.parameters, self.product)

@@ -105,7 +105,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
 
     async def standby_identity(self) -> Mapping[str, str]:
         """Return the identity of the database that this node would start."""
-        return await identity(self.parameters, takeover.system_identifier)
+        return await identity(self.parameters, None if self._is_unmounted() else takeover.system_identifier)
 
     def _find_installation(self) -> PostgresqlInstallation:
         parameters = self.parameters

@@ -149,6 +149,10 @@ def test_standby_skips_every_start_without_an_error(cluster: Cluster) -> None:
     assert " down " in standby.run("pg_lsclusters")
 
 
+def test_database_beneath_mount_point_leaves_standby_ready(cluster: Cluster) -> None:
+    assert "differs" not in cluster.boxes["db-02"].run("kage", "ready", "shop")
+
+
 def test_reload_and_restart_on_owner_cause_no_recovery_after_agent_restart(cluster: Cluster) -> None:
     with one_restart(cluster) as owner:
         owner.run("systemctl", "restart", "kagemusha")
@@ -178,7 +182,7 @@ def test_replaced_program_is_shown_until_restart_and_changes_no_exit_code(cluste
     with one_restart(cluster) as owner:
         owner.run("cp", "--remove-destination", "/bin/sleep", "/usr/local/lib/worker")
         wait_until(lambda: events(owner, "restart-due") == ["app"], TIMEOUT_S, "a restart is due", 5)
-        assert "/usr/local/lib/worker" in owner.run("kage", "status")
+        assert "/usr/local/lib/worker" in cluster.boxes["db-02"].run("kage", "status")
         owner.run("systemctl", "restart", "app")
     wait_until(lambda: "lib/worker" not in owner.run("kage", "status", check=False), TIMEOUT_S, "it ends", 3)
 
