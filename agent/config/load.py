@@ -193,6 +193,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         health=draft.health,
         compare=hierarchies.files_to_compare(draft.hierarchies),
         client_probes=hierarchies.client_probes(draft.hierarchies),
+        may_differ=hierarchies.accepted_differences(draft.hierarchies),
         unverified_paths=hierarchies.unverified_paths(draft.hierarchies),
         after=start_order.order_of(draft.hierarchies),
         notes=(

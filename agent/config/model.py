@@ -150,6 +150,8 @@ class Config:
     guests: Mapping[NodeId, Mapping[PathId, Address]] = field(default_factory=dict)
     # Additional files that `kage ready` compares between the nodes of each hierarchy.
     compare: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict)
+    # The files and settings whose differences between nodes `kage ready` accepts.
+    may_differ: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict, kw_only=True)
     # For each hierarchy, the paths whose data need not be on storage that follows the service.
     unverified_paths: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict, kw_only=True)
     # For each hierarchy that restricts the probes of its virtual addresses, "owner" or "off".

@@ -337,7 +337,16 @@ class HierarchyTable:
         tuple[Path, ...],
         Meta(
             description="Additional files that `kage ready` compares between the nodes of the hierarchy, "
-            "such as an application's configuration. For a certificate, only the expiry date is compared.",
+            "such as an application's configuration. `DIRECTORY/**` selects every file below a directory. "
+            "For a certificate that is listed by name, only the expiry date is compared.",
+        ),
+    ] = ()
+    may_differ: Annotated[
+        tuple[Path, ...],
+        Meta(
+            description="Files or directories whose differences between nodes `kage ready` accepts. "
+            "`FILE:SETTING` accepts only the lines that start with that setting, such as a server ID.",
+            extra={"since": 4},
         ),
     ] = ()
     unverified_paths: Annotated[

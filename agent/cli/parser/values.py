@@ -52,6 +52,13 @@ def task_number(text: str) -> int:
     raise ArgumentTypeError(f'invalid task number "{text}": expected 4 digits')
 
 
+def absolute_path(text: str) -> str:
+    """Parse a path that means the same on every node."""
+    if not (text.startswith("/") and text.strip("/") and text.isprintable()) or ".." in text.split("/"):
+        raise ArgumentTypeError(f"{text!r} is not an absolute path such as /etc/app.conf")
+    return "/" + "/".join(part for part in text.split("/") if part not in {"", "."})
+
+
 def host_port(text: str) -> HostPort:
     """Parse a network address in the format HOST:PORT."""
     from agent.config.toml.host_port import parse_host_port

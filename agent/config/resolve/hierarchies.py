@@ -149,6 +149,15 @@ def files_to_compare(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tupl
     }
 
 
+def accepted_differences(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tuple[Path, ...]]:
+    """Return the entries of `may_differ`, for each hierarchy that has any."""
+    return {
+        HierarchyId(draft.name): draft.settings.may_differ
+        for draft in drafts
+        if draft.settings and draft.settings.may_differ
+    }
+
+
 def client_probes(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, str]:
     """Return the value of `client_probes` for each hierarchy that does not use the default."""
     return {

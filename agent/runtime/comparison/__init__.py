@@ -1,0 +1,1 @@
+"""Discovery of an application's configuration files, and the rules for comparing them between nodes."""

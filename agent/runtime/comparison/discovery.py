@@ -1,0 +1,196 @@
+"""Finds the configuration files and the accounts of an application from its systemd units and packages.
+
+Invariants:
+- Nothing on the host is modified.
+- Discovery runs only at an operator's request, and never in a periodic check.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import grp
+import os
+import pwd
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.runtime.comparison.packages import PackageDatabase
+from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed
+from recovery_kits.contract import Run, Same
+from recovery_kits.systemd.unit import query_unit
+
+ETC = Path("/etc")
+MAX_PROCESSES = 64
+_COMMANDS = ("ExecStartPre", "ExecStart", "ExecStartPost", "ExecReload")
+_PROPERTIES = (
+    *("Id", "Names", "FragmentPath", "SourcePath", "DropInPaths", "EnvironmentFiles", "Environment"),
+    *("WorkingDirectory", "ConfigurationDirectory", "User", "Group", "SupplementaryGroups", *_COMMANDS),
+)
+_DYNAMIC_IDS = range(61184, 65520)  # systemd allocates these at each start of a unit with DynamicUser.
+# The packages of these programs do not belong to the application that they start.
+_LAUNCHER = re.compile(
+    r"(ba|da|z)?sh|env|true|sleep|nice|flock|su|sudo|runuser|setpriv|start-stop-daemon|systemctl|systemd-.*"
+    r"|docker|podman|java|node(js)?|(python|perl|ruby)[\d.]*"
+)
+# The directories in /etc whose files configure the host's housekeeping rather than the application.
+_HOUSEKEEPING = re.compile(
+    r"init(\.d)?|rc.*\.d|insserv.*|cron\..*|log(rotate\.d|check)|rsyslog\.d|ufw|apt|dpkg|skel|profile\.d"
+    r"|bash_completion\.d|ld\.so\.conf\.d|needrestart|ppp|resolvconf|kagemusha"
+)
+_SHARED = {"default", "sysconfig", "systemd", "security", "ssl", "pki", "opt", "alternatives"}
+# Outside /etc, an argument with another suffix may be a file to which the application writes.
+_STATIC = re.compile(
+    r".*\.(conf|cfg|cnf|ini|toml|ya?ml|properties|env|sh|py|rb|pl|php|[cm]?js|jar)"
+    r"|.*(/etc/|conf|settings).*\.(json|xml)|/usr/local/(etc|s?bin)/.*"
+)
+
+Properties = Mapping[str, str]
+
+
+class Application(NamedTuple):
+    """The discovered configuration of an application."""
+
+    entries: list[Path]  # in the syntax of `compare`
+    accounts: list[Same]
+
+
+async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], scope: Scope) -> Application:
+    """Return the configuration of `units` and of the services that they trigger or group.
+
+    Raise one of systemd's `QUERY_ERRORS` if the host cannot be inspected.
+    """
+    statuses = {unit: await query_unit(run, unit) for unit in units}
+    for unit in {name for status in statuses.values() for name in (*status.activates, *status.members)}:
+        statuses[unit] = await query_unit(run, unit)
+    entries, accounts = set[Path](), set[Same]()
+    await packages.refresh()
+    for unit, status in statuses.items():
+        properties = await _show(run, unit)
+        related = await _related_packages(packages, properties)
+        conffiles = await packages.conffiles(related)
+        entries |= await asyncio.to_thread(_find_entries, properties, related, conffiles, scope)
+        accounts |= await asyncio.to_thread(_find_accounts, properties, status.pids())
+    trees = [entry.parent for entry in entries if entry.name == TREE]
+    return Application(
+        sorted(
+            entry
+            for entry in entries
+            if not any(entry != tree / TREE and entry.is_relative_to(tree) for tree in trees)
+        ),
+        sorted(accounts, key=str),
+    )
+
+
+async def _show(run: Run, unit: str) -> Properties:
+    output = await run("systemctl", "show", f"--property={','.join(_PROPERTIES)}", "--", unit)
+    properties = defaultdict[str, str](str)
+    for key, _, value in (line.partition("=") for line in output.splitlines()):
+        properties[key] = f"{properties[key]}\n{value}".strip()
+    return properties
+
+
+async def _related_packages(packages: PackageDatabase, unit: Properties) -> list[str]:
+    """Return the packages of a unit and its program, and those from the same source, such as nginx-common."""
+    paths = [unit["FragmentPath"], unit["SourcePath"], *re.findall(r"\{ path=(\S+)", unit["ExecStart"])]
+    owners = await packages.owners(
+        [path for path in paths if path.startswith("/") and not _LAUNCHER.fullmatch(Path(path).name)]
+    )
+    names = set(owners.values()) - {"systemd", "kagemusha"}
+    installed = await packages.installed() if names else {}
+    sources = {installed[name].source for name in names if name in installed}
+    return [name for name, package in installed.items() if package.source in sources]
+
+
+def _find_entries(
+    unit: Properties, packages: Collection[str], conffiles: Iterable[str], scope: Scope
+) -> set[Path]:
+    stem, _, instance = Path(unit["Id"]).stem.partition("@")
+    # The directory of a template also configures its other instances, which may belong to one host.
+    names = [] if instance else [*packages, *(Path(name).stem for name in unit["Names"].split())]
+    environment = [Path(line.rpartition(" (")[0]) for line in unit["EnvironmentFiles"].splitlines()]
+    environment = [file for path in environment if not scope.moves(path) for file in _matches(path)]
+    files = [*environment, *_argument_paths(unit, environment, scope)]
+    files += [path for path in map(Path, conffiles) if not _HOUSEKEEPING.fullmatch(_etc_name(path))]
+    definition = (unit["FragmentPath"], *unit["DropInPaths"].split())
+    files += [Path(path) for path in definition if path and not is_distributed(path)]
+    directories = [ETC / name for name in unit["ConfigurationDirectory"].split()]
+    directories += [ETC / stem / instance, ETC / stem / instance.replace("-", "/")]
+    directories += [directory for file in files for directory in _directories_of(file, names)]
+
+    def is_compared(path: Path) -> bool:
+        return str(path).isprintable() and not (always_differs(path) or scope.moves(path))
+
+    return {file for file in files if is_compared(file) and not file.is_dir()} | {
+        path / TREE for path in directories if is_compared(path) and path.is_dir() and not _is_shared(path)
+    }
+
+
+def _matches(pattern: Path) -> list[Path]:
+    return sorted(pattern.parent.glob(pattern.name)) if "*" in pattern.name else [pattern]
+
+
+def _argument_paths(unit: Properties, environment: Iterable[Path], scope: Scope) -> Iterator[Path]:
+    """Yield the existing configuration paths in a unit's commands and environment variables."""
+    commands = "\n".join(unit[key] for key in _COMMANDS)
+    texts = [unit["Environment"], *re.findall(r"argv\[\]=(.*) ; ignore_errors", commands)]
+    for file in filter(Path.is_file, environment):
+        texts += re.findall(r"^\s*\w+=(.*)", file.read_text(errors="replace"), re.MULTILINE)
+    directory = Path("/", unit["WorkingDirectory"].lstrip("!-"))
+    for word in set(re.findall(r"[\w./@+-]+", " ".join(texts))):
+        path = Path(os.path.normpath(directory / re.sub(r"^(-\w)?/+", "/", word)))
+        if is_distributed(str(path)) or scope.moves(path):
+            continue
+        with suppress(OSError):  # A word may be too long for a file name.
+            if path.exists() if _etc_name(path) else _STATIC.fullmatch(str(path)) and path.is_file():
+                yield path
+
+
+def _directories_of(file: Path, names: Iterable[str]) -> Iterator[Path]:
+    """Yield the directories from which an application that reads `file` may read further files."""
+    yield from (file, Path(f"{file}.d"), file.with_suffix(".d"))
+    if file.parent.name.endswith(("conf.d", "cnf.d")):
+        yield file.parent
+    elif not _is_shared(file.parent):
+        yield file.parent / "conf.d"
+    top = _etc_name(file)
+    if top and any(re.match(rf"{re.escape(top)}(d?$|[^a-z])", name) for name in names):
+        yield ETC / top
+
+
+def _etc_name(path: Path) -> str:
+    """Return the entry of /etc that contains a path, or ""."""
+    return path.relative_to(ETC).parts[0] if ETC in path.parents else ""
+
+
+def _is_shared(directory: Path) -> bool:
+    """Return whether a directory also contains the files of other applications."""
+    top = _etc_name(directory)
+    is_own = top == "opt" and directory.parent != ETC
+    return directory == ETC or (top in _SHARED and not is_own) or bool(_HOUSEKEEPING.fullmatch(top))
+
+
+def _find_accounts(unit: Properties, pids: list[int]) -> set[Same]:
+    """Return the users and groups that a unit names, and those to which its processes have switched."""
+    uids, gids = set[int](), set[int]()
+    for pid in pids[:MAX_PROCESSES]:
+        with suppress(OSError):  # The process has exited.
+            status = Path(f"/proc/{pid}").stat()
+            uids.add(status.st_uid)
+            gids.add(status.st_gid)
+    with suppress(KeyError):
+        uids.add(pwd.getpwnam(unit["User"]).pw_uid)
+    for name in (unit["Group"], *unit["SupplementaryGroups"].split()):
+        with suppress(KeyError):
+            gids.add(grp.getgrnam(name).gr_gid)
+    accounts = set[Same]()
+    for uid in uids.difference([0], _DYNAMIC_IDS):
+        with suppress(KeyError):
+            accounts.add(Same("user", pwd.getpwuid(uid).pw_name))
+    for gid in gids.difference([0], _DYNAMIC_IDS):
+        with suppress(KeyError):
+            accounts.add(Same("group", grp.getgrgid(gid).gr_name))
+    return accounts

@@ -1,0 +1,128 @@
+"""Read-only queries of the dpkg or rpm database. The coroutines may raise CommandFailed or OSError."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Collection
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.system.programs import find_program
+from recovery_kits.contract import Run
+
+# The files that change with each installation. Query results are cached until one of them changes.
+DATABASES = (
+    "/var/lib/dpkg/status",
+    *(f"/var/lib/rpm/{name}" for name in ("rpmdb.sqlite", "rpmdb.sqlite-wal", "Packages", "Packages.db")),
+)
+MAX_CACHED_QUERIES = 64
+# The query tools exit with a small code if an argument has no match, and still print the other matches.
+_ALLOW_NO_MATCH = '"$@"; [ $? -lt 126 ]'
+_VERSION = re.compile(r"[0-9][A-Za-z0-9.+~^:_-]*")
+_DPKG_LIST = r"--showformat=${db:Status-Status} ${Package} ${Version} ${source:Package}\n"
+_RPM_LIST = r"--queryformat=installed %{NAME} %{EPOCHNUM}:%{VERSION}-%{RELEASE} %{SOURCERPM}\n"
+_RPM_FILES = r"--queryformat=[%{=NAME}\t%{FILEFLAGS:fflags}\t%{FILEDIGESTS}\t%{FILENAMES}\n]"
+
+
+class Package(NamedTuple):
+    """The version of an installed package, and the source package from which it was built."""
+
+    version: str
+    source: str
+
+
+class PackageDatabase:
+    """The installed packages of this host. A host without dpkg and rpm has none."""
+
+    def __init__(self, run: Run) -> None:
+        self._run, self._tool = run, ""
+        self._cache, self._stamp = dict[tuple[str, ...], str](), list[int]()
+
+    async def refresh(self) -> None:
+        """Discard the cached results if a package has changed. Call this before each series of queries."""
+        self._tool, stamp = await asyncio.to_thread(_inspect_databases)
+        if stamp != self._stamp or not stamp:
+            self._cache, self._stamp = {}, stamp
+
+    async def installed(self) -> dict[str, Package]:
+        """Return the completely installed packages by name."""
+        output = await self._query(*(("-qa", _RPM_LIST) if self._tool == "rpm" else ("--show", _DPKG_LIST)))
+        rows = re.findall(r"^(?:installed|triggers-\w+) (\S+) (\S+) (\S+)$", output, re.MULTILINE)
+        return {name: Package(version, source) for name, version, source in rows}
+
+    async def owners(self, paths: Collection[str]) -> dict[str, str]:
+        """Return the package of each of the absolute `paths` that belongs to one."""
+        names = sorted({name for path in paths for name in spellings(path)})
+        if not names:
+            return {}
+        if self._tool == "rpm":
+            found = {path: package for package, _, _, path in await self._rpm_files("-qf", *paths)}
+        else:
+            output = await self._query("--search", *(re.sub(r"([*?[\\])", r"\\\1", name) for name in names))
+            rows = re.findall(r"^([^\s:,]+)(?::\w+)?: (/.*)$", output, re.MULTILINE)
+            found = {path: package for package, path in rows}
+        return {path: found[name] for path in paths for name in spellings(path) if name in found}
+
+    async def conffiles(self, packages: Collection[str]) -> dict[str, str]:
+        """Return the configuration files of `packages`, each with the digest of its packaged contents."""
+        if not packages:
+            return {}
+        if self._tool == "rpm":
+            rows = await self._rpm_files("-q", *sorted(packages))
+            return {path: digest for _, flags, digest, path in rows if "c" in flags}
+        output = await self._query("--show", r"--showformat=${Conffiles}\n", *sorted(packages))
+        return dict(re.findall(r"^ ?(/.*) ([0-9a-f]{32})(?: obsolete)?$", output, re.MULTILINE))
+
+    async def digests(self, package: str) -> dict[str, str]:
+        """Return the digest of the packaged contents of each file of a package."""
+        if self._tool == "rpm":
+            return {path: digest for _, _, digest, path in await self._rpm_files("-q", package)}
+        output = await self._query("--control-show", package, "md5sums")
+        rows = re.findall(r"^([0-9a-f]{32})  (.*)$", output, re.MULTILINE)
+        return {f"/{path}": digest for digest, path in rows} | await self.conffiles([package])
+
+    async def is_newer(self, version: str, other: str) -> bool:
+        """Return whether the package manager would treat `version` as an upgrade from `other`."""
+        if version == other or not (_VERSION.fullmatch(version) and _VERSION.fullmatch(other)):
+            return False
+        if self._tool != "rpm":
+            script = 'if dpkg --compare-versions "$0" gt "$1"; then echo newer; fi'
+            return "newer" in await self._run("sh", "-c", script, version, other)
+        # Before rpm 4.16, vercmp compares only one of the epoch, the version and the release at a time.
+        for ours, theirs in zip(re.split(r"[:-]", version), re.split(r"[:-]", other), strict=False):
+            order = await self._query("--eval", f'%{{lua:print(rpm.vercmp("{ours}", "{theirs}"))}}')
+            if order.strip() != "0":
+                return order.strip() == "1"
+        return False
+
+    async def _rpm_files(self, *selection: str) -> list[tuple[str, str, str, str]]:
+        output = await self._query(*selection, _RPM_FILES)
+        return re.findall(r"^(\S+)\t(\w*)\t(\w*)\t(/.*)$", output, re.MULTILINE)
+
+    async def _query(self, *arguments: str) -> str:
+        if not self._tool:
+            return ""
+        cache = self._cache
+        if arguments not in cache:
+            output = await self._run("sh", "-c", _ALLOW_NO_MATCH, "sh", self._tool, *arguments)
+            if len(cache) >= MAX_CACHED_QUERIES:
+                cache.clear()
+            cache[arguments] = output
+        return cache[arguments]
+
+
+def spellings(path: str) -> tuple[str, ...]:
+    """Return the names under which a package may list a file on a host where /lib is a link to /usr/lib."""
+    short = path.removeprefix("/usr")
+    return (short, f"/usr{short}") if short.startswith(("/bin/", "/sbin/", "/lib/", "/lib64/")) else (path,)
+
+
+def _inspect_databases() -> tuple[str, list[int]]:
+    """Return the host's query tool or "", and the modification times of its database."""
+    found = {name: Path(name).stat() for name in DATABASES if Path(name).exists()}
+    # A host may have the other distribution's tool as well, with an empty database.
+    uses_dpkg = DATABASES[0] in found and found[DATABASES[0]].st_size > 0
+    tool = "dpkg-query" if uses_dpkg else "rpm"
+    stamp = [status.st_mtime_ns for status in found.values() if status.st_size]
+    return tool if find_program(tool) else "", stamp

@@ -1,0 +1,147 @@
+"""The rules for which files, and which of their lines, are compared between nodes."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from agent.executor.data_placement import links_of, resolve
+
+TREE = "**"  # As the last part of an entry of `compare`, it selects every file below a directory.
+MAX_FILES = 2_000  # The descriptions of this many files fit into one RPC message.
+# These files identify or configure the host itself, or change while it runs.
+_PER_HOST = re.compile(
+    r"/(dev|proc|run|sys|var/(run|lock|log|cache))(/.*)?"
+    r"|/etc/(kagemusha|ssh|network|netplan|NetworkManager|cloud|mdadm|lvm)(/.*)?"
+    r"|/etc/(machine-id|hostname|hosts|mailname|resolv\.conf|fstab|crypttab|mtab|passwd|group|g?shadow)"
+    r"|/etc/mysql/debian\.cnf|/etc/postgresql/.*/start\.conf|.*/ssl-cert-snakeoil\.\w+|.*/zz-kagemusha-.*"
+)
+# Editors, package managers and running programs leave these files beside the configuration.
+_LEFTOVER = re.compile(
+    r".*(~|\.(bak|old|orig|sw[op]|log|pid|lock|db|(dpkg|ucf)-\w+|rpm(new|save|orig)|before-kagemusha))"
+    r"|\.git|\.svn|__pycache__|\.kagemusha-new"
+)
+_WITH_SETTING = re.compile(r"(.*):([\w.-]+)")
+_SETTING = re.compile(rb"\s*(?:export\s+)?\"?([\w.-]+)")
+
+
+@dataclass(frozen=True)
+class Scope:
+    """The exclusions from the comparison of one hierarchy."""
+
+    may_differ: Sequence[Path] = ()  # Each entry is PATH or PATH:SETTING.
+    moving: Sequence[Path] = ()  # the directories whose contents follow the service
+
+    def accepts(self, path: str) -> bool:
+        """Return whether the operator has accepted every difference in a file."""
+        roots = (entry.parent if entry.name == TREE else entry for entry in self.may_differ)
+        return any(map(Path(path).is_relative_to, roots))
+
+    def shared_part(self, path: str, content: bytes) -> bytes:
+        """Return the contents of a file without the lines of the settings that may differ."""
+        if not (settings := self.settings(path)):
+            return content
+        return b"".join(line for line in _lines(content) if _setting_of(line) not in settings)
+
+    def merge(self, path: str, theirs: bytes, ours: bytes) -> bytes:
+        """Return the owner's contents with this node's lines for the settings that may differ.
+
+        Raise ValueError unless both have equally many lines for each setting, because a line's place matters.
+        """
+        for setting in sorted(self.settings(path)):
+            lines, own = _lines(theirs), [line for line in _lines(ours) if _setting_of(line) == setting]
+            places = [index for index, line in enumerate(lines) if _setting_of(line) == setting]
+            if len(places) != len(own):
+                raise ValueError(
+                    f"{setting} may differ, but is set on {len(places)} line(s) on the owner and on "
+                    f"{len(own)} on the standby; edit the standby's file by hand"
+                )
+            for index, line in zip(places, own, strict=True):
+                lines[index] = line
+            theirs = b"".join(lines)
+        return theirs
+
+    def settings(self, path: str) -> set[str]:
+        """Return the normalized names of the settings that may differ in a file."""
+        entries = (split_setting(str(entry)) for entry in self.may_differ)
+        return {_normalize(setting) for file, setting in entries if setting and file == path}
+
+    def moves(self, path: Path) -> bool:
+        """Return whether a path leads to storage that follows the service. Performs blocking disk I/O."""
+        return any(
+            path.is_relative_to(root) or resolve(path).is_relative_to(resolve(root)) for root in self.moving
+        )
+
+    def expand(self, entries: Iterable[Path]) -> list[str]:
+        """Return the files and symbolic links that `entries` select on this host.
+
+        Performs blocking disk I/O, and raises OSError if there are more than `MAX_FILES`.
+        """
+        found = set[str]()
+        for entry in entries:
+            for path in self._walk(entry.parent) if entry.name == TREE else [entry]:
+                if not self.accepts(str(path)) and not self.moves(path.parent):
+                    found.update(name for name in map(str, self._with_target(path)) if name.isprintable())
+                if len(found) > MAX_FILES:
+                    text = f"{entry} raises the number of compared files above {MAX_FILES}"
+                    raise OSError(errno.E2BIG, f"{text}; list a part of it in `may_differ`")
+        return sorted(found)
+
+    def _walk(self, directory: Path) -> Iterator[Path]:
+        pending = [directory]
+        while pending:
+            current = pending.pop()
+            if self.accepts(str(current)) or self.moves(current) or not current.is_dir():
+                continue
+            for path in current.iterdir():
+                if always_differs(path):
+                    continue
+                if path.is_symlink() or path.is_file():
+                    yield path
+                else:
+                    pending.append(path)
+
+    def _with_target(self, path: Path) -> Iterator[Path]:
+        yield path
+        if path.is_symlink() and not self.moves(path) and path.is_file() and has_trusted_links(path):
+            target = resolve(path)
+            if not (always_differs(target) or self.accepts(str(target))):
+                yield target
+
+
+def split_setting(entry: str) -> tuple[str, str]:
+    """Split an entry of `may_differ` into its path, and its setting or ""."""
+    match = _WITH_SETTING.fullmatch(entry)
+    return (match[1], match[2]) if match else (entry, "")
+
+
+def always_differs(path: Path) -> bool:
+    """Return whether a file is expected to differ between nodes, and is compared only if it is named."""
+    return bool(_PER_HOST.fullmatch(str(path)) or _LEFTOVER.fullmatch(path.name))
+
+
+def is_distributed(path: str) -> bool:
+    """Return whether a path is in a directory that only the package manager should change."""
+    return bool(re.match(r"/(usr/(?!local/)|s?bin/|lib(64)?/)", path))
+
+
+def has_trusted_links(path: Path) -> bool:
+    """Return whether no unprivileged user has created a symbolic link on the way to a file."""
+    return all(link.path.lstat().st_uid in {0, os.geteuid()} for link in links_of(path))
+
+
+def _lines(content: bytes) -> list[bytes]:
+    return [line + b"\n" for line in content.removesuffix(b"\n").split(b"\n")] if content else []
+
+
+def _setting_of(line: bytes) -> str:
+    match = _SETTING.match(line)
+    return _normalize(match[1].decode()) if match else ""
+
+
+def _normalize(setting: str) -> str:
+    return setting.lower().replace("_", "-")
