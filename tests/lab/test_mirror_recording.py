@@ -10,11 +10,14 @@ from recovery_kits.mirror.recording import copier
 from recovery_kits.mirror.recording.program import COPIER, GUARD, RECORDER
 from tests.lab.disk import DiskFault
 from tests.lab.guest import poll_until
-from tests.lab.lab import ADDRESSES
+from tests.lab.lab import ADDRESSES, DEFAULT_GUEST, NODES
 from tests.lab.leg_images import read_image
-from tests.lab.recorded_mirror import BLOCKS, DEVICE, FEW_BLOCKS, RecordedMirror, recorded_mirror
+from tests.lab.mirrored_cluster import TAG, MirroredCluster
+from tests.lab.recorded_mirror import BLOCKS, CHUNK_KIB, DEVICE, FEW_BLOCKS, RecordedMirror, recorded_mirror
 from tests.lab.writes import TIMEOUT_S
+from tests.machines.reference import RESOURCE
 from tests.released.checkout import checkout
+from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500), pytest.mark.usefixtures("built")]
 
@@ -245,3 +248,26 @@ def test_grow_and_return_to_comm_path_keep_replica_in_sync(mode: str) -> None:
         assert "the mirror grew" in rig.mirror.wait_job(rig.source)["text"]
         assert rig.check_rejoin() == resync
         assert rig.mirror.requested_sets(rig.source) == requests
+
+
+@pytest.mark.long
+def test_real_agents_record_missed_blocks_and_switch_over_afterwards(request: pytest.FixtureRequest) -> None:
+    source, target = NODES
+    with MirroredCluster({f"{RESOURCE}.{TAG}.bitmap_chunk_kib": CHUNK_KIB}, kind=DEFAULT_GUEST) as cluster:
+        request.node.stash[LOGS] = cluster.log_tails
+
+        def is_lag_reported() -> bool:
+            leg = cluster.mirror(source).leg(target)
+            return leg is not None and leg.state == "unreachable" and bool(leg.lacks_bytes)
+
+        cluster.set_up()
+        records = cluster.start_records(pause_s=0.2)
+        cluster.network.partition(*NODES)
+        cluster.wait_until(is_lag_reported, TIMEOUT_S, "the source reports what the target lacks")
+        records.wait_more(20, TIMEOUT_S)
+        cluster.network.heal()
+        cluster.wait_in_sync(source)
+        assert cluster.last_resync(source, target).bytes < CHUNK_KIB << 10
+        cluster.switch_over(target)
+        records.stop()
+        assert cluster.missing(records, target) == []

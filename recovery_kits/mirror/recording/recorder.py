@@ -122,6 +122,8 @@ class Recorder:
         md, subject = self._md, self._subject
         try:
             md.write("sync_action", "frozen")
+            if md.read("degraded") != "0":  # With a vacant slot, adding another would renumber the legs.
+                raise OSError(errno.EIO, "another leg has failed too")
             if subject.legs > _TWO_LEGS:
                 # If another target took over from a clean superblock, md would clear the bits there.
                 md.write("resync_start", 0)

@@ -52,6 +52,7 @@ _MIN_CHUNK_BYTES = MIB  # With smaller chunks, md's own bitmap is precise enough
 _MIN_DEAD_AFTER_MS = 2_000
 _MIN_SAVING = 4  # The copier reads each block twice, and md's sequential copy is faster.
 _POLL_INTERVAL_S, _TIMEOUT_S = 0.01, 30.0
+_RESEND_DELAY_S = 1.5  # The kernel resends an unanswered request only when its timer expires.
 _SPARE_INTERVAL_S = 1.0
 _FAIL_WAIT_S = 0.05
 _INCOMPLETE = Feature.RECOVERY_OFFSET | Feature.RECOVERY_BITMAP  # md's mark of an unfinished bitmap resync.
@@ -124,6 +125,7 @@ class Recording:
         return (
             self.record is None
             and kernels.can_record(kernels.read_version())
+            and not self._lock.locked()
             and not self.helpers.hold_lock.locked()
             and self._spec.dead_after_ms >= _MIN_DEAD_AFTER_MS
             and state.chunk_bytes >= _MIN_CHUNK_BYTES
@@ -133,9 +135,7 @@ class Recording:
 
     async def start(self, link: Link, state: ArrayState) -> None:
         """Replace the excluded target behind `link` with a recorder. After a failure, call `end`."""
-        async with asyncio.timeout(self.helpers.limit_s), self._lock:
-            if self.record is not None:
-                raise OSError(errno.EBUSY, f"the writes that {self.node} misses are being recorded")
+        async with asyncio.timeout(self.helpers.limit_s + _RESEND_DELAY_S), self._lock:
             await self._unsent.stop_relay(link.node)
             record = await self.helpers.run_blocking(lambda: self._create_record(link, state))
             self.record = record

@@ -240,6 +240,8 @@ class LegController:
         recording, state = self._context.recording, self._array_state
         has_failed = self.member is MemberStatus.IN_SYNC and (self.link.dead or self._health.stalled_ms > 0)
         is_wanted = has_failed and not (self.paused or self.full_resync_requested or self._health.too_slow_ms)
+        others = map(self._context.in_sync_set.agreed_status, self._context.spec.peers.keys() - {self.node})
+        is_wanted = is_wanted and all(status is AgreedStatus.YES for status in others)
         if recording is None or state is None or not is_wanted or not recording.can_start(state):
             await self._detach()
             return
