@@ -25,8 +25,8 @@ from tests.support.logs import tails
 DEVICE, DISK_MB, CHUNK_KIB = "/dev/md/dir1", 200, 16 << 10
 BLOCKS = (180 << 20) // BLOCK_BYTES
 FEW_BLOCKS = 1_024  # Writes during a rejoin stay here, so that they do not hide blocks that were not copied.
-# The writers get only idle time, because they would starve the kit on the single core of a guest.
-_PROGRAM = ("chrt", "--idle", "0", sys.executable, "-I", "-S", block_writers.__file__)
+# The writers have a low priority, because they would starve the kit on the single core of a guest.
+_PROGRAM = ("nice", "-n", "15", sys.executable, "-I", "-S", block_writers.__file__)
 
 
 class RecordedMirror:

@@ -25,7 +25,7 @@ from recovery_kits.mirror.recording.hold import Holder
 from recovery_kits.mirror.recording.record import BlockRecord, Phase
 
 _RECEIVE_BYTES = 256 << 10
-_POLL_INTERVAL_S = 0.002
+_POLL_INTERVAL_S, _DEADLINE_POLL_S = 0.01, 0.2
 _TWO_LEGS = 2
 
 
@@ -94,7 +94,8 @@ class Recorder:
             is_starting = self._record.phase is Phase.STARTING
             if is_starting and time.monotonic() > deadline:
                 raise OSError(errno.ETIMEDOUT, "the recorder did not start in time")
-            if not is_starting or select.select([self._sock], [], [], _POLL_INTERVAL_S)[0]:
+            wait_s = _POLL_INTERVAL_S if parser.data_replies else _DEADLINE_POLL_S
+            if not is_starting or select.select([self._sock], [], [], wait_s)[0]:
                 if not (count := self._sock.recv_into(buffer)):
                     return
                 parser.feed(buffer[:count])

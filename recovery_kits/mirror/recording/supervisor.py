@@ -51,7 +51,7 @@ _MIN_CHUNK_BYTES = MIB  # With smaller chunks, md's own bitmap is precise enough
 # The kernel resends a request to the recorder only after a second, which would exceed a shorter `dead_after`.
 _MIN_DEAD_AFTER_MS = 2_000
 _MIN_SAVING = 4  # The copier reads each block twice, and md's sequential copy is faster.
-_POLL_INTERVAL_S, _TIMEOUT_S = 0.01, 30.0
+_POLL_INTERVAL_S, _TIMEOUT_S = 0.05, 30.0
 _RESEND_DELAY_S = 1.5  # The kernel resends an unanswered request only when its timer expires.
 _SPARE_INTERVAL_S = 1.0
 _FAIL_WAIT_S = 0.05
@@ -113,7 +113,7 @@ class Recording:
                     try:
                         await self.helpers.prepare_recorder()
                     except (OSError, CommandFailed) as error:
-                        self._log(f"cannot start a spare recorder: {error}")
+                        self._log(f"cannot start a spare recorder: {str(error) or 'timed out'}")
                         await asyncio.sleep(_TIMEOUT_S)
                 await asyncio.sleep(_SPARE_INTERVAL_S)
         finally:
@@ -144,7 +144,7 @@ class Recording:
                 await link.divert(sock)
             await _wait_until(lambda: record.phase is Phase.RECORDING or not _has_helper(record))
             if record.phase is not Phase.RECORDING:
-                raise OSError(errno.EIO, record.read_error() or "the recorder has exited")
+                raise OSError(record.read_error() or "the recorder has exited")
         await self._unsent.clear(link.node)
 
     def find_problem(self, state: ArrayState) -> str:

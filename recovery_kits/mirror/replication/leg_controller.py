@@ -629,17 +629,22 @@ class LegController:
         }
 
     def _state(self) -> str:
+        if self._record is not None and self._record.phase is Phase.STARTING:
+            return "waiting"
         if self.member is MemberStatus.ABSENT:
-            if self.paused:
-                return "paused"
-            if self.refused or self.queued:
-                return "refused" if self.refused else "queued"
-            if self._health.too_slow_ms or self._quarantine.is_active(self._context.clock_ms()):
-                return "slow"
-            return "unreachable" if self.last_error else "dropped"
+            return self._absent_state()
         if self._health.stalled_ms or self.member is MemberStatus.FAULTY:
             return "waiting"
         return "copying" if self.member is MemberStatus.COPYING else "in-sync"
+
+    def _absent_state(self) -> str:
+        if self.paused:
+            return "paused"
+        if self.refused or self.queued:
+            return "refused" if self.refused else "queued"
+        if self._health.too_slow_ms or self._quarantine.is_active(self._context.clock_ms()):
+            return "slow"
+        return "unreachable" if self.last_error else "dropped"
 
 
 def _bitmap_identity(leg: Leg) -> tuple[int, int] | None:
