@@ -7,9 +7,10 @@ to convert them back to the model's time.
 
 from __future__ import annotations
 
+import signal
 import time
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,7 +26,7 @@ SOURCE, TARGET = NODES
 DISK = "/dev/vda"
 EBS = Performance(latency_s=0.001, iops=16_000, bytes_per_s=1e9)
 ROUND_TRIP_S = 0.001
-TIMEOUT_S = 180.0
+TIMEOUT_S = 600.0
 _LOG = "/run/fio"
 _FIO = (
     *("fio", "--name=bench", "--thread", "--direct=1", "--clocksource=clock_gettime", "--eta=never"),
@@ -47,9 +48,11 @@ modprobe sch_netem
 
 @dataclass(frozen=True)
 class Observation:
-    """The target's write rate and the CPU load, as measured by the host during one interval of a workload."""
+    """The disks' write rates and the CPU load, as measured by the host during one interval of a workload."""
 
     target_bytes_per_s: float  # The write rate of the target's disk, converted to the model's time.
+    source_bytes_per_s: float
+    seconds: float  # The length of the interval in the model's time.
     cpu: CpuLoad
 
 
@@ -59,6 +62,7 @@ class EbsPair:
     def __init__(self, lab: VmLab, scale: int, round_trip_s: float) -> None:
         self.lab, self.scale, self._round_trip_s = lab, scale, round_trip_s
         self.source, self.target = (cast(VolumeGuest, lab.guests[node]) for node in NODES)
+        self.volume = EBS  # the model of both disks
 
     def on_both(self, script: str) -> None:
         """Run a shell script in each guest."""
@@ -68,8 +72,8 @@ class EbsPair:
     @contextmanager
     def modelled(self) -> Iterator[None]:
         """Apply the scaled model to both disks and to the network."""
-        scale = self.scale
-        slowed = Performance(EBS.latency_s * scale, EBS.iops / scale, EBS.bytes_per_s / scale)
+        scale, volume = self.scale, self.volume
+        slowed = Performance(volume.latency_s * scale, volume.iops / scale, volume.bytes_per_s / scale)
         self._apply(slowed, self._round_trip_s * scale)
         yield
         self._apply(None, 0)
@@ -82,6 +86,15 @@ class EbsPair:
     def write(self, device: str, options: str) -> None:
         """Run fio on the source."""
         self.source.run(*_FIO, f"--filename={device}", *options.split(), timeout_s=TIMEOUT_S)
+
+    @contextmanager
+    def loaded(self, device: str, options: str) -> Iterator[None]:
+        """Run fio on the source for the duration of the block."""
+        endless, before = ("--time_based", "--runtime=1h"), self.source.data.written_bytes
+        fio = self.source.spawn(*_FIO, f"--filename={device}", *options.split(), *endless, log="application")
+        wait_until(lambda: self.source.data.written_bytes > before, TIMEOUT_S, "fio writes")
+        yield
+        fio.send(signal.SIGKILL)
 
     def measure_writes(
         self, device: str, options: str, ramp_s: int, seconds: int
@@ -109,12 +122,20 @@ class EbsPair:
         before = written.data.written_bytes
         wait_until(lambda: written.data.written_bytes > before, TIMEOUT_S, f"{written.name} writes its disk")
         time.sleep(ramp_s)
+        return self.observe_during(lambda: time.sleep(seconds))
+
+    def observe_during(self, wait: Callable[[], object]) -> Observation:
+        """Measure until `wait` returns."""
         earlier = self._cpu_times()
-        before, start_s = self.target.data.written_bytes, time.monotonic()
-        time.sleep(seconds)
-        rate = (self.target.data.written_bytes - before) / (time.monotonic() - start_s)
+        disks = self.target.data, self.source.data
+        counts, start_s = [disk.written_bytes for disk in disks], time.monotonic()
+        wait()
+        model_s = (time.monotonic() - start_s) / self.scale
+        target, source = (
+            (disk.written_bytes - then) / model_s for disk, then in zip(disks, counts, strict=True)
+        )
         busy = (now.busy_since(then) for now, then in zip(self._cpu_times(), earlier, strict=True))
-        return Observation(rate * self.scale, CpuLoad(*busy))
+        return Observation(target, source, model_s, CpuLoad(*busy))
 
     def _cpu_times(self) -> list[CpuTimes]:
         guests = (guest.run("cat", *FILES) for guest in (self.source, self.target))

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from tests.bench.ebs_pair import Observation, ebs_pair
 from tests.bench.figures import Figure
+from tests.bench.mirror_resync import LOADS, absence, resync_under_load
 from tests.bench.mirror_table import Cell, Comparison, markdown
 from tests.bench.replicators import BareDisk, Drbd, Mirror
 from tests.lab import image
@@ -63,7 +64,7 @@ WORKLOADS = {
     ),
     "cold-writers": Workload("cold 1 TiB, 32 writers", f"{_RANDOM} {_QD1} --numjobs=32", 0.4, LARGE_GIB),
 }
-ROWS = (*WORKLOADS, "async", "rejoin")
+ROWS = (*WORKLOADS, *LOADS, "absence", "async", "rejoin")
 
 
 def figures(rows: Sequence[str], seconds: int) -> Iterator[Figure]:
@@ -79,14 +80,26 @@ def figures(rows: Sequence[str], seconds: int) -> Iterator[Figure]:
         for comparison in _compare_devices(chosen, disk_gib, seconds) if chosen else ():
             devices.append(comparison)
             yield from comparison.figures()
+    resyncs = list[Comparison]()
+    for comparison in _compare_resyncs(rows, 4 * seconds):
+        resyncs.append(comparison)
+        yield from comparison.figures()
     if "async" in rows:
         modes.append(_compare_modes(seconds))
         yield from modes[0].figures()
     if "rejoin" in rows:
         yield from _rejoin_cost()
         yield from _rejoin_cost(bitmap_chunk_kib=64)
-    for table in filter(None, (devices, modes)):
+    for table in filter(None, (devices, resyncs, modes)):
         print(f"\n{markdown(table)}")
+
+
+def _compare_resyncs(rows: Sequence[str], seconds: int) -> Iterator[Comparison]:
+    if "absence" in rows:
+        yield from absence(SCALE)
+    for row, load in LOADS.items():
+        if row in rows:
+            yield from resync_under_load(load, SCALE, seconds)
 
 
 def _require_tools() -> None:

@@ -32,6 +32,7 @@ class Comparison:
     subject: str
     baseline: str
     min_ratio: float | None
+    max_ratio: float | None = None  # The budget of a cost, for which less is better.
 
     @property
     def ratio(self) -> float:
@@ -43,7 +44,9 @@ class Comparison:
         for name, cell in self.cells.items():
             yield Figure(f"{name}: {self.title}", self.unit, (cell.rate,), details=str(cell.cpu))
         title = f"{self.subject}, of {self.baseline}: {self.title}"
-        yield Figure(title, "of it", (self.ratio,), self.min_ratio, at_least=True)
+        yield Figure(
+            title, "of it", (self.ratio,), self.max_ratio or self.min_ratio, at_least=self.max_ratio is None
+        )
 
 
 def markdown(rows: Sequence[Comparison]) -> str:

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import re
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from recovery_kits.mirror.replication import resync_pacer
 from tests.bench.ebs_pair import DISK, SOURCE, TARGET, TIMEOUT_S, EbsPair
+from tests.lab.guest import poll_until
 from tests.lab.lab import ADDRESSES, NODES
 from tests.lab.leg_images import read_image
-from tests.lab.mirror_lab import MirrorLab
+from tests.lab.mirror_lab import MirrorLab, live_pids
 
 _DEAD_AFTER_MS = 2_000  # The value of the default preset.
+_MIN_SPEED_KIB = 1_000  # md's default minimum resync speed.
 _SAFE_MODE_DELAY_S = 0.2  # The idle time after which md marks the array as clean.
+_DRBD_IN_SYNC = "cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C"
 # Use the largest activity log, no resync rate limit, and timeouts long enough for the slowed-down model.
 _DRBD_CONF = f"""
 global {{ usage-count no; }}
@@ -59,7 +65,7 @@ class Drbd:
     def require_in_sync(self) -> None:
         """Fail unless the target is connected and up to date."""
         status = self.pair.source.read("/proc/drbd")
-        assert "cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C" in status, status
+        assert _DRBD_IN_SYNC in status, status
 
     @contextmanager
     def full_resync(self) -> Iterator[None]:
@@ -67,6 +73,34 @@ class Drbd:
         with self.pair.modelled():
             self.pair.source.run("drbdadm", "invalidate-remote", "bench", timeout_s=TIMEOUT_S)
             yield
+
+    @contextmanager
+    def bulk_resync(self) -> Iterator[None]:
+        """Start a full resync at a rate that is tuned for a busy disk: half of the volume's throughput."""
+        kib_per_s = round(self.pair.volume.bytes_per_s / 2 / self.pair.scale / 1024)
+        self.pair.on_both(f"drbdsetup disk-options 0 --resync-rate={kib_per_s}k")
+        self.pair.source.run("drbdadm", "invalidate-remote", "bench", timeout_s=TIMEOUT_S)
+        # DRBD first writes its entire bitmap, which would take a minute in the model.
+        poll_until(lambda: "cs:SyncSource" in self.pair.source.read("/proc/drbd"), TIMEOUT_S, "DRBD resyncs")
+        with self.pair.modelled():
+            yield
+
+    def lose_target(self) -> None:
+        """Disconnect the target."""
+        self.pair.target.run("drbdadm", "disconnect", "--force", "bench", timeout_s=TIMEOUT_S)
+
+    def return_target(self) -> None:
+        """Let the target connect again."""
+        self.pair.target.run("drbdadm", "connect", "bench", timeout_s=TIMEOUT_S)
+
+    def resynced_bytes(self) -> int | None:
+        """Return the size of the last resync, or None if the target is not in sync."""
+        if _DRBD_IN_SYNC not in self.pair.source.read("/proc/drbd"):
+            return None
+        return (
+            int(re.findall(r"will sync (\d+) KB", self.pair.source.shell("dmesg | grep SyncSource"))[-1])
+            << 10
+        )
 
 
 class Mirror:
@@ -90,22 +124,50 @@ class Mirror:
 
     @contextmanager
     def full_resync(self) -> Iterator[None]:
-        """Start a full resync to the target, and apply the EBS model and scaled speed limits during the
-        block.
+        """Start a full resync to the target, and apply the EBS model during the block."""
+        with self._resync("full-resync"):
+            yield
 
-        The resync starts without the model, because the handshake's timeouts cannot be scaled. It is then
-        interrupted once, so that md's throttle discards the speed that it measured at the start.
+    @contextmanager
+    def bulk_resync(self) -> Iterator[None]:
+        """Start a bitmap-based resync of 64 chunks, and apply the EBS model during the block."""
+        self.pair.write(self.device, f"--rw=write:{self.region_bytes - 4096} --bs=4k --io_size=256k")
+        with self._resync("resync"):
+            yield
+
+    @contextmanager
+    def _resync(self, subcommand: str) -> Iterator[None]:
+        """Start a resync without the model, because the handshake's timeouts cannot be scaled.
+
+        The resync is then interrupted, so that md and the kit discard the speeds that they have measured.
         """
-        self.kit.control(SOURCE, "full-resync", node=TARGET)
+        self.kit.control(SOURCE, subcommand, node=TARGET)
         self.kit.wait_leg(SOURCE, "copying")
         self._in_sysfs("echo frozen >sync_action")
         self._scale_timers()  # A full resync creates a new bitmap, whose timers are not scaled yet.
-        for limit in ("sync_speed_min", "sync_speed_max"):
-            kib_per_s = int(self._in_sysfs(f"cat {limit}").split()[0])
-            self._in_sysfs(f"echo {max(1, kib_per_s // self.pair.scale)} >{limit}")
+        self.pair.source.shell(
+            f"echo {_MIN_SPEED_KIB // self.pair.scale} >/proc/sys/dev/raid/speed_limit_min"
+        )
         with self.pair.modelled():
+            time.sleep(resync_pacer.SETTLE_S + resync_pacer.MEASURE_S)
             self._in_sysfs("echo idle >sync_action")
             yield
+
+    def lose_target(self) -> None:
+        """Kill the target's kit and disk server, and start a new kit that does not serve the disk yet."""
+        poll_until(lambda: live_pids(self.pair.source, "kage-recorder"), TIMEOUT_S, "a recorder is ready")
+        self.kit.kill_driver_and_server(TARGET)
+        self.kit.start_driver(TARGET)
+
+    def return_target(self) -> None:
+        """Let the target serve its disk again."""
+        self.kit.call(TARGET, "stand_by")
+
+    def resynced_bytes(self) -> int | None:
+        """Return the size of the last resync, or None if the target is not in sync."""
+        if self.kit.requested_sets(SOURCE)[-1] != list(NODES):
+            return None
+        return int(self.kit.leg(SOURCE)["last_resync"]["bytes"])
 
     def pause(self) -> None:
         """Detach the target."""

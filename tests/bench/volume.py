@@ -32,6 +32,7 @@ class Volume(Disk):
 
     performance: Performance | None = None  # None disables the model, so the disk is as fast as the host.
     written_bytes = 0
+    counted = range(1 << 62)  # The offsets at which writes add to `written_bytes`.
     _busy_until_s = 0.0  # The earliest time at which the limits allow the last request to complete.
 
     def schedule(self, now_s: float, length: int) -> float:
@@ -73,7 +74,8 @@ class Volume(Disk):
         elif request.kind == WRITE:
             written = os.pwritev(file, request.buffers, request.offset)
             assert written == request.length, f"{self.image}: the host's disk is full"
-            self.written_bytes += written
+            if request.offset in self.counted:
+                self.written_bytes += written
 
 
 class VolumeGuest(UmlGuest):
