@@ -6,7 +6,7 @@ fills the queue of a small volume. No fixed minimum suits both, and a volume doe
 pacer therefore alternates between yielding and short bursts, measures both, and derives the duty cycle.
 
 Invariants:
-- A burst lasts one interval, and is followed by at least one interval of yielding.
+- While the agent runs, a burst lasts one interval, and is followed by at least one interval of yielding.
 - The operator's rate limit also applies to bursts.
 - A comparison (`verify`) always yields, because no replica waits for it.
 
@@ -96,7 +96,10 @@ class ResyncPacer:
             await self._array.set_speed_limit(self._limit() or None, burst=self._burst)
 
     async def run(self, is_resyncing: Callable[[], bool]) -> None:
-        """Pace every resync until cancelled. A resync that outlives this task continues without bursts."""
+        """Pace every resync until cancelled.
+
+        Cancellation ends a burst. If the agent is killed instead, the burst lasts until the next `apply`.
+        """
         reported = ""
         try:
             while True:
