@@ -55,6 +55,7 @@ nav:
   - Tutorials:
       - Try the demo: docs/tutorials/demo.md
       - Quick start: docs/tutorials/quickstart.md
+      - Protect a whole application: docs/tutorials/application.md
       - Prepare an AWS account: docs/tutorials/aws.md
   - How-to guides:
       - Install a cluster: docs/how-to/install.md

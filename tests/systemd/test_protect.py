@@ -56,13 +56,9 @@ def hierarchies(cluster: Cluster) -> dict[str, dict[str, dict[str, object]]]:
     return dict(tomllib.loads(text).get("hierarchy", {}))
 
 
-def test_running_unit_is_adopted_without_restart_once_the_standby_is_prepared(cluster: Cluster) -> None:
+def test_running_unit_is_adopted_without_restart_and_the_standby_is_prepared(cluster: Cluster) -> None:
     active, standby = cluster.boxes.values()
     pid = active.unit_property("app.service", "MainPID")
-    refusal = protect(cluster, f"{PROTECT_APP} --yes", code=1)
-    assert "on db-02, run `sudo kage protect app.service --standby`" in refusal
-    protect(cluster, "app.service --standby --yes", node="db-02")
-    assert standby.unit_property("app.service", "ActiveState") == "inactive"
     assert "127.0.0.1:8001" in protect(cluster, "app.service --check http://:8001/ --yes", code=1)
     assert "is not replicated" in protect(cluster, f"{PROTECT_APP} --dry-run")
     assert (hierarchies(cluster), active.unit_property("app.service", "UnitFileState")) == ({}, "enabled")
@@ -70,7 +66,8 @@ def test_running_unit_is_adopted_without_restart_once_the_standby_is_prepared(cl
     result = f"app is healthy on db-01 at {VIP}; db-02 is ready. Test it: kage switchover app"
     assert protect(cluster, f"{PROTECT_APP} --yes").endswith(result)
     assert active.unit_property("app.service", "MainPID") == pid
-    assert active.unit_property("app.service", "UnitFileState") == "disabled"
+    standby.run("systemctl", "start", "app.service")
+    assert standby.unit_property("app.service", "ActiveState") == "inactive"
     plan, report = map(json.loads, protect(cluster, f"{PROTECT_APP} --json").splitlines())
     assert all(step["done"] for step in plan["steps"])
     assert (report["ready"], report["text"]) == (True, result)
@@ -85,7 +82,7 @@ def test_second_service_joins_the_hierarchy_and_moves_with_it(cluster: Cluster) 
     assert "worker.service does not exist on db-01" in protect(cluster, "worker --yes", code=1)
     active.run("systemctl", "enable", "--now", "/srv/worker/worker.service")
     pid = active.unit_property("worker.service", "MainPID")
-    assert "--hierarchy app" in protect(cluster, "worker --yes", code=2)
+    assert "--name app" in protect(cluster, "worker --yes", code=2)
     missing = protect(cluster, "worker --hierarchy app --yes", code=1)
     assert "db-02: worker-service: the unit worker.service does not exist" in missing
     standby.run("systemctl", "link", "/srv/worker/worker.service")
@@ -104,9 +101,20 @@ def test_unit_that_runs_on_both_nodes_keeps_running_where_the_command_is_run(clu
         box.path("/etc/systemd/system/twin.service").write_text(UNIT.format("/bin/sleep infinity"))
         box.run("systemctl", "start", "twin.service")
     pid = cluster.boxes["db-02"].unit_property("twin.service", "MainPID")
-    report = protect(cluster, "twin --no-vip --yes", node="db-02", code=1)
-    assert "twin is healthy on db-02; db-01 is not ready." in report
-    assert "on db-01, run `sudo kage protect twin.service --standby`" in report
-    protect(cluster, "twin --standby --yes")
     assert "db-01 is ready" in protect(cluster, "twin --no-vip --yes", node="db-02")
     assert cluster.boxes["db-02"].unit_property("twin.service", "MainPID") == pid
+    assert cluster.boxes["db-01"].unit_property("twin.service", "ActiveState") == "inactive"
+
+
+@pytest.mark.long
+def test_unit_that_exits_at_once_is_not_committed_and_the_standby_is_restored(cluster: Cluster) -> None:
+    active, standby = cluster.boxes.values()
+    active.path("/etc/systemd/system/broken.service").write_text(UNIT.format("/bin/false"))
+    standby.path("/etc/systemd/system/broken.service").write_text(UNIT.format("/bin/sleep infinity"))
+    standby.run("systemctl", "enable", "--now", "broken")
+    assert "broken.service does not work after its start" in protect(cluster, "broken --no-vip --yes", code=1)
+    assert "broken" not in hierarchies(cluster)
+    assert [standby.unit_property("broken", name) for name in ("ActiveState", "DropInPaths")] == [
+        "active",
+        "",
+    ]

@@ -10,18 +10,22 @@ Invariants:
 
 from __future__ import annotations
 
+import signal
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from enum import Enum
 from textwrap import indent
 from typing import Literal
 
+from agent.api.errors import ApiError
 from agent.cli import exits
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
 from agent.system.text import sanitize
 
+_SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)
 _REPEAT_HINT = "fix the cause and run the same command again; it skips the steps that are done"
 
 
@@ -57,11 +61,18 @@ class Outcome(Enum):
     DRY_RUN = "dry-run"
 
 
-def run_plan(title: str, steps: Sequence[Step], options: Namespace) -> Outcome:
+def run_plan(
+    title: str,
+    steps: Sequence[Step],
+    options: Namespace,
+    *,
+    roll_back: Callable[[], Sequence[str]] | None = None,
+) -> Outcome:
     """Show the plan, ask for confirmation, and apply the pending steps in order.
 
     `options` has the attributes `dry_run`, `yes` and `json`. With `json`, the plan is one line of JSON. Raise
-    StepError if the operator declines or a step fails.
+    StepError if the operator declines or a step fails. After a failure or an interrupt, `roll_back` runs
+    without interruption, and the sentences that it returns are added to the error.
     """
     pending = [step for step in steps if not step.done]
     _show_plan(title, steps, json=options.json)
@@ -71,11 +82,54 @@ def run_plan(title: str, steps: Sequence[Step], options: Namespace) -> Outcome:
         return Outcome.DRY_RUN if options.dry_run else Outcome.UNCHANGED
     if not options.yes:
         _confirm()
-    for step in pending:
-        _apply(step)
-        if not options.json:
-            print_line(f"done: {step.summary}")
+    with _transaction(roll_back) if roll_back else nullcontext():
+        for step in pending:
+            _apply(step)
+            if not options.json:
+                print_line(f"done: {step.summary}")
     return Outcome.APPLIED
+
+
+@contextmanager
+def _transaction(roll_back: Callable[[], Sequence[str]]) -> Iterator[None]:
+    with interrupt_on_signals():
+        try:
+            yield
+        except (ApiError, KeyboardInterrupt, OSError, StepError) as error:
+            ignore_signals()
+            text = "\n  ".join([str(error) or "interrupted", *roll_back()])
+            if isinstance(error, ApiError):
+                raise type(error)(text, error.hint) from error
+            if isinstance(error, StepError):
+                raise StepError(text, error.hint, error.code) from error
+            raise StepError(
+                text, code=exits.REFUSED if isinstance(error, OSError) else exits.INTERRUPTED
+            ) from error
+
+
+@contextmanager
+def interrupt_on_signals() -> Iterator[None]:
+    """Treat a lost terminal and SIGTERM like Ctrl-C, so that a stopped service is started again."""
+
+    def interrupt(*_: object) -> None:
+        ignore_signals()  # A lost terminal sends SIGHUP more than once.
+        raise KeyboardInterrupt
+
+    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
+    for number, handler in handlers.items():
+        if handler is not signal.SIG_IGN:  # The operator may have used nohup.
+            signal.signal(number, interrupt)
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
+def ignore_signals() -> None:
+    """Ignore interrupts, also in child processes, until the end of `interrupt_on_signals`."""
+    for number in _SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
 
 
 def _show_plan(title: str, steps: Sequence[Step], *, json: bool) -> None:

@@ -72,6 +72,7 @@ _NEWER_OPTIONS = {
     "iam-policy": {"--with-snapshots"},
     "join": {"--no-start", "--start"},
     "mirror": {"--hierarchy"},
+    "protect": {"--data", "--name"},
     "start": {"--hierarchy", "--node"},
     "status": {"--check"},
     "stop": {"--all", "--hierarchy"},

@@ -1,13 +1,14 @@
-"""Parser of `kage protect`, which adds a systemd service or a database to the running cluster."""
+"""Parser of `kage protect`, which adds an application to the running cluster."""
 
 from __future__ import annotations
 
 import re
 from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
+from pathlib import Path
 
 from agent.cli.parser.builder import CommandGroup, add_state_dir, add_timeout
 from agent.cli.parser.guided import add_plan_options
-from agent.cli.parser.values import virtual_address
+from agent.cli.parser.values import absolute_path, virtual_address
 
 
 def _hierarchy_name(text: str) -> str:
@@ -21,7 +22,7 @@ def _protect(commands: CommandGroup) -> None:
     parser = commands.add(
         "protect",
         "guided.protect.command:protect",
-        "make a systemd service or a database on this node highly available",
+        "make an application on this node highly available",
     )
     parser.add_argument(
         "service",
@@ -29,24 +30,41 @@ def _protect(commands: CommandGroup) -> None:
         help="a systemd unit such as app.service, or postgresql, mariadb or mysql",
     )
     parser.add_argument(
-        "--check",
-        metavar="URL",
-        help="the unit's health check: http://:PORT/PATH, https://:PORT/PATH or tcp://:PORT",
+        "more_services",
+        nargs="*",
+        default=[],
+        metavar="SERVICE",
+        help="further units of the same application, in any order",
     )
     parser.add_argument(
+        "--check",
+        metavar="URL",
+        help="the first service's health check: http://:PORT/PATH, https://:PORT/PATH or tcp://:PORT",
+    )
+    parser.add_argument(
+        "--name",
         "--hierarchy",
+        dest="hierarchy",
         type=_hierarchy_name,
         metavar="NAME",
         help=(
             "the hierarchy to create, or an existing one for a unit to "
-            "join (default: named after the service)"
+            "join (default: named after the first service)"
         ),
     )
     _add_address_options(parser)
     parser.add_argument(
+        "--data",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="DIRECTORY",
+        help="also move this directory to the mirror; may be repeated",
+    )
+    parser.add_argument(
         "--mirror",
         metavar="DISK",
-        help="move the database to a new mirror on this blank disk of every node, or on NODE=DISK,NODE=DISK",
+        help="move the data to a new mirror on this blank disk of every node, or on NODE=DISK,NODE=DISK",
     )
     parser.add_argument(
         "--erase-unrecognised",
@@ -57,9 +75,17 @@ def _protect(commands: CommandGroup) -> None:
         ),
     )
     parser.add_argument(
+        "--accept",
+        metavar="FILE[:SETTING]",
+        type=absolute_path,
+        action="append",
+        default=[],
+        help="let this file, or one setting in it such as a server ID, differ between nodes",
+    )
+    parser.add_argument(
         "--standby",
         action="store_true",
-        help="only prepare this node as a standby: stop and disable its own instance of the service",
+        help="only stop and disable this node's own instance; needed while an agent is older than 0.4.0",
     )
     add_plan_options(parser)
     add_timeout(parser, "10min")

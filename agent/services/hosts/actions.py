@@ -112,7 +112,8 @@ def _revert(request: Revert, state_dir: Path) -> None:
     earlier = {unit: record.units.pop(unit) for unit in request.units if unit in record.units}
     for unit, state in earlier.items():
         system.set_enabled(unit, enabled=state.enabled)
-        asyncio.run(guard.remove_guard(system.run_async, unit))
+        if state.running or not state.guarded:  # An earlier guard may protect stale data.
+            asyncio.run(guard.remove_guard(system.run_async, unit))
     for unit, state in earlier.items():
         if state.running:
             system.start_unit(unit)

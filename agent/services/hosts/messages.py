@@ -67,6 +67,7 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True):
     exists: bool = True
     enabled: bool = False  # systemd or Debian's start.conf starts the unit at boot.
     running: bool = False
+    guarded: bool = False
 
 
 class HostRecord(msgspec.Struct, kw_only=True):

@@ -11,6 +11,7 @@ from pathlib import Path
 from agent.services.hosts.messages import HostError, UnitState
 from agent.system.programs import find_program
 from recovery_kits.sdk.results import last_lines
+from recovery_kits.systemd.guard import guard_files
 from recovery_kits.systemd.unit import query_unit
 
 TIMEOUT_S = 3_600.0  # A large database can take this long to shut down, or to be flushed to disk.
@@ -115,6 +116,7 @@ def unit_state(unit: str) -> UnitState:
     return UnitState(
         exists=properties["LoadState"] == "loaded" and not lacks_cluster,
         enabled=enabled,
+        guarded=bool(guard_files(unit)),
         running=properties["ActiveState"] not in {"inactive", "failed"},
     )
 

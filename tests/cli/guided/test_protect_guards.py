@@ -12,6 +12,7 @@ import pytest
 
 from agent.cli.guided.protect import database, engines, storage
 from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.standby import plan_standby
 from agent.cli.guided.steps import StepError
 from agent.services.hosts import system
 
@@ -26,7 +27,7 @@ class FakeCluster(Cluster):
     """The node db-01 of a cluster whose hierarchy `db` has one resource and runs on `owner`."""
 
     def __init__(self, folder: Path, resource: str, owner: str = "db-01") -> None:
-        self.options = Namespace(service=UNIT, hierarchy=None, state_dir=folder)
+        self.options = Namespace(service=UNIT, more_services=[], hierarchy=None, state_dir=folder)
         self.me, self.owner = "db-01", owner
         self.text = f'[hierarchy.db]\nnodes = ["db-01", "db-02"]\nresource.server = {resource}\n'
 
@@ -49,16 +50,16 @@ def running_unit(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_server_that_the_cluster_runs_is_neither_stopped_nor_moved(tmp_path: Path, resource: str) -> None:
     cluster = FakeCluster(tmp_path, resource)
     with pytest.raises(StepError, match="db-01 is the active node of db"):
-        database.plan_standby(cluster, ENGINE)
+        plan_standby(cluster)
     with pytest.raises(StepError, match="the hierarchy db already manages"):
-        database._find_move(cluster, ENGINE, "new")
+        database.find_new_server(cluster, ENGINE, UNIT, "new")
 
 
 @pytest.mark.parametrize(("resource", "owner"), [(AS_UNIT, "db-02"), (AS_OTHER_DATABASE, "db-01")])
 def test_standby_stops_a_server_that_the_cluster_does_not_run(
     tmp_path: Path, resource: str, owner: str
 ) -> None:
-    (step,) = database.plan_standby(FakeCluster(tmp_path, resource, owner), ENGINE)
+    (step,) = plan_standby(FakeCluster(tmp_path, resource, owner))
     assert (step.summary.startswith(f"{UNIT} stopped"), step.done) == (True, False)
 
 

@@ -14,6 +14,7 @@ from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.storage import Storage
 from agent.cli.guided.steps import StepError
 from agent.cli.operate import mirror_destructive
+from agent.services.hosts.messages import HostReport, HostRequest
 
 CONFIG = '[cluster]\nname = "shop"\n'
 BLANK = DiskDetails(path="/dev/b", state="blank", size_bytes=100)
@@ -27,8 +28,11 @@ class FakeCluster(Cluster):
         self.me, self.nodes, self.text = "db-01", ["db-01", "db-02"], CONFIG
         disks = zip(self.nodes, (BLANK, standby_disk), strict=True)
         nodes = {node: SimpleNamespace(details=MirrorDetails(disk=disk)) for node, disk in disks}
-        client: Any = SimpleNamespace(mirror=lambda _tag: SimpleNamespace(nodes=nodes))
-        self.client = client
+        client: Any = SimpleNamespace(mirror=lambda _tag: SimpleNamespace(nodes=nodes, in_sync=[]))
+        self.client, self.outdated = client, []
+
+    def change_host(self, node: str, request: HostRequest) -> HostReport:
+        return HostReport()
 
     def change(self, edit: Callable[[str], str]) -> None:
         self.text = edit(self.text)

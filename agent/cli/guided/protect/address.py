@@ -32,8 +32,8 @@ def configured_addresses(cluster: Cluster, of: str | None = None) -> dict[Addres
     }
 
 
-def plan_address(cluster: Cluster, name: str, service_tag: str, *, may_join: bool) -> VirtualAddress:
-    """Plan the address of the hierarchy `name`, which is added once `service_tag` is in service.
+def plan_address(cluster: Cluster, name: str, *service_tags: str, may_join: bool) -> VirtualAddress:
+    """Plan the address of the hierarchy `name`, which is added once `service_tags` are in service.
 
     A resource that fails after it was added to a running hierarchy stops nothing, whereas a failure during
     the hierarchy's first start would stop the service.
@@ -51,7 +51,7 @@ def plan_address(cluster: Cluster, name: str, service_tag: str, *, may_join: boo
     if vip is None:
         return VirtualAddress(None)
     if other := configured_addresses(cluster).get(vip):
-        joining = f"add --hierarchy {other} to run it together with {other} at that address, " * may_join
+        joining = f"add --name {other} to run it together with {other} at that address, " * may_join
         raise StepError(
             f"the virtual IP address {vip} belongs to {other}, and can be on only one node at a time",
             f"add --vip ADDRESS to give {options.service} its own address, {joining}"
@@ -59,19 +59,26 @@ def plan_address(cluster: Cluster, name: str, service_tag: str, *, may_join: boo
             exits.USAGE,
         )
     has_route = conventions.is_on_aws(cluster.text) if options.route is None else options.route
-    new_tables = _render(cluster, name, service_tag, vip, has_route=has_route)
+    new_tables = _render(cluster, name, service_tags, vip, has_route=has_route)
 
     def add() -> None:
         cluster.add(new_tables)
-        cluster.await_in_service(name)
+        try:
+            cluster.await_in_service(name)
+        except StepError:
+            # A failed address would fail the hierarchy's next start, and stop the service then.
+            cluster.change(lambda text: tables.without_resources(text, name, [f"{name}-route", f"{name}-ip"]))
+            raise
 
     summary = f"virtual IP address {vip}" + (" and its VPC route" if has_route else "")
     return VirtualAddress(vip, (Step(summary, add, detail=new_tables.lstrip()),), new_tables)
 
 
-def _render(cluster: Cluster, name: str, service_tag: str, vip: Address, *, has_route: bool) -> str:
+def _render(
+    cluster: Cluster, name: str, service_tags: tuple[str, ...], vip: Address, *, has_route: bool
+) -> str:
     device = _comm_device(cluster)
-    keys = {"kit": "ip", "depends_on": [service_tag], "address": ip_interface(vip), "device": device}
+    keys = {"kit": "ip", "depends_on": list(service_tags), "address": ip_interface(vip), "device": device}
     comment = "Clients connect to this address, which moves with the service."
     text = tables.resource_table(
         name, f"{name}-ip", comment, keys | ({} if has_route else {"announce": True})

@@ -9,12 +9,14 @@ from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
-from agent.api.reports import HierarchyView
+from agent.api.errors import NotOffered
+from agent.api.reports import HierarchyView, StatusReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.common.goals import (
@@ -23,6 +25,7 @@ from agent.cli.common.goals import (
     recovered,
 )
 from agent.cli.common.polling import Observation, Waiter
+from agent.cli.guided import host
 from agent.cli.guided.protect import tables
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.setup.config import follow_change
@@ -31,10 +34,14 @@ from agent.config.load import digest_of, parse
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
 from agent.executor.probe import Probe, build_probes
+from agent.services.hosts import actions
+from agent.services.hosts.messages import HostReport, HostRequest, Inspect
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
 Table = dict[str, Any]
+JOIN_TIMEOUT_S = 20.0  # After `kage join`, the agents may need this long to reach each other and the arbiter.
+_AWS_HINT = "if you have skipped `kage aws setup`, run it on your workstation"
 _SOURCE = "the new configuration"
 _TRIAL = "protect-trial"
 
@@ -52,6 +59,7 @@ class Plan:
     port: int | None  # The TCP port on which clients reach the service, if it is known.
     notes: Sequence[str] = ()  # Shown before the plan.
     closing_notes: Sequence[str] = ()  # Shown before the result.
+    roll_back: Callable[[], Sequence[str]] = tuple  # Runs after a failed step, and describes the state.
 
 
 class Cluster:
@@ -59,6 +67,9 @@ class Cluster:
 
     def __init__(self, options: Namespace) -> None:
         self.options, self.client = options, AgentClient(options.socket, APPLIED_WITHIN_S + 5)
+        self._refresh()
+
+    def _refresh(self) -> None:
         self._status = self.client.status()
         self.name, self.me = self._status.cluster, self._status.node
         names = [node.name for node in self._status.nodes if not node.witness]
@@ -91,12 +102,59 @@ class Cluster:
             if resource["kit"] in kinds and of in {None, name}
         ]
 
+    def tags(self, of: str | None = None) -> list[str]:
+        """Return the tags of the resources of all hierarchies, or `of` one."""
+        hierarchies = self.values.get("hierarchy", {}).items()
+        return [tag for name, table in hierarchies if of in {None, name} for tag in table.get("resource", {})]
+
+    def has_only_storage(self, name: str) -> bool:
+        """Return whether a hierarchy has the mirror of an unfinished `kage protect`, and no service yet."""
+        tags = self.tags(name)
+        return f"{name}-mirror" in tags and len(self.resources("mirror", "filesystem", of=name)) == len(tags)
+
+    @cached_property
+    def outdated(self) -> list[str]:
+        """Return the nodes whose agents support neither host requests nor start guards."""
+        self.require_standbys()
+        try:
+            nodes = self.client.host(self.me, Inspect(hierarchy=_TRIAL)).outdated
+        except NotOffered:
+            return [self.me]
+        for node in self._status.nodes:
+            if node.name in nodes and node.standing == "never-heard":
+                raise StepError(f"the witness {node.name} has not joined yet", "run `sudo kage join` there")
+        return nodes
+
+    def change_host(self, node: str, request: HostRequest) -> HostReport:
+        """Have a node execute a host request. This node needs no agent for that, so a rollback never does."""
+        if node == self.me:
+            return host.require_success(node, actions.execute(request, self.options.state_dir))
+        return host.require_success(node, self.client.host(node, request))
+
+    def await_members(self) -> None:
+        """Give a cluster that has just been formed the time to complete."""
+
+        def evaluate(status: StatusReport) -> Observation:
+            absent = [node.name for node in status.nodes if node.standing in {"never-heard", "left"}]
+            absent += (
+                ["the arbiter"]
+                if status.arbiter and (status.arbiter.pending or status.arbiter.trouble)
+                else []
+            )
+            return Observation(reached=not absent, text=f"waiting for {', '.join(absent)}")
+
+        waiter = Waiter(
+            timeout_s=JOIN_TIMEOUT_S, backs_off=True, shows_progress=not self.options.json, interrupt_hint=""
+        )
+        waiter.until(self.client.status, evaluate)
+        self._refresh()
+
     def view(self, name: str) -> HierarchyView | None:
         """Return the current status of a hierarchy, or None if it does not exist."""
         return find_hierarchy(self.client.status(), name)
 
     def require_standbys(self) -> None:
-        """Raise StepError unless there is another node, and every node that can run services is up."""
+        """Raise StepError unless there is another node, and such nodes and the arbiter are reachable."""
         if len(self.nodes) < 2:
             raise StepError(
                 f"{self.me} is the only node that can run services", "add one with `kage node add`"
@@ -105,15 +163,19 @@ class Cluster:
             if node.name in self.nodes and node.standing not in {"self", "alive"}:
                 advice = "run `sudo kage join`" if node.standing == "never-heard" else "start the agent"
                 raise StepError(
-                    f"{node.name} is not reachable, so it cannot be checked; nothing was changed",
+                    f"{node.name} is not reachable, so it cannot be checked",
                     f"{advice} on {node.name}, and wait until `kage status` shows that node",
                 )
+        if (arbiter := self._status.arbiter) and arbiter.trouble:
+            raise StepError(
+                f"the arbiter is unavailable: {arbiter.trouble}", f"{_AWS_HINT}; otherwise, run `kage doctor`"
+            )
 
     def validate(self, text: str, *, fixable: Sequence[str], standby_command: str) -> None:
         """Have every node validate a configuration, and raise StepError if one would reject it.
 
         A problem that contains a text in `fixable` is ignored on this node, where the plan fixes it. On
-        another node, `standby_command` fixes it.
+        another node, `standby_command` fixes it, or the plan does if that is empty.
         """
         report = self.client.apply_config(text, dry_run=True, name=_SOURCE)
         problems, unprepared, has_other_problem = list[str](), dict[str, None](), False
@@ -122,11 +184,12 @@ class Cluster:
             if not any(part in problem for part in fixable):
                 problems.append(line)
                 has_other_problem = True
-            elif others := [node for node in prefix.split(", ") if node != self.me]:
+            elif standby_command and (others := [node for node in prefix.split(", ") if node != self.me]):
                 problems.append(f"{', '.join(others)}: {problem}")
                 unprepared |= dict.fromkeys(others)
         if problems:
             advice = ["fix these problems on the nodes that report them"] if has_other_problem else []
+            advice += [_AWS_HINT] if any("-route: " in problem for problem in problems) else []
             advice += [
                 f"if the witness {node.name} has not joined yet, run `sudo kage join` there"
                 for node in self._status.nodes
@@ -134,14 +197,16 @@ class Cluster:
             ]
             advice += [f"on {' and '.join(unprepared)}, run `sudo {standby_command}`"] if unprepared else []
             raise StepError(
-                "\n  ".join(["not every node can run the service; nothing was changed", *problems]),
+                "\n  ".join(["not every node can run the service", *problems]),
                 "; ".join([*advice, "then run this command again"]),
             )
 
     def change(self, edit: Callable[[str], str]) -> None:
         """Edit the active configuration and apply it on every node, as `kage config apply` does."""
         before = self.client.config().text
-        text = edit(before)
+        if (text := edit(before)) == before:
+            self.text = text
+            return
         report = self.client.apply_config(text, dry_run=False, instead_of=digest_of(before), name=_SOURCE)
         if report.outcome == "pending":
             following = Namespace(socket=self.options.socket, json=self.options.json, timeout=None)
@@ -153,9 +218,9 @@ class Cluster:
             raise StepError(report.text, hint, exits.TIMED_OUT)
         self.text = text
 
-    def add(self, new_tables: str) -> None:
-        """Append tables to the configuration of every node."""
-        self.change(lambda text: tables.append(text, new_tables))
+    def add(self, new_tables: str, edit: Callable[[str], str] = str) -> None:
+        """Append tables to the configuration of every node, and make a further `edit` in the same change."""
+        self.change(lambda text: edit(tables.append(text, new_tables)))
 
     def await_goal(self, name: str, goal: Goal) -> None:
         """Wait until a hierarchy reaches a goal. Raise StepError if it cannot."""
@@ -186,7 +251,7 @@ class Cluster:
         try:
             config = parse(tables.append(self.text, trial), Path(_SOURCE), kits(), None)
         except ConfigError as error:
-            raise StepError(str(error), "nothing was changed", exits.USAGE) from error
+            raise StepError(str(error), "", exits.USAGE) from error
         with (
             tempfile.TemporaryDirectory(prefix="kage-protect-") as directory,
             closing(KitFactory(NodeId(self.me), config, Path(directory))) as factory,

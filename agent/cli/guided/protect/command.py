@@ -1,4 +1,4 @@
-"""The entry point of `kage protect`, which selects the procedure for the service and reports the result."""
+"""The entry point of `kage protect`, which shows and applies the plan and reports the result."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from argparse import Namespace
 from tomllib import TOMLDecodeError
 
 from agent.cli import exits
-from agent.cli.guided.protect import database, service
+from agent.cli.guided import host
+from agent.cli.guided.protect import procedure, standby
 from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.engines import find_engine
 from agent.cli.guided.protect.result import report_result
 from agent.cli.guided.steps import Outcome, StepError, run_plan
 from agent.cli.ui.terminal import print_line
@@ -22,29 +22,31 @@ def protect(options: Namespace) -> int:
     except StepError as error:
         return error.report()
     except (ConfigEditError, TOMLDecodeError) as error:
-        hint = "choose another name with --hierarchy, or add the resources with `kage config apply FILE`"
+        hint = "choose another name with --name, or add the resources with `kage config apply FILE`"
         return StepError(f"cannot extend the configuration: {error}", hint).report()
 
 
+@host.step_errors()
 def _run(options: Namespace) -> int:
-    cluster, engine = Cluster(options), find_engine(options.service)
-    if engine is None and options.mirror:
-        raise StepError(
-            f"--mirror moves the data of postgresql, mysql or mariadb, but not of {options.service}",
-            "create the mirror as docs/how-to/create-a-mirror.md describes, then add the service to its "
-            "hierarchy with --hierarchy NAME",
-            exits.USAGE,
-        )
+    cluster, services = Cluster(options), ", ".join([options.service, *options.more_services])
     if options.standby:
-        steps = database.plan_standby(cluster, engine) if engine else service.plan_standby(cluster)
-        outcome = run_plan(f"Prepare {cluster.me} as a standby for {options.service}:", steps, options)
+        outcome = run_plan(
+            f"Prepare {cluster.me} as a standby for {services}:", standby.plan_standby(cluster), options
+        )
         if outcome is not Outcome.DRY_RUN and not options.json:
             print_line(
                 f"{cluster.me} is prepared. Next, run `kage protect` on the node that has the service."
             )
         return exits.OK
-    plan = database.plan(cluster, engine) if engine else service.plan(cluster)
-    title = "\n".join([*(f"Note: {note}" for note in plan.notes), f"Protect {options.service}:"])
-    if run_plan(title, plan.steps, options) is Outcome.DRY_RUN:
+    cluster.await_members()
+    try:
+        plan = procedure.plan(cluster)
+    except StepError as error:
+        first, newline, rest = error.text.partition("\n")
+        raise StepError(
+            f"{first.removesuffix('.')}; nothing was changed{newline}{rest}", error.hint, error.code
+        ) from error
+    title = "\n".join([*(f"Note: {note}" for note in plan.notes), f"Protect {services}:"])
+    if run_plan(title, plan.steps, options, roll_back=plan.roll_back) is Outcome.DRY_RUN:
         return exits.OK
     return report_result(cluster, plan)

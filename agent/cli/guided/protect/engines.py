@@ -15,7 +15,7 @@ import msgspec
 from agent.cli import exits
 from agent.cli.guided import host
 from agent.cli.guided.steps import StepError
-from agent.system.atomic_file import replace_file
+from agent.services.hosts import system
 from agent.system.text import shell_word
 from recovery_kits.databases.kit import MissingPrerequisiteError
 from recovery_kits.databases.listeners import tcp_listeners
@@ -24,9 +24,8 @@ from recovery_kits.mariadb.installation import MARIADB, MYSQL
 from recovery_kits.postgresql.installation import CONFIGS, find_installation
 from recovery_kits.postgresql.kit import PostgresqlKit
 
-_DEBIAN_UNIT = re.compile(r"postgresql@([^-]+)-(.+)\.service")
 _DEBIAN_FILES = ("start.conf", "pg_ctl.conf", "environment")  # Only Debian's tools read these.
-_AUTO_START = re.compile(r"^[ \t]*auto\b", re.MULTILINE)
+_LISTEN_EVERYWHERE = "listen_addresses = '*'  # Added by kage protect, for the virtual IP address.\n"
 # The options of a MariaDB or MySQL server that the kit passes on, or that it does not need.
 _KNOWN_OPTIONS = ("--defaults-file=", "--basedir=", "--datadir=", "--pid-file=", "--user=", "--daemonize")
 # The same for PostgreSQL. Debian's pg_ctlcluster adds the last two if the configuration lacks them.
@@ -124,20 +123,29 @@ def find_server(engine: Engine, service: str) -> Server | None:
     return _inspect(engine, running[0], pids[running[0]]) if running else None
 
 
+@host.step_errors()
 def starts_at_boot(unit: str) -> bool:
     """Return whether systemd or Debian's start.conf starts a database server at boot."""
-    start = _start_conf(unit)
-    if start is None:
-        return host.starts_at_boot(unit)
-    return bool(_AUTO_START.search(start.read_text())) or host.show_unit(unit)["UnitFileState"] == "enabled"
+    return system.unit_state(unit).enabled
 
 
+@host.step_errors()
 def disable(unit: str) -> None:
     """Keep a database server from starting at boot."""
-    if (start := _start_conf(unit)) is not None:
-        replace_file(start, _AUTO_START.sub("manual", start.read_text()).encode(), mode=0o644)
-        host.systemctl("daemon-reload")
-    host.disable(unit)
+    system.set_enabled(unit, enabled=False)
+
+
+def set_listen_everywhere(data: Path, *, enabled: bool) -> None:
+    """Add or remove the setting that makes PostgreSQL listen on all addresses, as ALTER SYSTEM would."""
+    line, owner = f"\n{_LISTEN_EVERYWHERE}".encode(), data.stat()
+    flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_SYNC
+    with os.fdopen(os.open(data / "postgresql.auto.conf", flags, 0o600), "r+b") as file:
+        os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
+        content = file.read()
+        if enabled and line not in content:
+            file.write(line)
+        elif not enabled and content.endswith(line):
+            file.truncate(len(content) - len(line))
 
 
 def move_postgresql_config(server: Server, copy: Path, *, listen_everywhere: bool) -> None:
@@ -159,7 +167,7 @@ def move_postgresql_config(server: Server, copy: Path, *, listen_everywhere: boo
     text = config.read_text(errors="surrogateescape")
     text = re.sub(rf"^[ \t]*({paths})", r"# Disabled by kage protect: \1", text, flags=re.MULTILINE)
     if listen_everywhere:
-        text += "\nlisten_addresses = '*'  # Added by kage protect, for the virtual IP address.\n"
+        text += f"\n{_LISTEN_EVERYWHERE}"
     (copy / "postgresql.conf").write_text(text, errors="surrogateescape")
 
 
@@ -215,17 +223,11 @@ def _require_known_options(unit: str, unknown: Sequence[str]) -> None:
 def _postgresql_config(unit: str, data: Path) -> Path:
     if (data / "standby.signal").exists():
         raise StepError(f"{unit} is a replica of another server", "run this command on the primary server")
-    start = _start_conf(unit)
+    start = system.start_conf(unit)
     try:
         return find_installation(data, None, start and start.with_name("postgresql.conf"), None).config
     except MissingPrerequisiteError as error:
         raise StepError(error.problem, "see examples/postgresql/by-hand.md") from error
-
-
-def _start_conf(unit: str) -> Path | None:
-    match = _DEBIAN_UNIT.fullmatch(unit)
-    path = CONFIGS / match[1] / match[2] / "start.conf" if match else None
-    return path if path is not None and path.exists() else None
 
 
 def _unit_name(service: str) -> str:

@@ -1,4 +1,4 @@
-"""Moves a database from its local data directory to a mirror, and hands it over to the cluster.
+"""Moves a standalone database from its local data directory to a mirror, and hands it over to the cluster.
 
 The data is copied to a staging directory while the server runs, and the copy is completed after the server
 has stopped. The commit point is the *retirement* of the original: one rename, after which it cannot be
@@ -17,10 +17,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -30,13 +29,12 @@ from agent.cli.guided import host
 from agent.cli.guided.protect.cluster import RejectedError
 from agent.cli.guided.protect.engines import ENGINES, Server
 from agent.cli.guided.protect.tree_copy import TreeCopy
-from agent.cli.guided.steps import StepError
+from agent.cli.guided.steps import StepError, ignore_signals, interrupt_on_signals
 from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
 from recovery_kits.databases.server import DatabaseServer
 
 RETIRED_SUFFIX = ".moved"
-_SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)
 
 
 def load_record(path: Path) -> Server | None:
@@ -91,7 +89,7 @@ class Move:
         `adapt` edits the copy after each pass, and `verify` checks it before the server is stopped.
         `activate` hands the copy over to the cluster, and raises RejectedError only if that has no effect.
         """
-        with _interrupt_on_signals():
+        with interrupt_on_signals():
             stopped_at_s = time.monotonic()
             if not self.is_committed:
                 stopped_at_s = self._copy_and_retire(adapt, verify, on_progress)
@@ -145,10 +143,10 @@ class Move:
             _flush(self.staging)
             if self.staging.stat().st_dev != device:
                 raise StepError(f"{self.target.parent} was unmounted while the data was being copied")
-            _ignore_signals()
+            ignore_signals()
             self._retire()
         finally:
-            _ignore_signals()
+            ignore_signals()
             if not self.is_committed:
                 host.systemctl("start", "--", unit)
         return stopped_at_s
@@ -180,31 +178,6 @@ class Move:
                 lines = Path(f"/proc/{pid}/maps").read_text(errors="surrogateescape").splitlines()
                 files |= {Path(line.split(None, 5)[-1]) for line in lines}
         return files
-
-
-@contextmanager
-def _interrupt_on_signals() -> Iterator[None]:
-    """Treat a lost terminal and SIGTERM like Ctrl-C, so that a stopped original is started again."""
-
-    def interrupt(*_: object) -> None:
-        _ignore_signals()  # A lost terminal sends SIGHUP more than once.
-        raise KeyboardInterrupt
-
-    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
-    for number, handler in handlers.items():
-        if handler is not signal.SIG_IGN:  # The operator may have used nohup.
-            signal.signal(number, interrupt)
-    try:
-        yield
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
-
-
-def _ignore_signals() -> None:
-    """Ignore interrupts, also in child processes, until the end of `_interrupt_on_signals`."""
-    for number in _SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
 
 
 def _flush(path: Path) -> None:

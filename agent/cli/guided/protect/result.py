@@ -35,7 +35,12 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     """Print where the service runs and whether its standbys are ready, and return the exit code."""
     name, options = plan.hierarchy, cluster.options
     cluster.await_in_service(name)
-    if any(not step.done for step in plan.steps) and cluster.resources("systemd", of=name):
+    # Older agents cannot prepare a standby, so the service may still be running there.
+    if (
+        any(not step.done for step in plan.steps)
+        and cluster.resources("systemd", of=name)
+        and cluster.outdated
+    ):
         time.sleep(FIRST_PROBE_S)
     standbys, resync = _await_standbys(cluster, name, is_repeated=all(step.done for step in plan.steps))
     view = cluster.view(name)

@@ -1,4 +1,4 @@
-"""Plans the mirror and the filesystem of a database, and prepares a host for them.
+"""Plans the mirror and the filesystem of an application, and prepares a host for them.
 
 Invariants:
 - The mirror is created only if every node's disk is blank, or has unrecognised content whose erasure the
@@ -7,13 +7,11 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
-import os
-import re
 import sys
-import uuid
 from argparse import Namespace
+from collections.abc import Sequence
 from contextlib import redirect_stdout
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -26,60 +24,61 @@ from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided import host
 from agent.cli.guided.protect import tables
-from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.cluster import Cluster, Table
+from agent.cli.guided.protect.tree_copy import total_bytes
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.operate import mirror_destructive
 from agent.cli.operate.mirror_new_disks import NEW_VOLUME_NOTE
 from agent.config.toml.positions import show_key
-from agent.system.atomic_file import replace_file
+from agent.services.hosts import mirror_setup
+from agent.services.hosts.directories import make_mount_point
+from agent.services.hosts.messages import Inspect, PrepareMirror
+from agent.services.hosts.mirror_setup import BLANK_DISK_HINT, mount_point
 from agent.system.programs import find_program
 from recovery_kits.linux.disks import is_unstable_name
-from recovery_kits.mirror.disk import DiskContent, inspect_disk
-from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.parameters import MirrorParameters
-from recovery_kits.mirror.validation import assembly_findings
 
 INSPECTION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 1.0
 USABLE_SHARE = 0.85  # The mirror and the filesystem need the rest of the disk for their metadata.
-_MDADM_CONFIGS = (Path("/etc/mdadm/mdadm.conf"), Path("/etc/mdadm.conf"))
-_MDADM_DEFAULTS = Path("/etc/default/mdadm")
-_INITRAMFS_PENDING = "# kage protect has yet to run update-initramfs.\n"
-_BLANK_DISK_HINT = "choose a blank disk; docs/how-to/convert-to-mirror.md shows how to keep a disk's files"
+ASSUMED_BYTES_PER_S = 50e6  # The default throughput of an EBS volume, shared with the mirror's first resync.
+RESTART_S = 10  # The usual time to stop a server, apply the configuration and start the server again.
 
 
-def mount_point(name: str) -> Path:
-    """Return the directory on which the filesystem of the hierarchy `name` is mounted."""
-    return Path("/mnt", name)
-
-
+@host.step_errors()
 def plan_host(name: str) -> list[Step]:
-    """Return the steps that every node needs before it can have the mirror and the filesystem."""
-    if find_program("mdadm") is None:
-        raise StepError("mdadm is not installed, and a mirror needs it", "install mdadm on every node")
-    point, configs = mount_point(name), [path for path in _MDADM_CONFIGS if path.exists()]
-    is_pending = any(_INITRAMFS_PENDING in path.read_text() for path in configs)
-    if findings := assembly_findings():
-        has_arrays = any(Path("/sys/block").glob("md*/md/dev-*"))
-        if has_arrays or any(re.search(r"(?im)^auto\b", path.read_text()) for path in configs):
-            raise StepError(
-                f"{findings[0].problem}, and this host's own arrays may depend on automatic assembly",
-                f"give each of them an ARRAY line, then {findings[0].remedy}",
-            )
-
-    def make_mount_point() -> None:
-        point.mkdir(parents=True)
-        point.chmod(0o755)
-
+    """Return the steps that prepare this node for the mirror and the filesystem without its agent."""
+    point = mount_point(name)
     return [
-        Step(f"mount point {point}", make_mount_point, done=point.is_dir()),
+        Step(f"mount point {point}", partial(make_mount_point, point), done=point.is_dir()),
         Step(
             "mdadm's automatic assembly and monthly check disabled",
-            _configure_mdadm,
-            done=not (findings or is_pending),
+            mirror_setup.configure_mdadm,
+            done=not mirror_setup.needs_mdadm_change(),
             mark="~",
         ),
     ]
+
+
+def require_first_node(cluster: Cluster, name: str) -> None:
+    """Raise StepError if another node has begun to move its data to the hierarchy's mirror."""
+    existing = cluster.hierarchy(name)
+    if existing and cluster.has_only_storage(name) and (first := existing["nodes"][0]) != cluster.me:
+        raise StepError(f"the move of {name} was started on {first}", f"run this command on {first}")
+
+
+def describe_downtime(paths: Sequence[str], *, is_copied: bool) -> str:
+    """Return the plan's estimate of the downtime for moving directories to the mirror."""
+    if is_copied:
+        return "An earlier run has copied the data. This step starts the service on the copy."
+    data_bytes = sum(total_bytes(Path(path)) for path in paths)
+    longest_s = RESTART_S + data_bytes / ASSUMED_BYTES_PER_S
+    return (
+        f"Copies {data_bytes / 1e6:,.0f} MB while the service is online, and keeps the original.\n"
+        "Downtime: the service then stops, and the files that have changed meanwhile are copied again.\n"
+        f"Expect about {RESTART_S} s, or {longest_s:,.0f} s if every file has changed "
+        f"(at {ASSUMED_BYTES_PER_S / 1e6:.0f} MB/s). All clients are disconnected."
+    )
 
 
 class Storage:
@@ -88,21 +87,26 @@ class Storage:
     def __init__(self, cluster: Cluster, name: str) -> None:
         self._cluster, self.name = cluster, name
         self._tag, self.filesystem_tag = f"{name}-mirror", f"{name}-filesystem"
-        self._disks = tables.parse_disks(cluster.options.mirror, cluster.nodes)
+        require_first_node(cluster, name)
         existing = cluster.hierarchy(name)
         resources = existing.get("resource", {}) if existing else {}
         self.is_configured = existing is not None
         if existing and not {self._tag, self.filesystem_tag} <= resources.keys():
             raise StepError(
-                f"the hierarchy {name} already exists, but a database with a new mirror needs its own",
-                "add --hierarchy with a new name; other services can join that hierarchy afterwards",
+                f"the hierarchy {name} already exists, but a new mirror needs its own",
+                "add --name with a new name; other services can join that hierarchy afterwards",
                 exits.USAGE,
             )
         default_type = "xfs" if find_program("mkfs.xfs") else "ext4"
         self._type = resources.get(self.filesystem_tag, {}).get("type", default_type)
-        self.tables = self._render()
-        if existing:
-            self._require_same_disks(resources[self._tag])
+        named = tables.parse_disks(cluster.options.mirror, cluster.nodes) if cluster.options.mirror else {}
+        self._disks = _configured_disks(resources[self._tag], existing["nodes"]) if existing else named
+        self._require_same_disks(named)
+
+    @property
+    def tables(self) -> str:
+        """Return the tables of the hierarchy, the mirror and the filesystem."""
+        return self._render()
 
     def notes(self) -> list[str]:
         """Return a warning if a disk's name may denote another disk after a reboot."""
@@ -113,34 +117,40 @@ class Storage:
         ]
 
     def require_usable_disk(self, data_bytes: int) -> None:
-        """Raise StepError if this node's disk holds data or is too small. The agents check all
-        disks later.
-        """
-        disk = self._disks[self._cluster.me]
+        """Raise StepError if a disk holds data or is too small, and replace unstable names of the disks."""
         if self.is_configured:
             return
+        disks = dict[str, DiskDetails]()
+        for node in self._reachable_nodes():
+            request = Inspect(hierarchy=self.name, disk=self._disks[node])
+            if disk := self._cluster.change_host(node, request).disk:
+                self._disks[node], state = disk.path, "blank" if disk.is_blank else "unrecognised"
+                disks[node] = DiskDetails(path=disk.path, size_bytes=disk.size_bytes, state=state)
+                if data_bytes > USABLE_SHARE * disk.size_bytes:
+                    raise StepError(
+                        f"{disk.path} on {node} is too small for {data_bytes / 1e6:,.0f} MB of data",
+                        "choose a larger disk on every node",
+                    )
+        self._require_blank_disks(disks)
 
-        async def read(offset: int, length: int) -> bytes:
-            return await asyncio.to_thread(os.pread, file.fileno(), length, offset)
+    def _reachable_nodes(self) -> list[str]:
+        """Return the nodes that take host requests. The mirror's kit checks the others later."""
+        return [self._cluster.me] if self._cluster.outdated else list(self._disks)
 
-        async def run(*argv: str, **_: object) -> str:
-            return await asyncio.to_thread(host.run, *argv)
-
-        with Path(disk).open("rb") as file:
-            found = asyncio.run(inspect_disk(disk, uuid.uuid4(), read, run))
-        if found.content not in {DiskContent.BLANK, DiskContent.UNRECOGNISED}:
-            raise StepError(f"{found.problem} on {self._cluster.me}; nothing was changed", _BLANK_DISK_HINT)
-        if data_bytes > USABLE_SHARE * device_size_bytes(Path(disk)):
-            raise StepError(
-                f"{disk} is too small for the database's {data_bytes / 1e6:,.0f} MB; nothing was changed",
-                "choose a larger disk on every node",
-            )
+    def _is_created(self) -> bool:
+        # A deleted hierarchy of the same name leaves its in-sync set behind.
+        mirror = self._cluster.client.mirror(self._tag)
+        blank = {
+            node for node, disk in _inspected_disks(mirror).items() if disk.state in {"blank", "unrecognised"}
+        }
+        return bool(set(mirror.in_sync) - blank)
 
     def step(self) -> Step:
-        """Return the step that configures and creates the mirror."""
-        is_created = self.is_configured and bool(self._cluster.client.mirror(self._tag).in_sync)
+        """Return the step that prepares the hosts, and configures and creates the mirror."""
+        is_created = self.is_configured and self._is_created()
         disks = ", ".join(f"{disk} on {node}" for node, disk in self._disks.items())
         detail = f"Formats {disks}, unless one of them holds data.\n"
+        detail += "Disables mdadm's automatic assembly and monthly check on these nodes.\n"
         return Step(
             f"mirror with an {self._type} filesystem at {mount_point(self.name)}",
             self._create,
@@ -175,9 +185,10 @@ class Storage:
             + tables.resource_table(name, self.filesystem_tag, "Mounted on the active node only.", filesystem)
         )
 
-    def _require_same_disks(self, mirror: dict[str, dict[str, dict[str, str]]]) -> None:
-        for node, disk in self._disks.items():
-            if (configured := mirror.get("node", {}).get(node, {}).get("disk", mirror.get("disk"))) != disk:
+    def _require_same_disks(self, named: dict[str, str]) -> None:
+        for node, disk in named.items():
+            # The first run has replaced an unstable name, which may denote another disk by now.
+            if (configured := self._disks.get(node)) != disk and not is_unstable_name(disk):
                 raise StepError(
                     f"{self._tag} already uses {configured} on {node}",
                     "name that disk in --mirror, or change the mirror with `kage config apply`",
@@ -187,15 +198,18 @@ class Storage:
     def _create(self) -> None:
         cluster, options = self._cluster, self._cluster.options
         if not self.is_configured:
+            for node in self._reachable_nodes():
+                cluster.change_host(node, PrepareMirror(hierarchy=self.name))
             cluster.add(self.tables)
         try:
-            self._require_blank_disks()
+            self._require_blank_disks(self._inspect_disks())
         except StepError:
             if self.tables in cluster.text:  # Withdraw the mirror, so that other disks can be chosen.
                 cluster.change(lambda text: text.replace(self.tables, ""))
             raise
         arguments = {"tag": self._tag, "node": cluster.me, "mkfs": self._type, "json": False}
-        arguments |= {"overwrite": False, "lose_writes_of": None, "no_wait": False}
+        former = ",".join(cluster.client.mirror(self._tag).in_sync)  # Their disks are blank.
+        arguments |= {"overwrite": False, "lose_writes_of": former or None, "no_wait": False}
         with redirect_stdout(sys.stderr if options.json else sys.stdout):
             code = mirror_destructive.create(Namespace(**vars(options) | arguments))
         if code:
@@ -203,12 +217,12 @@ class Storage:
                 "run the same command again. If a crash has interrupted the creation, first run: "
                 f"kage mirror create {self._tag} {cluster.me} --mkfs {self._type} --overwrite"
             )
-            raise StepError("the mirror is not in service; the database was not touched", hint, code)
+            raise StepError("the mirror is not in service", hint, code)
 
-    def _require_blank_disks(self) -> None:
-        options, disks = self._cluster.options, self._inspect_disks()
+    def _require_blank_disks(self, disks: dict[str, DiskDetails]) -> None:
+        options = self._cluster.options
         confirmed = mirror_destructive.parse_node_list(options.erase_unrecognised)
-        will_prompt = options.erase_unrecognised is None and sys.stdin.isatty()
+        will_prompt = options.erase_unrecognised is None and (options.dry_run or sys.stdin.isatty())
         own_bytes = disks[self._cluster.me].size_bytes or 0
         for node, disk in disks.items():
             if disk.state == "unrecognised" and not (will_prompt or node in confirmed):
@@ -220,7 +234,7 @@ class Storage:
             # This node's disk is "ok" if an interrupted run has already created the first replica.
             if disk.state not in {"blank", "unrecognised"} and (node, disk.state) != (self._cluster.me, "ok"):
                 problem = disk.why or f"{disk.path} is not blank"
-                raise StepError(f"{node}: {problem}; no disk was changed", _BLANK_DISK_HINT)
+                raise StepError(f"{node}: {problem}; no disk was changed", BLANK_DISK_HINT)
             if disk.size_bytes is not None and disk.size_bytes < own_bytes:
                 raise StepError(
                     f"{disk.path} on {node} is smaller than the disk on {self._cluster.me}",
@@ -249,22 +263,5 @@ def _inspected_disks(mirror: MirrorReport) -> dict[str, DiskDetails]:
     }
 
 
-def _configure_mdadm() -> None:
-    """Keep mdadm from assembling the mirror at boot, and from reading all of it over the network monthly."""
-    default = _MDADM_CONFIGS[0] if _MDADM_CONFIGS[0].parent.is_dir() else _MDADM_CONFIGS[1]
-    paths = [path for path in _MDADM_CONFIGS if path.exists()] or [default]
-    for path in paths:
-        if assembly_findings((path,)):
-            text = path.read_text() if path.exists() else ""
-            added = f"\n# Only Kagemusha may assemble its mirrors.\nAUTO -all\n{_INITRAMFS_PENDING}"
-            replace_file(path, (text + added).encode(), mode=0o644)
-    if _MDADM_DEFAULTS.exists():
-        text = re.sub(r"(?m)^AUTOCHECK=.*", "AUTOCHECK=false", _MDADM_DEFAULTS.read_text())
-        replace_file(_MDADM_DEFAULTS, text.encode(), mode=0o644)
-    for timer in ("mdcheck_start.timer", "mdcheck_continue.timer", "raid-check.timer"):
-        if host.starts_at_boot(timer):
-            host.systemctl("disable", "--now", timer)
-    if find_program("update-initramfs"):
-        host.run("update-initramfs", "-u")
-    for path in paths:
-        replace_file(path, path.read_text().replace(_INITRAMFS_PENDING, "").encode(), mode=0o644)
+def _configured_disks(mirror: Table, nodes: Sequence[str]) -> dict[str, str]:
+    return {node: mirror.get("node", {}).get(node, {}).get("disk", mirror.get("disk")) for node in nodes}

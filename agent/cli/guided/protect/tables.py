@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+import shlex
+from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from agent.cli import exits
 from agent.cli.guided.steps import StepError
+from agent.config.toml.editor import TomlEditor
 from agent.config.toml.positions import quoted, show_key
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -34,7 +37,47 @@ def append(text: str, tables: str) -> str:
 
 def default_name(unit: str) -> str:
     """Return the name of a unit's hierarchy, such as "app" for app.service."""
-    return re.sub(r"[^A-Za-z0-9_-]+", "-", unit.rpartition(".")[0]).strip("-")
+    return slug(unit.rpartition(".")[0])
+
+
+def slug(text: str) -> str:
+    """Replace the characters that a tag cannot contain."""
+    return re.sub(r"[^A-Za-z0-9_-]+", "-", text).strip("-")
+
+
+def without_resources(text: str, hierarchy: str, tags: Sequence[str]) -> str:
+    """Return a configuration text without those of a hierarchy's resources `tags` that it has."""
+    editor = TomlEditor(text)
+    present = [
+        tag
+        for tag in tags
+        if tag in editor.values.get("hierarchy", {}).get(hierarchy, {}).get("resource", {})
+    ]
+    for tag in present:
+        editor.delete(("hierarchy", hierarchy, "resource", tag))
+    return editor.text() if present else text
+
+
+def with_entries(text: str, hierarchy: str, key: str, entries: Sequence[object]) -> str:
+    """Return a configuration text in which a hierarchy's list `key` also contains `entries`."""
+    editor = TomlEditor(text)
+    present = editor.values["hierarchy"][hierarchy].get(key, [])
+    if not (new := [entry for entry in dict.fromkeys(map(str, entries)) if entry not in present]):
+        return text
+    editor.set_list(("hierarchy", hierarchy, key), [*present, *new])
+    return editor.text()
+
+
+def command_line(options: Namespace) -> str:
+    """Return the `kage protect` command that has the effect of `options`."""
+    values = [("--name", options.hierarchy), *(("--data", path.absolute()) for path in options.data)]
+    values += [("--mirror", options.mirror), ("--check", options.check), ("--vip", options.vip)]
+    values += [("--accept", entry) for entry in options.accept]
+    words = [str(word) for pair in values if pair[1] for word in pair]
+    words += ["--no-vip"] * options.no_vip + {None: [], True: ["--route"], False: ["--no-route"]}[
+        options.route
+    ]
+    return shlex.join(["kage", "protect", options.service, *options.more_services, *words])
 
 
 def parse_check(url: str) -> dict[str, object]:

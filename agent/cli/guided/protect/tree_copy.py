@@ -2,16 +2,19 @@
 
 Invariants:
 - The source is only read.
+- A complete copy has the same owners, modes, times, hard links, ACLs, labels and other extended attributes.
 - A pass skips a file only if an earlier pass of the same `TreeCopy` copied it, and neither the file nor its
   copy has changed since. Whatever an earlier run has left in the target is therefore never trusted.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
@@ -30,12 +33,11 @@ class Entry(NamedTuple):
     inode: int
     size: int
     changed_ns: int
+    device: int = 0
 
 
 def scan(root: Path) -> dict[Path, Entry]:
-    """Return the directories, files and links of a tree by relative path, each directory before its
-    entries.
-    """
+    """Return the entries of a tree, except sockets, by relative path, each directory before its entries."""
     found, pending = {Path(): _entry(root)}, [Path()]
     while pending:
         directory = pending.pop()
@@ -44,7 +46,7 @@ def scan(root: Path) -> dict[Path, Entry]:
                 with suppress(FileNotFoundError):
                     entry, name = _entry(path), directory / path.name
                     is_directory = stat.S_ISDIR(entry.mode) and name != Path("lost+found")
-                    if is_directory or stat.S_ISREG(entry.mode) or stat.S_ISLNK(entry.mode):
+                    if is_directory or not (stat.S_ISDIR(entry.mode) or stat.S_ISSOCK(entry.mode)):
                         found[name] = entry
                     pending += [name] if is_directory else []
     return found
@@ -53,6 +55,21 @@ def scan(root: Path) -> dict[Path, Entry]:
 def total_bytes(root: Path) -> int:
     """Return the combined size of the entries of a tree."""
     return sum(entry.size for entry in scan(root).values())
+
+
+def differs(original: Path, copy: Path) -> bool:
+    """Return whether an entry of a complete copy has been added, removed or modified since it was made."""
+
+    def describe(root: Path) -> dict[Path, object]:
+        return {
+            name: (
+                (entry.mode, entry.uid, entry.gid, _attributes(root / name)),
+                stat.S_ISDIR(entry.mode) or (entry.size, (root / name).lstat().st_mtime_ns),
+            )
+            for name, entry in scan(root).items()
+        }
+
+    return describe(original) != describe(copy)
 
 
 class TreeCopy:
@@ -77,10 +94,14 @@ class TreeCopy:
         """Complete the copy of a tree that is not in use. Raise OSError if the tree changes meanwhile."""
         entries = scan(self._source)
         self._copy(entries, missing_ok=False)
+        for name in (name for name, entry in entries.items() if stat.S_ISDIR(entry.mode)):
+            times = (self._source / name).lstat()
+            os.utime(self._target / name, ns=(times.st_atime_ns, times.st_mtime_ns))
         if scan(self._source) != entries:
             raise OSError(f"{self._source} was modified while it was being copied")
 
-    def _copy(self, entries: dict[Path, Entry], *, missing_ok: bool) -> None:
+    def _prune(self, entries: dict[Path, Entry]) -> dict[Path, Entry]:
+        """Delete the outdated entries of the target, and return the remaining ones."""
         self._target.mkdir(mode=0o700, exist_ok=True)
         present = scan(self._target)
         for name, entry in reversed(list(present.items())):
@@ -91,32 +112,76 @@ class TreeCopy:
             elif name not in entries or not stat.S_ISDIR(entries[name].mode):
                 shutil.rmtree(self._target / name)
                 del present[name]
+        return present
+
+    def _copy(self, entries: dict[Path, Entry], *, missing_ok: bool) -> None:
+        present = self._prune(entries)
         needed = {
             name: entry for name, entry in entries.items() if name not in present or stat.S_ISDIR(entry.mode)
         }
         total, done = sum(entry.size for entry in needed.values()), 0
+        links = defaultdict[Entry, list[Path]](list)  # The names that each file has in the target.
+        for name in entries.keys() - needed.keys():
+            links[entries[name]].append(name)
         for name, entry in needed.items():
             try:
-                self._copy_entry(name, entry)
+                if links[entry] and not stat.S_ISDIR(entry.mode):
+                    os.link(self._target / links[entry][0], self._target / name, follow_symlinks=False)
+                else:
+                    self._copy_entry(name, entry)
+                links[entry].append(name)
             except FileNotFoundError:
                 if not missing_ok:
                     raise
             done += entry.size
             self._on_progress(done / max(total, 1))
+        for entry, names in links.items():
+            if len(names) > 1:  # Each new link has changed the timestamp of the copy.
+                self._copied |= dict.fromkeys(names, (entry, _entry(self._target / names[0])))
 
     def _copy_entry(self, name: Path, entry: Entry) -> None:
         target = self._target / name
         if stat.S_ISDIR(entry.mode):
             target.mkdir(mode=0o700, exist_ok=True)
+        elif not (stat.S_ISREG(entry.mode) or stat.S_ISLNK(entry.mode)):
+            os.mknod(target, entry.mode, (self._source / name).lstat().st_rdev)
         else:
             if stat.S_ISREG(entry.mode):
                 target.touch(0o600)  # Other users may be able to enter the directory.
             shutil.copyfile(self._source / name, target, follow_symlinks=False)
         os.chown(target, entry.uid, entry.gid, follow_symlinks=False)
+        _copy_attributes(self._source / name, target)
         shutil.copystat(self._source / name, target, follow_symlinks=False)
         self._copied[name] = entry, _entry(target)
 
 
+def _attributes(path: Path) -> dict[str, bytes]:
+    try:
+        names = os.listxattr(path, follow_symlinks=False)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return {}
+    # XFS shows root each ACL a second time, under a name of its own.
+    return {
+        name: os.getxattr(path, name, follow_symlinks=False)
+        for name in names
+        if not name.startswith("trusted.SGI_")
+    }
+
+
+def _copy_attributes(source: Path, target: Path) -> None:
+    """Copy extended attributes. `copystat` ignores failures, and keeps an inherited ACL."""
+    wanted, present = _attributes(source), _attributes(target)
+    for name in present.keys() - wanted.keys():
+        if not name.startswith("security."):
+            os.removexattr(target, name, follow_symlinks=False)
+    for name, value in wanted.items() - present.items():
+        os.setxattr(target, name, value, follow_symlinks=False)
+
+
 def _entry(path: Path) -> Entry:
     info = path.lstat()
-    return Entry(info.st_mode, info.st_uid, info.st_gid, info.st_ino, info.st_size, info.st_ctime_ns)
+    return Entry(
+        info.st_mode, info.st_uid, info.st_gid, info.st_ino, info.st_size, info.st_ctime_ns, info.st_dev
+    )

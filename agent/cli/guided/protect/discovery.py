@@ -1,0 +1,243 @@
+"""Derives an `Application` from the arguments of `kage protect` and from this host. It changes nothing.
+
+Invariants:
+- A database is never protected without a mirror, because a failover would start the standby's own data.
+- A unit that the cluster already manages is never part of an application, and is never stopped for one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import count
+from pathlib import Path
+
+from agent.cli import exits
+from agent.cli.guided import host
+from agent.cli.guided.protect import database, tables
+from agent.cli.guided.protect.application import Application, Directory, Unit
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.compared import compare_entries
+from agent.cli.guided.protect.engines import ENGINES, Server, find_engine
+from agent.cli.guided.protect.graph import UnitGraph
+from agent.cli.guided.steps import StepError
+from agent.services.hosts import system
+from agent.services.hosts.directories import mounts_in
+from agent.services.hosts.mirror_setup import mount_point
+from agent.system.text import shell_word
+from recovery_kits.systemd.guard import GUARDABLE
+
+_EDIT_HINT = "change the configuration with `kage config edit`"
+
+
+class Discovery:
+    """The named services, and the hierarchy `name` to which they belong."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._graph, options = cluster, UnitGraph(), cluster.options
+        self._tags = set(cluster.tags())
+        self._managed = {
+            table["unit"]: (name, tag, table)
+            for name, tag, table in cluster.resources("systemd", *ENGINES)
+            if "unit" in table
+        }
+        self.named = [
+            given if find_engine(given) else self._graph.resolve(given, cluster.me)
+            for given in (options.service, *options.more_services)
+        ]
+        self.check = tables.parse_check(options.check) if options.check else None
+        plain = [unit for unit in self.named if not find_engine(unit)]
+        self._checked = min(plain, key=lambda unit: not unit.endswith(".service"), default=None)
+        self.names_only_databases = not plain
+        if self.check and not plain:
+            raise StepError("a database is checked with a query", "omit --check", exits.USAGE)
+        self._homes = {service: home for service in self.named if (home := self._find_home(service))}
+        engine = find_engine(self.named[0])
+        default = engine.kit if engine else tables.default_name(self.named[0])
+        self.name = str(options.hierarchy or next(iter(self._homes.values()), default))
+        self._require_same_settings()
+
+    def describe(self) -> Application:
+        """Return what the hierarchy lacks. Raise StepError if that cannot be protected safely."""
+        cluster, graph = self._cluster, self._graph
+        new = [service for service in self.named if service not in self._homes]
+        servers = self._find_servers(new)
+        named = [*servers, *(service for service in new if not find_engine(service))]
+        # Without guards, each further unit would have to be prepared by hand on the standbys.
+        expands = bool(named) and (bool(servers) or not cluster.outdated)
+        reasons = graph.expand(named, self._managed) if expands else dict.fromkeys(named, "")
+        servers |= self._find_servers([unit for unit in reasons if unit not in named])
+        paths = self._find_paths(servers, has_units=bool(reasons))
+        is_standalone = self._is_standalone(servers, list(reasons), paths)
+        for unit in reasons:
+            self._require_compatible(unit, paths)
+        order = graph.order(list(reasons))
+        tags = {unit: self._new_tag(f"{self.name}-server" if unit in servers else unit) for unit in order}
+        units = [
+            Unit(
+                name=unit,
+                tag=tags[unit],
+                depends_on=[*self._existing_dependencies(unit), *(tags[other] for other in before)],
+                state=system.unit_state(unit),
+                guarded=unit.endswith(GUARDABLE) and not cluster.outdated and not is_standalone,
+                jobs=graph.values(unit, "Triggers", "ConsistsOf"),
+                server=servers.get(unit),
+                check=self.check if unit == self._checked else None,
+            )
+            for unit, before in order.items()
+        ]
+        if self.check and self._checked in new and self._checked not in order:
+            raise StepError(f"{self._checked} is a job, so --check cannot pass", "name the server first")
+        main = next((unit.server.data for unit in units if unit.server and unit.tag.endswith("-server")), "")
+        directories = (
+            [] if is_standalone else [self._place(path, is_main=str(path) == main) for path in paths]
+        )
+        notes = list(self._notes(reasons, paths))
+        guarded = [unit.name for unit in units if unit.guarded]
+        compare = compare_entries(guarded, [*paths, *self._replicated()]) if guarded else []
+        return Application(name=self.name, units=units, directories=directories, compare=compare, notes=notes)
+
+    def _find_home(self, service: str) -> str | None:
+        if engine := find_engine(service):
+            return database.find_hierarchy(self._cluster, engine, service)
+        units = (
+            service,
+            *(unit for unit in self._graph.values(service, "TriggeredBy") if self._graph.is_job(service)),
+        )
+        return next((self._managed[unit][0] for unit in units if unit in self._managed), None)
+
+    def _require_same_settings(self) -> None:
+        cluster, name = self._cluster, self.name
+        for service, home in self._homes.items():
+            table = self._managed[service][2] if service in self._managed else {}
+            if home != name or (
+                service == self._checked and self.check not in (None, table.get("health-check"))
+            ):
+                text = f"{service} is already protected in the hierarchy {home}, with other settings"
+                raise StepError(text, _EDIT_HINT)
+        is_chosen = cluster.options.hierarchy or self._homes
+        if not is_chosen and cluster.hierarchy(name) and not cluster.has_only_storage(name):
+            raise StepError(
+                f"the hierarchy {name} already exists, and does not contain {self.named[0]}",
+                f"add --name {name} to join it, or --name with a new name",
+                exits.USAGE,
+            )
+
+    def _find_servers(self, services: Sequence[str]) -> dict[str, Server]:
+        servers = [
+            database.find_new_server(self._cluster, engine, service, self.name)
+            for service in services
+            if (engine := find_engine(service))
+        ]
+        return {server.unit: server for server in servers}
+
+    def _replicated(self) -> list[Path]:
+        mounts = self._cluster.resources("filesystem", of=self.name)
+        return [Path(table["mount_point"]) for _, _, table in mounts if "mount_point" in table]
+
+    def _find_paths(self, servers: Mapping[str, Server], *, has_units: bool) -> list[Path]:
+        """Return the outermost directories that must move to the mirror."""
+        cluster, options = self._cluster, self._cluster.options
+        wanted = {path.resolve() for path in options.data} | {Path(item.data) for item in servers.values()}
+        paths = sorted(path for path in wanted if not _is_in(path, [*wanted - {path}, *self._replicated()]))
+        for path in paths:
+            if not path.is_dir():
+                raise StepError(f"{path} is not a directory on {cluster.me}", "correct --data", exits.USAGE)
+        if paths and (self._homes or not has_units):
+            raise StepError(
+                f"{paths[0]} cannot move while the cluster manages {', '.join(self._homes)}",
+                f"run `kage unprotect {self.name}`, and then protect the whole application",
+            )
+        has_mirror = f"{self.name}-mirror" in cluster.tags(self.name)
+        if paths and not options.mirror and not has_mirror:
+            raise StepError(
+                f"the data in {paths[0]} is not replicated, so a failover would serve the other node's stale "
+                "or empty copy",
+                "attach a blank disk to every node, and add --mirror DISK; for shared storage, see "
+                "docs/how-to/choose-kits.md",
+            )
+        if options.mirror and has_units and not paths and not has_mirror:
+            hint = "add --data DIRECTORY, or name the application's database too"
+            raise StepError("--mirror has no data to move", hint, exits.USAGE)
+        return paths
+
+    def _is_standalone(
+        self, servers: Mapping[str, Server], units: Sequence[str], paths: Sequence[Path]
+    ) -> bool:
+        """Return whether the database must run without its unit. Raise StepError if it is not alone."""
+        cluster = self._cluster
+        if paths and cluster.outdated:
+            reason, hint = f"{', '.join(cluster.outdated)} runs an older agent", "upgrade every node first"
+        elif mounted := [item.data for item in servers.values() if mounts_in(Path(item.data))]:
+            reason, hint = f"{mounted[0]} has a filesystem of its own", "see docs/how-to/convert-to-mirror.md"
+        elif servers and database.is_move_committed(cluster, self.name):
+            reason, hint = "an earlier run has already moved the database", "name only the database first"
+        else:
+            return False
+        if len(units) > 1 or list(map(str, paths)) != [server.data for server in servers.values()]:
+            raise StepError(f"cannot move the data of {', '.join(units)}, because {reason}", hint)
+        if database.is_confined(units[0]):
+            raise StepError(
+                f"AppArmor ties {units[0]} to {paths[0]}, which it would have to leave: {reason}", hint
+            )
+        return True
+
+    def _require_compatible(self, unit: str, paths: Sequence[Path]) -> None:
+        """Raise StepError if systemd's dependencies contradict what the cluster already manages."""
+        graph, required = self._graph, set(self._graph.requirements(unit))
+        for other, (home, _, _) in self._managed.items():
+            if home != self.name and required & set(graph.with_wrapper(other)):
+                text = f"{unit} requires {other}, which runs only on the active node of {home}"
+                raise StepError(text, f"add --name {home}, so that they move together")
+            if set(graph.with_wrapper(unit)) & set(graph.requirements(other)) and (
+                paths or home != self.name
+            ):
+                text = f"{other} in the hierarchy {home} requires {unit}, and would stop with it"
+                raise StepError(text, f"run `kage unprotect {home}`, and then protect both with one command")
+        for other in sorted(required - self._managed.keys()):
+            if (engine := find_engine(other)) and not graph.is_running(other):
+                for _, tag, table in self._cluster.resources(engine.kit):
+                    if "unit" not in table:
+                        raise StepError(
+                            f"{unit} requires {other}, which would start a second server beside {tag}",
+                            f"on every node, delete that dependency with "
+                            f"`systemctl edit --full {shell_word(unit)}`",
+                        )
+        if paths and _is_in(file := Path(host.show_unit(unit)["FragmentPath"] or "/").resolve(), paths):
+            raise StepError(f"the standbys need {file}", "move it to /etc/systemd/system on every node")
+
+    def _existing_dependencies(self, unit: str) -> list[str]:
+        earlier = {*self._graph.requirements(unit), *self._graph.values(unit, "After")}
+        return [
+            tag
+            for _, tag, table in self._cluster.resources("filesystem", "systemd", *ENGINES, of=self.name)
+            if table["kit"] != "systemd" or table.get("unit") in earlier
+        ]
+
+    def _new_tag(self, text: str) -> str:
+        stem = text if text == f"{self.name}-server" else tables.slug(text)
+        candidates = (stem if number == 1 else f"{stem}-{number}" for number in count(1))
+        self._tags.add(tag := next(tag for tag in candidates if tag not in self._tags))
+        return tag
+
+    def _place(self, path: Path, *, is_main: bool) -> Directory:
+        content = "database" if is_main else tables.slug(path.name)[:20]
+        tag = self._new_tag("-".join(dict.fromkeys([self.name, content, "files"])))
+        copy = mount_point(self.name) / ("data" if is_main else f"directories/{tag}")
+        return Directory(path=str(path), copy=str(copy), tag=tag)
+
+    def _notes(self, reasons: Mapping[str, str], paths: Sequence[Path]) -> Iterator[str]:
+        graph = self._graph
+        known = {name for unit in (*reasons, *self._managed) for name in graph.with_wrapper(unit)}
+        for unit, reason in reasons.items():
+            if reason:
+                yield f"{unit} is protected too, because {reason}."
+            for other in {*graph.requirements(unit), *graph.values(unit, "After")} - known:
+                if find_engine(other) and graph.is_running(other):
+                    yield f"{unit} uses {other}, whose data is not replicated unless you name it too."
+            for state in graph.values(unit, "StateDirectory"):
+                if not _is_in((path := Path("/var/lib", state)).resolve(), [*paths, *self._replicated()]):
+                    yield f"{unit} stores data in {path}, which is replicated only with --data {path}."
+
+
+def _is_in(path: Path, directories: Sequence[Path]) -> bool:
+    return any(path.is_relative_to(directory) for directory in directories)

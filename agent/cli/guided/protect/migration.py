@@ -1,0 +1,221 @@
+"""Moves an application's directories to the mirror and restarts it there, or moves them back.
+
+The directories are copied while the application runs, and the copies are completed after it has stopped. A
+journal on this node records which side has the newest data, so that a repeated run can continue.
+
+Invariants:
+- The copies become authoritative only when they are complete and durable, and when a guard keeps the units
+  from starting on the originals. Until then, a repeated run copies again.
+- An authoritative copy is never overwritten, and an original is never modified or deleted.
+- The application returns to an original only if the copy is unchanged. Otherwise, the copy is copied back.
+- The units become resources only after this move, so no other node can start them during it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from agent.api.errors import ApiError
+from agent.cli.guided import host
+from agent.cli.guided.protect import engines, tables, trial, writers
+from agent.cli.guided.protect.application import Application, Directory
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.tree_copy import TreeCopy, differs, total_bytes
+from agent.cli.guided.steps import StepError
+from agent.decoding import decode_json
+from agent.services.hosts import directories, system
+from agent.services.hosts.mirror_setup import mount_point
+from agent.services.hosts.record import load_record
+from agent.system.atomic_file import replace_file
+from recovery_kits.systemd import guard
+
+MAX_SHARE_OF_FREE_SPACE = 0.9  # Copying data back must not fill the disk.
+
+
+class Journal(msgspec.Struct, frozen=True, kw_only=True):
+    """An unfinished move. A repeated run needs `application`, because its units may be stopped."""
+
+    application: Application
+    arguments: list[str]  # The services and directories that the operator has named.
+    command: str  # The command that resumes the move.
+    is_copied: bool = False  # The copies are authoritative.
+
+
+def journal_path(cluster: Cluster, name: str) -> Path:
+    """Return the path of a hierarchy's journal."""
+    return Path(cluster.options.state_dir, "protect", f"{name}.journal")
+
+
+def load_journal(cluster: Cluster, name: str) -> Journal | None:
+    """Return the journal of a hierarchy's unfinished move, or None."""
+    path = journal_path(cluster, name)
+    try:
+        return decode_json(path.read_bytes(), type=Journal)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        hint = f"repair the file; the newest data may be in {mount_point(name)}"
+        raise StepError(f"cannot read {path}: {error}", hint) from error
+
+
+class Migration:
+    """The move of one application. The mirror's filesystem must be mounted on this node."""
+
+    def __init__(self, cluster: Cluster, journal: Journal, *, widens: bool) -> None:
+        """Prepare the move. With `widens`, PostgreSQL will listen on all addresses."""
+        self._cluster, self.journal, self._application = cluster, journal, journal.application
+        self._root = mount_point(self._application.name)
+        self._may_have_run = journal.is_copied  # The application may have written to the copies.
+        servers = [unit.server for unit in self._application.units if unit.server and widens]
+        self._widened = [Path(server.data) for server in servers if server.kit == "postgresql"]
+        self.has_failed = False  # This run has tried the move, and the application has not answered.
+
+    def run(self, on_progress: Callable[[str], None]) -> float:
+        """Move the data or continue doing so, and return the application's downtime in seconds."""
+        cluster, application = self._cluster, self._application
+        self.has_failed = True
+        stopped_at_s = time.monotonic() if self.journal.is_copied else self._copy(on_progress)
+        on_progress("mounting the copies")
+        for directory in application.directories:
+            if not (copy := Path(directory.copy)).exists():
+                copy.parent.mkdir(mode=0o700, exist_ok=True)  # The original's parent may be private.
+                directories.rename(self._staging(directory), copy)
+        if mount_tables := application.mount_tables(cluster.tags()):
+            cluster.change_host(cluster.me, application.prepare_request())
+            self._may_have_run = True  # Any process can write to a mounted copy.
+            cluster.add(mount_tables)
+        cluster.await_in_service(application.name)
+        self._install_guards(owner=True)
+        for data in self._widened:
+            engines.set_listen_everywhere(data, enabled=True)
+        on_progress(f"starting {', '.join(application.unit_names)}")
+        trial.start_and_verify(cluster, application.units)
+        self.has_failed = False
+        return time.monotonic() - stopped_at_s
+
+    def undo(self) -> list[str]:
+        """Put the newest data at its paths, and start the units as before. Return what was copied back."""
+        application, copied_back = self._application, list[str]()
+        if self.journal.is_copied:
+            if self._may_have_run:
+                self._require_way_back()
+            self._install_guards(owner=False)
+            system.stop_units(application.unit_names)
+            self._unmount()
+            if self._may_have_run:
+                copied_back = [item.path for item in application.directories if self._copy_back(item)]
+            self._cluster.change_host(self._cluster.me, replace(application.revert_request(), units=[]))
+            for data in self._widened:
+                engines.set_listen_everywhere(data, enabled=False)
+            self._save(is_copied=False)
+            for directory in application.directories:
+                with suppress(OSError):  # The next attempt reports a copy that has kept its name.
+                    Path(directory.copy).rename(self._staging(directory))
+        self._cluster.change_host(self._cluster.me, application.revert_request())
+        journal_path(self._cluster, application.name).unlink(missing_ok=True)
+        return copied_back
+
+    def _copy(self, on_progress: Callable[[str], None]) -> float:
+        application, device = self._application, self._root.stat().st_dev
+
+        def new_copy(directory: Directory) -> TreeCopy:
+            if os.path.lexists(directory.copy):
+                raise StepError(
+                    f"{directory.copy} is left from an earlier move, and may be newer than {directory.path}",
+                    f"if {directory.path} has the current data, move {directory.copy} elsewhere and run the "
+                    "same command again",
+                )
+            self._staging(directory).parent.mkdir(mode=0o700, exist_ok=True)
+            return TreeCopy(
+                Path(directory.path),
+                self._staging(directory),
+                lambda share: on_progress(f"copying {directory.path} ({share:.0%})"),
+            )
+
+        def complete_copies() -> None:
+            system.stop_units(application.unit_names)
+            writers.require_none(application.paths)
+            for copy in copies:
+                copy.copy_idle()
+            _flush(self._root)
+
+        copies = list(map(new_copy, application.directories))
+        self._save(is_copied=False)
+        self._cluster.change_host(self._cluster.me, application.prepare_request(keeps_running=True))
+        for copy in copies:
+            copy.copy_live(writers.mapped_files())
+        _flush(self._root)  # This shortens the flush during the outage.
+        stopped_at_s = time.monotonic()
+        on_progress(f"stopping {', '.join(application.unit_names)}")
+        complete_copies()
+        # The guards come last, so that the host boots as before for as long as possible. A unit may have been
+        # started until then, which the second pass makes up for.
+        self._install_guards(owner=False)
+        complete_copies()
+        if self._root.stat().st_dev != device:
+            raise StepError(f"{self._root} was unmounted while the data was being copied")
+        self._save(is_copied=True)
+        return stopped_at_s
+
+    def _install_guards(self, *, owner: bool) -> None:
+        mounts = list(map(Path, self._application.paths))
+        for unit in (unit.name for unit in self._application.units if unit.guarded):
+            if not owner:
+                guard.forbid_start(unit)
+            asyncio.run(guard.install_guard(system.run_async, unit, mounts, owner=owner))
+
+    def _require_way_back(self) -> None:
+        for directory in self._application.directories:
+            if not Path(directory.copy).is_dir():
+                raise StepError(f"{directory.copy} may have the newest data, and is not available here")
+
+    def _unmount(self) -> None:
+        application = self._application
+        tags = [directory.tag for directory in application.directories]
+        try:
+            self._cluster.change(lambda text: tables.without_resources(text, application.name, tags))
+        except (ApiError, StepError):
+            # Without a mount, the agent is not needed: the copies lose their names, so it cannot mount them.
+            if any(directories.mounts_in(Path(path)) for path in application.paths):
+                raise
+
+    def _copy_back(self, directory: Directory) -> bool:
+        """Put a changed copy in the place of its original, and return whether it has changed."""
+        path, copy = Path(directory.path), Path(directory.copy)
+        record = load_record(self._cluster.options.state_dir, self._application.name)
+        original = Path(record.originals.get(directory.path) or path)
+        if original.exists() and not differs(original, copy):
+            return False
+        if total_bytes(copy) > MAX_SHARE_OF_FREE_SPACE * shutil.disk_usage(path.parent).free:
+            raise StepError(f"{copy} has the newest data, for which {path.parent} has no room")
+        newer = Path(f"{path}.kagemusha-partial")
+        TreeCopy(copy, newer, lambda _: None).copy_idle()
+        _flush(newer)
+        if original.exists():
+            directories.rename(original, directories.unused_name(path))
+        directories.rename(newer, original)
+        return True
+
+    def _staging(self, directory: Directory) -> Path:
+        """Return the place of an incomplete copy, in a directory that only root can enter."""
+        return self._root / ".partial" / directory.tag
+
+    def _save(self, *, is_copied: bool) -> None:
+        journal = replace(self.journal, is_copied=is_copied)
+        if is_copied:  # If the write is interrupted, the file may have the new content.
+            self.journal = journal
+        replace_file(journal_path(self._cluster, self._application.name), msgspec.json.encode(journal))
+        self.journal = journal
+
+
+def _flush(path: Path) -> None:
+    host.run("sync", "--file-system", "--", str(path))

@@ -1,0 +1,316 @@
+"""Plans the protection of an application as a transaction, and rolls a failed one back.
+
+The commit point is the configuration change that makes the units resources.
+
+Invariants:
+- Whatever can be checked is checked before the first change.
+- The units are committed only after they have answered on this node, unless they join a hierarchy elsewhere.
+- A running unit is restarted only if its data moves. Without a mirror, a new hierarchy gets standbys only
+  after this node has adopted the units.
+- A rollback never stops an application that works, and releases the standbys only after this node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from agent.api.errors import ApiError
+from agent.cli import exits
+from agent.cli.guided import host
+from agent.cli.guided.protect import database, preflight, storage, tables, trial
+from agent.cli.guided.protect.address import plan_address
+from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
+from agent.cli.guided.protect.discovery import Discovery
+from agent.cli.guided.protect.engines import ENGINES
+from agent.cli.guided.protect.migration import Journal, Migration, journal_path, load_journal
+from agent.cli.guided.protect.tree_copy import total_bytes
+from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.terminal import ProgressLine, print_line
+from agent.config.edit import with_nodes
+from agent.services.hosts import system
+from agent.services.hosts.directories import ORIGINAL_SUFFIX
+from agent.services.hosts.messages import HostError, HostReport
+from agent.services.hosts.mirror_setup import mount_point
+from agent.system.text import shell_word
+from recovery_kits.systemd import guard
+
+_FAILURES = (ApiError, HostError, OSError, StepError)
+
+
+def plan(cluster: Cluster) -> Plan:
+    """Return the steps that protect the named services. Raise StepError if that would be unsafe."""
+    return Procedure(cluster).plan()
+
+
+class Procedure:
+    """The protection of one application, and its progress in this run."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._discovery = cluster, Discovery(cluster)
+        self._name = name = self._discovery.name
+        journal = self._find_journal()
+        self._application = application = journal.application
+        standalone = application.standalone_server
+        self._data = [standalone.data] if standalone else application.paths
+        self._storage = storage.Storage(cluster, name) if self._data else None
+        self._existing = cluster.hierarchy(name)
+        first_nodes = cluster.nodes if self._storage else [cluster.me]
+        self._nodes = list(self._existing["nodes"]) if self._existing else first_nodes
+        added = [node for node in cluster.nodes if len(self._nodes) == 1 and node not in self._nodes]
+        self._all_nodes = [*self._nodes, *added]
+        view = cluster.view(name)
+        self._is_copied = journal.is_copied or bool(standalone and database.is_move_committed(cluster, name))
+        is_joining = view is not None and not (self._storage and cluster.has_only_storage(name))
+        self._active = view.owner if view and is_joining and not self._is_copied else cluster.me
+        tags = [tag for _, tag, _ in cluster.resources("systemd", *ENGINES, of=name)]
+        tags += [unit.tag for unit in application.units]
+        self._address = plan_address(cluster, name, *tags, may_join=not (self._existing or self._storage))
+        # Clients connect to a database only if it is protected for its own sake.
+        servers = [unit.server for unit in application.units if unit.server]
+        self._exposed = servers[0] if servers and self._discovery.names_only_databases else None
+        self._is_hidden = bool(self._exposed and self._address.ip and not self._exposed.listens_everywhere)
+        self._widens = self._is_hidden and servers[0].kit == "postgresql"
+        self._migration = (
+            Migration(cluster, journal, widens=self._widens) if application.directories else None
+        )
+        self._changed_hosts = list[str]()
+        self._is_committed = not application.units
+
+    def plan(self) -> Plan:
+        """Verify the prerequisites, and return the plan."""
+        cluster, application, standbys = self._cluster, self._application, self._all_nodes[1:]
+        reports = self._verify()
+        steps = [
+            *([self._storage.step()] if self._storage else []),
+            *(self._standby_step(node, report) for node, report in reports.items() if node != self._active),
+            *self._unit_steps(),
+            *self._comparison_steps(),
+            *self._address.steps,
+            *database.remaining_steps(cluster, self._name, application.standalone_server),
+        ]
+        if not self._storage:
+            done = self._nodes == self._all_nodes
+            steps.append(Step(f"standby {', '.join(standbys)}", self._add_standbys, done=done))
+        check = self._discovery.check
+        return Plan(
+            hierarchy=self._name,
+            steps=steps,
+            port=int(str(check["port"])) if check else self._exposed.port if self._exposed else None,
+            notes=list(self._notes()) if application.units else [],
+            closing_notes=self._closing_notes(),
+            roll_back=self._roll_back,
+        )
+
+    def _find_journal(self) -> Journal:
+        """Return the journal of an interrupted move, or else a new one."""
+        cluster, name = self._cluster, self._name
+        arguments = sorted([*self._discovery.named, *(str(path.resolve()) for path in cluster.options.data)])
+        journal = load_journal(cluster, name)
+        if journal is not None and journal.application.units[0].tag in cluster.tags(name):
+            if not cluster.options.dry_run:  # The earlier run was killed just after its commit.
+                journal_path(cluster, name).unlink()
+        elif journal is not None:
+            if journal.arguments != arguments:
+                hint = f"first complete it with: {journal.command}"
+                raise StepError(f"an earlier run for {name} was interrupted", hint, exits.USAGE)
+            return journal
+        application = self._discovery.describe()
+        return Journal(
+            application=application, arguments=arguments, command=tables.command_line(cluster.options)
+        )
+
+    def _verify(self) -> dict[str, HostReport]:
+        """Check all nodes, and return the state of those that this run prepares."""
+        cluster, application, name = self._cluster, self._application, self._name
+        if not application.units and not self._address.tables and self._nodes == self._all_nodes:
+            return {}
+        cluster.require_standbys()
+        reports = dict[str, HostReport]()
+        if application.units and not self._is_copied:
+            nodes = [] if cluster.outdated else self._all_nodes
+            reports = {node: preflight.inspect_host(cluster, application, node) for node in nodes}
+            preflight.require_working(cluster, application, self._active)
+            if self._storage:
+                self._storage.require_usable_disk(sum(total_bytes(Path(path)) for path in self._data))
+        text = self._storage.tables if self._storage and not self._storage.is_configured else ""
+        text += application.mount_tables(cluster.tags()) + self._unit_tables() + self._address.tables
+        fixable = ["AUTO -all", f"mkdir -p {shell_word(mount_point(name))},"] if self._storage else []
+        fixable += [f"(systemctl disable {shell_word(unit)})" for unit in application.unit_names]
+        for item in application.directories:
+            fixable += [
+                f"{item.copy} is not a dir",
+                f"{item.path} is not a dir",
+                f"{item.path} contains files",
+            ]
+        named = f" --hierarchy {name}" if self._storage and cluster.options.hierarchy else ""
+        commands = (f"kage protect {shell_word(unit)} --standby{named}" for unit in self._discovery.named)
+        cluster.validate(
+            with_nodes(
+                self._with_accepted(self._with_compared(tables.append(cluster.text, text))),
+                name,
+                self._all_nodes,
+            ),
+            fixable=fixable,
+            standby_command=" && sudo ".join(commands) if cluster.outdated else "",
+        )
+        return reports
+
+    def _unit_tables(self) -> str:
+        header = "" if self._existing or self._storage else tables.hierarchy_table(self._name, self._nodes)
+        return header + self._application.unit_tables()
+
+    def _with_compared(self, text: str) -> str:
+        return tables.with_entries(text, self._name, "compare", self._application.compare)
+
+    def _with_accepted(self, text: str) -> str:
+        return tables.with_entries(text, self._name, "may_differ", self._cluster.options.accept)
+
+    def _comparison_steps(self) -> Iterator[Step]:
+        cluster = self._cluster
+        if accepted := cluster.options.accept:
+            done = self._existing is not None and self._with_accepted(cluster.text) == cluster.text
+            summary = f"{', '.join(map(str, accepted))} allowed to differ between nodes"
+            yield Step(summary, partial(cluster.change, self._with_accepted), done=done)
+
+    def _standby_step(self, node: str, report: HostReport) -> Step:
+        running = [unit for unit, state in report.units.items() if state.running]
+        lines = [f"Stops {', '.join(running)} on {node}."] if running else []
+        lines += ["Keeps the units from starting there while it is a standby."]
+        lines += [f"Renames its own {path} to {path}{ORIGINAL_SUFFIX}." for path in self._application.paths]
+        return Step(f"{node} prepared", partial(self._prepare, node), mark="~", detail="\n".join(lines))
+
+    def _unit_steps(self) -> Iterator[Step]:
+        cluster, application = self._cluster, self._application
+        summary = (
+            f"{', '.join(application.unit_names or self._discovery.named)} in the hierarchy {self._name}"
+        )
+        if self._storage and (server := application.standalone_server):
+            yield database.standalone_step(
+                cluster, self._storage, server, self._unit_tables(), widens=self._widens
+            )
+            return
+        if self._storage and self._migration:
+            downtime = storage.describe_downtime(self._data, is_copied=self._is_copied)
+            yield Step(
+                f"{', '.join(application.paths)} moved to the mirror",
+                partial(self._migrate, self._storage, self._migration),
+                mark="~",
+                detail=f"{downtime}\n{application.mount_tables(cluster.tags())}",
+            )
+        elif stopped := [unit.name for unit in application.units if not unit.state.running]:
+            summary += f", which starts {', '.join(stopped)}"
+        elif application.units:
+            summary += ", adopted without a restart"
+        yield Step(summary, self._commit, done=not application.units, detail=self._unit_tables().lstrip())
+
+    def _prepare(self, node: str) -> None:
+        self._changed_hosts.append(node)
+        self._cluster.change_host(node, self._application.prepare_request(keeps_running=node == self._active))
+
+    @host.step_errors()
+    def _migrate(self, disks: storage.Storage, migration: Migration) -> None:
+        disks.mount_here()
+        with ProgressLine(enabled=not self._cluster.options.json) as progress:
+            downtime_s = migration.run(progress.update)
+        if not (self._cluster.options.json or self._is_copied):
+            print_line(f"The service is online again after {downtime_s:.0f} s.")
+
+    def _commit(self) -> None:
+        cluster, name = self._cluster, self._name
+        if not self._migration:
+            if node := cluster.me if cluster.outdated else self._active:
+                self._prepare(node)
+            if self._active == cluster.me:
+                stopped = [unit for unit in self._application.units if not unit.state.running]
+                for unit in (unit for unit in stopped if unit.state.guarded):
+                    guard.allow_start(unit.name, unit.jobs)  # A deleted resource has left its guard.
+                trial.start_and_verify(cluster, stopped)
+        self._is_committed = True  # Unless it is rejected, a change may take effect despite an error.
+        try:
+            cluster.add(self._unit_tables(), self._with_compared)
+        except RejectedError:
+            self._is_committed = False
+            raise
+        journal_path(cluster, name).unlink(missing_ok=True)
+        if not self._existing and (view := cluster.view(name)) and view.held:
+            cluster.client.bring_in_service(name, cluster.me)  # A deleted hierarchy had the same name.
+        cluster.await_in_service(name)
+
+    def _add_standbys(self) -> None:
+        self._cluster.await_in_service(self._name)
+        self._cluster.change(lambda text: with_nodes(text, self._name, self._all_nodes))
+
+    def _roll_back(self) -> list[str]:
+        """Undo what can be undone safely, and return sentences that describe the resulting state."""
+        cluster, migration, name = self._cluster, self._migration, self._name
+        resume = f"To resume, run: {tables.command_line(cluster.options)}"
+        if self._is_committed or (
+            self._application.standalone_server and database.is_move_committed(cluster, name)
+        ):
+            return [f"The completed steps were kept, and `kage status` shows the state of {name}.", resume]
+        on_mirror = f"The newest data is on the mirror. Until you resume, {name} does not start at boot."
+        if migration and migration.journal.is_copied and not migration.has_failed:
+            return [on_mirror, resume]
+        try:
+            lines = self._restore_this_node()
+        except _FAILURES as error:
+            state = [on_mirror] if migration and migration.journal.is_copied else []
+            return [f"Cannot restore the service on {cluster.me}: {error}", *state, resume]
+        for node in self._all_nodes if self._is_copied else self._changed_hosts:
+            try:
+                cluster.change_host(node, self._application.revert_request())
+            except _FAILURES as error:
+                lines.append(f"Cannot restore {node}, so its own instance may stay stopped: {error}")
+        if self._storage and cluster.has_only_storage(name):
+            lines.append(
+                f"The unused mirror is kept for the next attempt; `kage unprotect {name}` removes it."
+            )
+        return lines
+
+    def _restore_this_node(self) -> list[str]:
+        cluster, application = self._cluster, self._application
+        copied_back = self._migration.undo() if self._migration else []
+        if cluster.me in self._changed_hosts:
+            system.stop_units([unit.name for unit in application.units if not unit.state.running])
+            cluster.change_host(cluster.me, application.revert_request())
+        if self._storage:
+            trial.start_and_verify(cluster, [unit for unit in application.units if unit.state.running])
+        return [
+            f"The service runs and boots on {cluster.me} as it did before.",
+            *(f"{path} had changed on the mirror, and was copied back." for path in copied_back),
+        ]
+
+    def _notes(self) -> Iterator[str]:
+        application, options = self._application, self._cluster.options
+        yield from application.notes
+        yield from self._storage.notes() if self._storage else ()
+        if application.compare:
+            yield f"each standby must have the same {', '.join(application.compare)}; see --accept."
+        if not self._exposed:
+            yield self._describe_data()
+        if not self._exposed and not options.check:
+            yield "without --check, a service that hangs counts as healthy."
+        if not self._address.ip and not options.no_vip:
+            yield "the service gets no virtual IP address; see --vip."
+        if self._widens:
+            yield "the server will listen on all addresses. pg_hba.conf still decides who may connect."
+        elif self._is_hidden:
+            yield f"clients cannot reach {self._address.ip} until you set bind-address = * on every node."
+
+    def _closing_notes(self) -> list[str]:
+        if server := self._application.standalone_server:
+            return database.describe_move(self._name, server)
+        kept = [
+            f"{path}{ORIGINAL_SUFFIX} keeps the original, which is no longer updated." for path in self._data
+        ]
+        return kept or [self._describe_data()]
+
+    def _describe_data(self) -> str:
+        mounts = self._cluster.resources("filesystem", of=self._name)
+        if paths := dict.fromkeys([*(str(table.get("mount_point")) for _, _, table in mounts), *self._data]):
+            return (
+                f"only the files in {', '.join(paths)} move with {self._name}. Other data is not replicated."
+            )
+        return f"the data of {self._name} is not replicated. Each node uses its own files."

@@ -1,0 +1,67 @@
+"""Starts and checks an application's units before the cluster manages them, with the cluster's own checks."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from agent.cli.common.polling import Observation, Waiter
+from agent.cli.guided import host
+from agent.cli.guided.protect.application import Unit
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.steps import StepError
+from agent.services.hosts import system
+from agent.system.text import shell_word
+from recovery_kits.contract import CommandFailed, Health, KitError, WorksInPart
+
+ANSWER_TIMEOUT_S = 120.0  # The time that a started unit has to pass its checks.
+POLL_INTERVAL_S = 1.0
+SETTLE_S = 2.0  # A unit without a health check must keep running for this long.
+
+
+def find_fault(cluster: Cluster, unit: Unit) -> str:
+    """Return the reason why a unit fails its checks, or ""."""
+
+    async def check() -> str:
+        async with asyncio.timeout(ANSWER_TIMEOUT_S):
+            result = await (probe.run() if probe else kit.quick_check())
+        return "" if result.health is Health.OK else result.why
+
+    with cluster.trial(unit.check_keys()) as (kit, probe):
+        try:
+            return asyncio.run(check())
+        except WorksInPart:
+            return ""  # The cluster keeps such a unit in service, and the result reports it.
+        except (CommandFailed, KitError, TimeoutError) as error:
+            return str(error) or "the check timed out"
+
+
+def start_and_verify(cluster: Cluster, units: Sequence[Unit]) -> None:
+    """Start the units in order, and wait until each answers. Raise StepError if one does not."""
+
+    def observe(unit: Unit) -> Observation:
+        if not host.is_running(unit.name):
+            return Observation(text="it is not running", failed=True)
+        fault = find_fault(cluster, unit)
+        return Observation(reached=not fault, text=fault)
+
+    waiter = Waiter(timeout_s=ANSWER_TIMEOUT_S, interval_s=POLL_INTERVAL_S, interrupt_hint="")
+    for unit in units:
+        with host.step_errors():
+            system.start_unit(unit.name)
+        if unit.check or unit.server:
+            result, last = waiter.until(partial(observe, unit), lambda seen: seen)
+            if not result.reached:
+                raise _failure(unit, last.text)
+    unchecked = [unit for unit in units if not (unit.check or unit.server)]
+    time.sleep(SETTLE_S if any(unit.name.endswith(".service") for unit in unchecked) else 0)
+    for unit in unchecked:
+        if not (last := observe(unit)).reached:
+            raise _failure(unit, last.text)
+
+
+def _failure(unit: Unit, reason: str) -> StepError:
+    hint = f"`journalctl -u {shell_word(unit.name)}` shows the cause; fix it, and run the same command again"
+    return StepError(f"{unit.name} does not work after its start: {reason}", hint)

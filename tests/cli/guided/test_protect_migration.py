@@ -1,0 +1,195 @@
+"""Fails or kills the move of an application at every operation, on real files and a simulated systemd."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import struct
+from argparse import Namespace
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from agent.cli.guided.protect import migration, tree_copy, trial, writers
+from agent.cli.guided.protect.application import Application, Directory, Unit
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.migration import Journal, Migration, load_journal
+from agent.cli.guided.steps import StepError
+from agent.services.hosts import directories, system
+from agent.services.hosts.messages import UnitState
+from recovery_kits.systemd import guard
+
+NAMES = ("db", "uploads")
+
+
+class KilledError(BaseException):
+    """Stands for SIGKILL."""
+
+
+class Host(Cluster):
+    """A node whose application, whenever it is up, acknowledges a write before each external operation."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.me, self.options, self.folder = "db-01", Namespace(state_dir=folder / "state"), folder
+        self.text = '[hierarchy.app.resource.app-filesystem]\nkit = "filesystem"\n'
+        self.is_up, self.is_guarded, self.fails_on_mirror, self.writes = True, False, False, 0
+        self.calls_left, self.fault = -1, BaseException()
+        for name in (*NAMES, "mirror"):
+            (folder / name).mkdir(parents=True)
+        self._operate()
+
+        async def set_guard(*_: object, **options: bool) -> None:
+            self._operate()
+            self.is_guarded = True
+
+        async def remove_guard(*_: object) -> None:
+            self._operate()
+            self.is_guarded = False
+
+        for module, name, fake in (
+            (system, "run", self._operate),
+            (system, "unit_state", lambda _: UnitState(running=self.is_up, guarded=self.is_guarded)),
+            (system, "start_unit", self.start),
+            (system, "stop_units", self._stop),
+            (guard, "install_guard", set_guard),
+            (guard, "remove_guard", remove_guard),
+            (guard, "forbid_start", self._operate),
+            (trial, "start_and_verify", self._verify),
+            (writers, "_processes", tuple),
+            (directories, "mounts_in", lambda path: [str(path)] * (path.name in self.tags())),
+            (migration, "mount_point", lambda _: folder / "mirror"),
+            (os, "fsync", lambda _: None),
+        ):
+            monkeypatch.setattr(module, name, fake)
+
+    def protect(self) -> None:
+        unit = Unit(name="app.service", tag="app", depends_on=[], state=UnitState(running=True), guarded=True)
+        moved = [
+            Directory(path=f"{self.folder}/{name}", copy=f"{self.folder}/mirror/{name}", tag=name)
+            for name in NAMES
+        ]
+        new = Journal(
+            application=Application(name="app", units=[unit], directories=moved), arguments=[], command=""
+        )
+        move = Migration(self, load_journal(self, "app") or new, widens=False)
+        try:
+            move.run(lambda _: None)
+        except StepError:
+            move.undo()
+
+    def change(self, edit: Callable[[str], str]) -> None:
+        self._operate()
+        self.text = edit(self.text)
+
+    def await_in_service(self, name: str) -> None:
+        self._operate()
+
+    @property
+    def is_mounted(self) -> bool:
+        return "resource.db]" in self.text
+
+    def start(self, *_: object) -> None:
+        self.is_up = self.is_mounted or not self.is_guarded
+        self._operate()
+
+    def _stop(self, *_: object) -> None:
+        self._operate()
+        self.is_up = False
+
+    def _verify(self, *_: object) -> None:
+        self.start()
+        if self.fails_on_mirror:
+            raise StepError("it does not work")
+
+    def _operate(self, *_: object) -> None:
+        for name in NAMES if self.is_up else ():
+            with (self.folder / ("mirror" * self.is_mounted) / name / "log").open("ab") as log:
+                assert log.tell() == self.writes, "an acknowledged write is missing"
+                log.write(b"x")
+        self.writes += self.is_up
+        self.calls_left -= 1
+        if self.calls_left == 0:
+            raise self.fault
+
+
+def test_failure_at_any_operation_leaves_the_service_up_as_before(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for calls in count(1):
+        host = Host(tmp_path / str(calls), monkeypatch)
+        host.calls_left, host.fault = calls, StepError("injected")
+        host.protect()
+        if host.calls_left > 0:
+            break
+        assert (host.is_up, host.is_guarded, host.is_mounted) == (True, False, False)
+        host.protect()
+        assert (host.is_up, host.is_mounted) == (True, True)
+    assert calls > 15
+
+
+@pytest.mark.parametrize("fails_again", [False, True])
+def test_kill_at_any_operation_of_move_or_rollback_loses_no_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, fails_again: bool
+) -> None:
+    for calls in count(1):
+        host = Host(tmp_path / str(calls), monkeypatch)
+        host.calls_left, host.fault, host.fails_on_mirror = calls, KilledError(), True
+        with suppress(KilledError):
+            host.protect()
+            break
+        host.start()  # The operator, or a reboot, tries to start the service.
+        host.fails_on_mirror = fails_again
+        host.protect()
+        assert (host.is_up, host.is_mounted) == (True, not fails_again)
+    assert calls > 30
+
+
+def test_changed_copy_without_room_to_return_is_kept_and_the_original_cannot_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = Host(tmp_path, monkeypatch)
+    host.fails_on_mirror = True
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    with pytest.raises(StepError, match="has the newest data"):
+        host.protect()
+    host.start()
+    assert not host.is_up
+    host.fails_on_mirror = False
+    host.protect()
+    assert (host.is_up, host.is_mounted) == (True, True)
+
+
+def test_copy_keeps_hard_links_pipes_and_acls_and_inherits_none(tmp_path: Path) -> None:
+    source, target = tmp_path / "source", tmp_path / "target"
+    source.mkdir()
+    (source / "private").touch()
+    (source / "link").hardlink_to(source / "private")
+    os.mkfifo(source / "pipe")
+    entries = ((1, 7, -1), (2, 7, os.getuid()), (4, 5, -1), (16, 7, -1), (32, 0, -1))  # See acl(5).
+    os.setxattr(
+        source,
+        "system.posix_acl_default",
+        b"\2\0\0\0" + b"".join(struct.pack("<HHi", *entry) for entry in entries),
+    )
+    (source / "shared").touch()
+    copy = tree_copy.TreeCopy(source, target, lambda _: None)
+    copy.copy_live()
+    copy.copy_idle()
+    assert ["system.posix_acl_access" in os.listxattr(target / name) for name in ("private", "shared")] == [
+        False,
+        True,
+    ]
+    assert (target / "link").samefile(target / "private")
+    assert (target / "pipe").is_fifo()
+    assert not tree_copy.differs(source, target)
+
+
+def test_writer_outside_the_units_is_refused_and_a_reader_is_not(tmp_path: Path) -> None:
+    with (tmp_path / "file").open("w"), pytest.raises(StepError, match=f"process {os.getpid()} "):
+        writers.require_none([str(tmp_path)], ["app.service"])
+    with (tmp_path / "file").open():
+        writers.require_none([str(tmp_path)])

@@ -1,0 +1,71 @@
+"""Runs `kage` in a container, with /mnt/disk in place of a mirror, and optionally with a fault.
+
+The first argument is "", or FAULT:TEXT. The fault, "fail" or "kill", occurs before the first program, host
+request or configuration change whose description contains TEXT.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from agent.cli.guided.protect import storage, tables
+from agent.cli.guided.protect.cluster import Cluster, RejectedError
+from agent.cli.main import main
+
+
+def render(self: storage.Storage) -> str:
+    name = self.name
+    mirror = {
+        "kit": "filesystem",
+        "device": "/mnt/disk/mirror",
+        "mount_point": "/srv/mirror",
+        "options": "bind",
+    }
+    filesystem = mirror | {"mount_point": Path("/mnt", name), "depends_on": [f"{name}-mirror"]}
+    return (
+        tables.hierarchy_table(name, self._cluster.nodes)
+        + tables.resource_table(name, f"{name}-mirror", "", mirror | {"device": "/mnt/disk/unused"})
+        + tables.resource_table(name, self.filesystem_tag, "", filesystem)
+    )
+
+
+def with_fault(
+    function: Callable[..., Any], error: type[Exception], pending: list[str]
+) -> Callable[..., Any]:
+    def call(*arguments: object) -> Any:
+        if pending and pending[1] in " ".join(map(str, arguments)):
+            if pending[0] == "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            pending.clear()
+            raise error("injected fault")
+        return function(*arguments)
+
+    return call
+
+
+if __name__ == "__main__":
+    fault = list(filter(None, sys.argv.pop(1).split(":", 1)))
+    patch.multiple(
+        storage.Storage,
+        create=True,
+        _render=render,
+        _create=lambda self: self._cluster.add(self.tables),
+        _is_created=lambda _self: True,
+        _require_same_disks=lambda *_: None,
+        require_usable_disk=lambda *_: None,
+        notes=lambda _self: [],
+    ).start()
+    patch.object(storage, "plan_host", lambda _name: []).start()
+    patch.object(Cluster, "add", with_fault(Cluster.add, RejectedError, fault)).start()
+    if hasattr(Cluster, "change_host"):  # The driver also runs the code of 0.3.0.
+        from agent.services.hosts import messages, system
+
+        patch.object(system, "run", with_fault(system.run, messages.HostError, fault)).start()
+        patch.object(Cluster, "change_host", with_fault(Cluster.change_host, RejectedError, fault)).start()
+    sys.exit(main())

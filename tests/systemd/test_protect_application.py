@@ -1,0 +1,135 @@
+"""Injects a failure into each step of `kage protect` for the tutorial's application, under real systemd.
+
+A container cannot have a mirror, which tests/lab/test_protect.py covers. The tests run in order.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.lab.page import steps
+from tests.machines.machine import PROJECT
+from tests.support.capabilities import SYSTEMD, program, require
+from tests.systemd.applications import CURL
+from tests.systemd.systemd_container import SystemdContainer
+from tests.systemd.test_guarded_units import DATA, DATABASE, VERSION, SharedDiskCluster, shell
+from tests.systemd.unit_cluster import CLUSTER_TABLES, Cluster
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
+
+VIP, DRIVER = "10.1.0.10", Path(__file__).with_name("protect_driver.py")
+ACCOUNTS, APPLICATION, *_ = steps((PROJECT / "docs/tutorials/application.md").read_text())
+SETUP = f"""
+rm -rf /etc/postgresql/* {DATA}
+pg_createcluster {VERSION} main -- --no-sync
+systemctl enable --now postgresql
+mkdir -p /mnt/disk/mirror /mnt/disk/unused /srv/mirror /mnt/groupware
+{ACCOUNTS.text.replace("apt-get", ":")}
+{APPLICATION.text}
+"""
+PROTECT = (
+    "protect cleanup.timer groupware postgresql --name groupware --data /var/lib/groupware "
+    f"--mirror /dev/none --check tcp://:8000 --vip {VIP} --yes"
+)
+UNITS = f"{DATABASE} groupware.service cleanup.timer"
+HOST_STATE = f"""systemctl show -p ActiveState,UnitFileState,DropInPaths {UNITS}
+stat -c '%n %U %a %m' {DATA} /var/lib/groupware; ls /var/lib/groupware"""
+# On the mirror, the application accepts one more upload and then fails.
+FAILS_ON_MIRROR = """[Service]
+ExecStartPost=sh -c '! grep -q "/mirror/.* /var/lib/groupware " /proc/self/mountinfo || \\
+    { until curl -sf -d late localhost:8000; do sleep 1; done; exit 1; }'
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    require(SYSTEMD, program("pg_createcluster"))
+    started = SharedDiskCluster(tmp_path_factory.mktemp("application"), CLUSTER_TABLES, {}, SETUP)
+    try:
+        started.start()
+        uploads(started.boxes["db-01"], "first")
+        yield started
+    finally:
+        started.stop()
+
+
+def kage(cluster: Cluster, arguments: str = PROTECT, *, fault: str = "", code: int = 1) -> str:
+    """Run a command on db-01, assert its exit code, and return all of its output."""
+    command = f"{sys.executable} {DRIVER} {shlex.quote(fault)} {arguments} 2>&1; echo $?"
+    text, _, actual = cluster.boxes["db-01"].run("sh", "-c", command).rpartition("\n")
+    print(f"$ kage {arguments}\n{text}", flush=True)
+    assert actual == str(code), text
+    return text
+
+
+def uploads(box: SystemdContainer, new: str = "", address: str = "localhost") -> list[str]:
+    options = "--max-time 60 --retry 5 --retry-connrefused" + (f" --data {new}" if new else "")
+    return shell(box, f"{CURL} {options} {address}:8000").split()
+
+
+def host_states(cluster: Cluster) -> list[str]:
+    return [shell(box, HOST_STATE) for box in cluster.boxes.values()]
+
+
+def test_dry_run_for_database_includes_its_dependents_and_changes_nothing(cluster: Cluster) -> None:
+    before = host_states(cluster)
+    plan = kage(cluster, "protect postgresql --mirror /dev/none --name groupware --dry-run", code=0)
+    assert f"groupware.service is protected too, because it stops with {DATABASE}" in plan
+    assert "replicated only with --data /var/lib/groupware" in plan
+    assert host_states(cluster) == before
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        pytest.param("[hierarchy.groupware]", id="mirror"),
+        pytest.param("db-02 Prepare(", id="standby"),
+        pytest.param("sync --file-system", id="copy"),
+        pytest.param(f"stop -- {DATABASE}", id="stop"),
+        pytest.param("daemon-reload", id="guard"),
+        pytest.param(f'mount_point = "{DATA}"', id="mount"),
+        pytest.param(f"start -- {DATABASE}", id="start"),
+    ],
+)
+def test_failure_before_the_service_answers_restores_both_hosts(cluster: Cluster, step: str) -> None:
+    active = cluster.boxes["db-01"]
+    expected, before = uploads(active, "more"), host_states(cluster)
+    output = kage(cluster, fault=f"fail:{step}")
+    assert "injected fault" in output
+    assert "as it did before" in output
+    assert (uploads(active), host_states(cluster)) == (expected, before)
+
+
+def test_service_that_fails_on_the_mirror_returns_with_what_a_client_wrote_there(cluster: Cluster) -> None:
+    active = cluster.boxes["db-01"]
+    expected, drop_in = uploads(active), active.path("/run/systemd/system/groupware.service.d/fail.conf")
+    drop_in.parent.mkdir()
+    drop_in.write_text(FAILS_ON_MIRROR)
+    active.run("systemctl", "daemon-reload")
+    output = kage(cluster)
+    drop_in.unlink()
+    active.run("systemctl", "daemon-reload")
+    assert "/var/lib/groupware had changed on the mirror, and was copied back" in output
+    assert uploads(active)[: len(expected) + 1] == [*expected, "late"]
+
+
+def test_late_failures_leave_the_service_on_the_mirror_until_the_command_resumes(cluster: Cluster) -> None:
+    active, standby = cluster.boxes.values()
+    expected = uploads(active)
+    kage(cluster, fault=f'kill:mount_point = "{DATA}"', code=128 + 9)
+    for step in ("guard = true", 'kit = "ip"'):
+        output = kage(cluster, fault=f"fail:{step}")
+        expected.append("more")
+        assert uploads(active, "more") == expected
+    pid = active.unit_property(DATABASE, "MainPID")
+    resume = output.partition("To resume, run: kage ")[2].splitlines()[0]
+    assert f"healthy on db-01 at {VIP}; db-02 is ready" in kage(cluster, f"{resume} --yes", code=0)
+    assert active.unit_property(DATABASE, "MainPID") == pid
+    assert "Nothing needs to be changed" in kage(cluster, code=0)
+    active.run("kage", "switchover", "groupware")
+    assert uploads(standby, address=VIP) == expected
