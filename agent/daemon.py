@@ -163,6 +163,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.reconfig.forced_quorum import ForcedQuorum
     from agent.services.approvals import Approvals
     from agent.services.conditions import ClusterConditions
+    from agent.services.config_files.service import ConfigFiles
     from agent.services.drill_store import DrillStore
     from agent.services.drills import DrillRunner, Faults
     from agent.services.explain import Explainer
@@ -204,6 +205,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         ),
         explainer=Explainer(context),
         inspector=Inspector(context, agent.activity, lambda: agent.kits),
+        config_files=ConfigFiles(context, agent.readiness),
         hosts=HostService(context),
         sign_outs=SignOuts(context),
         topology=TopologyCollector(context, lambda: agent.node.state, agent.machine, lambda: agent.kits),

@@ -51,6 +51,7 @@ from agent.api.transport.caller import caller_headers
 from agent.decoding import decode_json
 from agent.pools.reports import PoolShown
 from agent.pools.start_order import Together
+from agent.services.config_files import messages as config_files
 from agent.services.hosts import messages as hosts
 from agent.system.instance_lock import is_restarting
 
@@ -198,6 +199,13 @@ class AgentClient:
         client._timeout_s += hosts.TIMEOUT_S  # noqa: SLF001
         body = msgspec.json.encode({"node": node, "request": request})
         return client._post_command("/v1/host", body, hosts.HostReport)  # noqa: SLF001
+
+    def files(self, node: str, request: config_files.FileRequest) -> config_files.FileReport:
+        """Have the standby `node` compare or copy files. Raise `NotOffered` if the local agent is too old."""
+        client = copy.copy(self)
+        client._timeout_s += config_files.TIMEOUT_S  # noqa: SLF001
+        body = msgspec.json.encode({"node": node, "request": request})
+        return client._post_command("/v1/files", body, config_files.FileReport)  # noqa: SLF001
 
     def explain(self, name: str) -> list[ExplanationView]:
         """Return each node's reason for running or not running a hierarchy.

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from agent.executor.data_placement import is_on_system_disk
+from agent.runtime.comparison.scope import Scope
 from agent.system.blocking import BlockingRunner
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Run, Same
@@ -29,6 +30,8 @@ MAX_HASHED_BYTES = 64 * 1024 * 1024  # A larger file is compared by its size ins
 _MAX_PEM_BYTES = 1024 * 1024
 _TIMEOUT_S = 3.0
 _MAX_DISK_CALLS = 4
+_NO_EXCLUSIONS = Scope()
+_EMPTY = "an empty directory"
 
 T = TypeVar("T")
 
@@ -40,15 +43,26 @@ class HostFacts:
         self._run, self._slots = run, asyncio.Semaphore(_MAX_DISK_CALLS)
         self._blocking = BlockingRunner("the disk", timeout_s=_TIMEOUT_S, max_pending=2 * _MAX_DISK_CALLS)
 
-    async def fingerprints(self, items: Iterable[Same]) -> Mapping[Same, str]:
+    async def fingerprints(self, items: Iterable[Same], scope: Scope = _NO_EXCLUSIONS) -> Mapping[Same, str]:
         """Return the fingerprint of each item on this host, omitting items that cannot be read."""
         values = dict[Same, str]()
         for item in dict.fromkeys(items):
             try:
-                values[item] = await self._fingerprint(item)
+                values[item] = await self._fingerprint(item, scope)
             except (CommandFailed, OSError):
                 continue
         return values
+
+    async def tree_fingerprints(self, entries: Iterable[Path], scope: Scope) -> dict[str, str]:
+        """Return the fingerprint of each file and link that `entries` select. May raise OSError."""
+        return await self._in_thread(
+            lambda: {
+                path: _link_fingerprint(path)
+                if Path(path).is_symlink()
+                else _content_fingerprint(path, scope)
+                for path in scope.expand(entries)
+            }
+        )
 
     async def is_host_local(self, item: Same) -> bool:
         """Return whether an item certainly belongs to this host, not to a disk that moves on failover."""
@@ -63,18 +77,20 @@ class HostFacts:
         async with self._slots:
             return await self._blocking.run(work)
 
-    async def _fingerprint(self, item: Same) -> str:
+    async def _fingerprint(self, item: Same, scope: Scope) -> str:
         if item.kind == "program":
             return await self._program_fingerprint(item.name)
         if item.kind == "locale":
             installed = map(_normalize_locale, (await self._run("locale", "--all-locales")).split())
             return "it installed" if _normalize_locale(item.name) in installed else ABSENT
+        if item.kind == "file":
+            return await self._in_thread(lambda: _file_fingerprint(item.name, scope))
+        if item.kind == "listing":
+            return await self._in_thread(lambda: _listing_fingerprint(item.name, scope))
         compute = {
-            "file": _file_fingerprint,
             "user": _user_fingerprint,
             "group": _group_fingerprint,
             "link": _link_fingerprint,
-            "listing": _listing_fingerprint,
         }[item.kind]
         return await self._in_thread(lambda: compute(item.name))
 
@@ -103,22 +119,40 @@ def _link_fingerprint(path: str) -> str:
     return f"a link to {link.readlink()}" if link.is_symlink() else "no link" if link.exists() else ABSENT
 
 
-def _listing_fingerprint(pattern: str) -> str:
+def _listing_fingerprint(pattern: str, scope: Scope) -> str:
     directory, names = Path(pattern).parent, Path(pattern).name
     if not directory.is_dir():
         return ABSENT
-    return ", ".join(sorted(path.name for path in directory.glob(names))) or "an empty directory"
+    return (
+        ", ".join(sorted(path.name for path in directory.glob(names) if not scope.accepts(str(path))))
+        or _EMPTY
+    )
 
 
-def _file_fingerprint(path: str) -> str:
+def differing_paths(item: Same, ours: str, theirs: str) -> list[str]:
+    """Return the files that make two fingerprints of an item differ."""
+    if item.kind != "listing":
+        return [item.name] if item.kind in {"file", "program"} else []
+    names = (set(ours.split(", ")) ^ set(theirs.split(", "))) - {ABSENT, _EMPTY}
+    return [str(Path(item.name).parent / name) for name in sorted(names)]
+
+
+def _file_fingerprint(path: str, scope: Scope = _NO_EXCLUSIONS) -> str:
     """Return a file's fingerprint: normally a digest, but a large file's size or a certificate's expiry."""
     file = Path(path)
     if not file.is_file():
         return ABSENT
+    if file.stat().st_size <= MAX_HASHED_BYTES and (expiry := _certificate_expiry(file)) is not None:
+        return f"valid until {expiry:%Y-%m-%d}"  # Each node may have its own certificate.
+    return _content_fingerprint(path, scope)
+
+
+def _content_fingerprint(path: str, scope: Scope) -> str:
+    file = Path(path)
     if (size := file.stat().st_size) > MAX_HASHED_BYTES:
         return f"{size} bytes"
-    if (expiry := _certificate_expiry(file)) is not None:  # Each node may have its own certificate.
-        return f"valid until {expiry:%Y-%m-%d}"
+    if scope.settings(path):
+        return f"contents {hashlib.sha256(scope.shared_part(path, file.read_bytes())).hexdigest()[:12]}"
     with file.open("rb") as opened:
         return f"contents {hashlib.file_digest(opened, 'sha256').hexdigest()[:12]}"
 

@@ -5,7 +5,8 @@ compares it with what it has. Differences are reported before a failover would e
 
 Invariants:
 - A check changes nothing. Its result only orders the standbys (`agent.core.policy.move_rules`).
-- A check costs the owner one request. It runs on a schedule, and when an operator requests it.
+- A check costs the owner one request, or two if files differ. It runs on a schedule, and on request.
+- No finding contains the digest of a file, which would let its reader test guesses of a password.
 - A standby is never reported as ready if any part of the check was inconclusive.
 - A standby that gets no response from AWS is reported as not ready.
 """
@@ -40,14 +41,17 @@ from agent.executor.preflight import unavailable_parts, unproved_access, validat
 from agent.executor.probe import Probe
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.i18n import in_english
-from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
+from agent.runtime.comparison.packages import PackageDatabase
+from agent.runtime.comparison.scope import TREE, Scope, is_distributed
+from agent.runtime.comparison.upgrades import Upgrades
+from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left, differing_paths
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.readiness_records import ReadinessRecords, Shortfall
 from agent.runtime.readiness_schedule import CheckSchedule
 from agent.runtime.view import running_owner
 from agent.system.blocking import DiskRunner
 from agent.system.text import shell_word
-from recovery_kits.contract import Finding, Kit, Part, Run, Same, VerifiesTakeover
+from recovery_kits.contract import Finding, Kit, Part, ProvidesStorage, Run, Same, VerifiesTakeover
 
 POLL_INTERVAL_S = 1.0
 CACHE_TTL_S = 1.0  # A request within this time of the last request gets the cached result.
@@ -59,6 +63,8 @@ DISK_TIMEOUT_S = 3.0
 MIN_FREE_FRACTION = 0.05  # A disk is nearly full if less than this fraction and less than 1 GiB are free.
 SUFFICIENT_FREE_BYTES = 1 << 30
 COMPARE = "compare"  # the configuration key that lists additional files to compare
+COMPARISON_VERSION = 4  # the first protocol version that compares directories and packages, and copies files
+ITEMS_TTL_S = 10.0  # the time for which `compared_items` reuses the items of a standby's check
 _KIND_NAMES: dict[str, Text] = {
     "file": message("compared-file"),
     "program": message("compared-program"),
@@ -89,6 +95,7 @@ class StandbyCheck(msgspec.Struct, frozen=True, omit_defaults=True):
     compared_with: str = ""  # the owner, or "" if the check was inconclusive
     why_not: str = ""  # the reason why the check was inconclusive
     unproved: list[str] = msgspec.field(default_factory=list)  # the permissions that no dry run has proved
+    notes: list[str] = msgspec.field(default_factory=list)  # the differences that do not affect readiness
 
 
 class _Basis(NamedTuple):
@@ -112,12 +119,13 @@ class _Fingerprint(msgspec.Struct, frozen=True):
         return convert({"kind": self.kind, "name": self.name}, Same)
 
 
-class _OwnerNeeds(msgspec.Struct, frozen=True):
+class _OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     """Everything that the owner of a hierarchy expects of a standby."""
 
     fingerprints: list[_Fingerprint]
     expectations: dict[str, Expectations]  # by the resource's tag, or by `COMPARE`
     extended_lease_ms: int  # the duration of the arbiter's extended lease, or 0 if there is none
+    tree_files: dict[str, str] | None = None  # the fingerprints below the directories in `compare`, by path
 
 
 # The request is the name of a hierarchy. Only agents of earlier releases are sent `GET_FINGERPRINTS`.
@@ -140,6 +148,7 @@ class Readiness:
         state_dir: Path,
         emit: Callable[[Notice], None],
         unverified_paths: Callable[[HierarchyId], Sequence[Path]] = lambda _name: (),
+        may_differ: Callable[[HierarchyId], Sequence[Path]] = lambda _name: (),
         probes: Callable[[], Mapping[Tag, Probe]] = dict,  # returns the resources' configured health checks
         # Given a hierarchy's tags and its owner, returns the problems with the health checks' addresses.
         check_addresses: Callable[[list[Tag], NodeId], list[tuple[Tag, Finding]]] = lambda _tags, _owner: [],
@@ -161,6 +170,9 @@ class Readiness:
         )
         self._unverified_paths, self._verifier = unverified_paths, TakeoverVerifier(run)
         self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._may_differ, self._served = may_differ, dict[str, tuple[float, list[Same]]]()
+        self.run_command, self.packages = run, PackageDatabase(run)
+        self.upgrades = Upgrades(self.packages, rpc)
         self.known = KnownShortfalls(node, rpc)
         self.records = ReadinessRecords(node, self.known, state_dir=state_dir, feed=feed, emit=emit)
         rpc.register(GET_NEEDS, self._handle_needs_request)
@@ -206,6 +218,22 @@ class Readiness:
             else result
             for result in results
         ]
+
+    def check_soon(self, name: HierarchyId) -> None:
+        """Discard the cached result and the schedule of a hierarchy, because this host has changed."""
+        self._checked_at = float("-inf")
+        self._schedules.pop(name, None)
+
+    def scope(self, name: str) -> Scope:
+        """Return what the comparison of a hierarchy's files excludes."""
+        moving = [kit.storage().root for kit in self._kits().values() if isinstance(kit, ProvidesStorage)]
+        return Scope(self._may_differ(HierarchyId(name)), moving)
+
+    async def compared_items(self, name: str) -> list[Same]:
+        """Return, on the owner, the single items that the standbys compare."""
+        if name not in self._served or time.monotonic() - self._served[name][0] > ITEMS_TTL_S:
+            await self._handle_needs_request(name)
+        return self._served[name][1]
 
     def _update_schedules(self) -> dict[HierarchyId, CheckSchedule]:
         """Return the schedules of the hierarchies for which this node stands by, and renew outdated ones."""
@@ -312,7 +340,7 @@ class Readiness:
         )
         unproved = [(tag, note) for tag in tags for note in unproved_access(kits[tag])]
         unproved += [(tag, finding) for tag, finding in validated if finding.note]
-        found: list[tuple[str, Finding]] = [*(pair for pair in validated if not pair[1].note), *compared]
+        found: list[tuple[str, Finding]] = [pair for pair in (*validated, *compared) if not pair[1].note]
         if owner is not None:
             found += self._check_addresses(tags, owner)
         shortfalls = [
@@ -341,6 +369,7 @@ class Readiness:
             compared_with="" if doubts else owner or "",
             why_not=self._redact("; ".join(doubts)),
             unproved=list(starmap(_describe_doubt, unproved)),
+            notes=sorted({finding.problem for _, finding in compared if finding.note}),
         )
         return result, reached_owner
 
@@ -365,9 +394,20 @@ class Readiness:
             return [(tag, finding) for finding in findings]
 
         found = list(chain(*await asyncio.gather(*starmap(verify, needs.expectations.items()))))
+        found += await self._compare_items(owner, name, needs, arriving)
+        if self._lacks_verification(owner, name):
+            found.append(("", _doubt(_describe_earlier_release(owner))))
+        if needs.extended_lease_ms:
+            found.append((DELAY, _delay(owner, needs.extended_lease_ms)))
+        return found, True
+
+    async def _compare_items(
+        self, owner: NodeId, name: HierarchyId, needs: _OwnerNeeds, arriving: Mapping[str, set[Part]]
+    ) -> list[tuple[str, Finding]]:
+        found, mismatches = list[tuple[str, Finding]](), list[tuple[_Fingerprint, str]]()
         needed_files = {file.path for needed in needs.expectations.values() for file in needed.files}
         values = await self._facts.fingerprints(
-            fact.item() for fact in needs.fingerprints if fact.kind in KINDS
+            (fact.item() for fact in needs.fingerprints if fact.kind in KINDS), self.scope(name)
         )
         for fact in needs.fingerprints:
             # A newer agent may send unknown kinds.
@@ -378,12 +418,49 @@ class Readiness:
             if value is None:
                 found.append((fact.about, _doubt(f"cannot read the {fact.kind} {fact.name} on this standby")))
             elif value != fact.value and not (value == ABSENT and may_be_absent):
-                found.append((fact.about, _mismatch(fact, value, owner)))
-        if self._lacks_verification(owner, name):
-            found.append(("", _doubt(_describe_earlier_release(owner))))
-        if needs.extended_lease_ms:
-            found.append((DELAY, _delay(owner, needs.extended_lease_ms)))
-        return found, True
+                mismatches.append((fact, value))
+        try:
+            mismatches += await self._compare_trees(name, needs)
+        except OSError as error:
+            found.append((COMPARE, _unreadable_tree(error, "this standby")))
+        return found + await self._classify(owner, name, mismatches)
+
+    def _trees(self, name: HierarchyId) -> list[Path]:
+        return [entry for entry in self._files(name) if entry.name == TREE]
+
+    async def _compare_trees(self, name: HierarchyId, needs: _OwnerNeeds) -> list[tuple[_Fingerprint, str]]:
+        """Return both fingerprints of each differing file in the compared directories. May raise OSError."""
+        if (theirs := needs.tree_files) is None:
+            return []
+        ours = await self._facts.tree_fingerprints(self._trees(name), self.scope(name))
+        # Kits have their own rules, for example that each node may have its own key.
+        covered = {fact.name for fact in needs.fingerprints}
+        covered.update(file.path for needed in needs.expectations.values() for file in needed.files)
+        roots = tuple(f"{entry.parent}/" for entry in self._trees(name))
+        return [
+            (_Fingerprint(COMPARE, "file", path, theirs.get(path, ABSENT)), ours.get(path, ABSENT))
+            for path in sorted({*ours, *theirs} - covered)
+            if ours.get(path) != theirs.get(path) and (path in theirs or path.startswith(roots))
+        ]
+
+    async def _classify(
+        self, owner: NodeId, name: HierarchyId, mismatches: Sequence[tuple[_Fingerprint, str]]
+    ) -> list[tuple[str, Finding]]:
+        """Return a problem for each mismatch, or a note if it only results from an upgrade of this node."""
+        peer = self._node.state.peers.get(owner)
+        if peer is None or peer.vocabulary < COMPARISON_VERSION:
+            return [(fact.about, _mismatch(fact, value, owner)) for fact, value in mismatches]
+        paths = {fact: differing_paths(fact.item(), value, fact.value) for fact, value in mismatches}
+        programs = [fact.name for fact in paths if fact.kind == "program"]
+        notes = await self.upgrades.explain(owner, set(chain(*paths.values())), programs)
+        found = list[tuple[str, Finding]]()
+        # A file may be both in `compare` and a kit's item, which comes later and takes precedence.
+        for fact, value in {fact.item(): (fact, value) for fact, value in mismatches}.values():
+            if paths[fact] and all(path in notes for path in paths[fact]):
+                found += [(fact.about, Finding(notes[path], "", note=True)) for path in paths[fact]]
+            else:
+                found.append((fact.about, _mismatch(fact, value, owner, name)))
+        return found
 
     async def _fetch_needs(self, owner: NodeId, name: HierarchyId) -> _OwnerNeeds:
         if not self._is_earlier_release(owner):
@@ -400,9 +477,17 @@ class Readiness:
         )
         collected: dict[str, tuple[Expectations, list[Same]]] = dict(zip(tags, results, strict=True))
         expectations = {about: expected for about, (expected, _) in collected.items()}
-        items = [(COMPARE, Same("file", str(path))) for path in self._files(hierarchy)]
+        items = [(COMPARE, Same("file", str(path))) for path in self._files(hierarchy) if path.name != TREE]
         items += [(about, item) for about, (_, kit_items) in collected.items() for item in kit_items]
-        values, fingerprints = await self._facts.fingerprints(item for _, item in items), list[_Fingerprint]()
+        scope, fingerprints, tree_files = self.scope(name), list[_Fingerprint](), None
+        items = [(about, item) for about, item in items if not scope.accepts(item.name)]
+        self._served[name] = time.monotonic(), [item for _, item in items]
+        values = await self._facts.fingerprints((item for _, item in items), scope)
+        try:
+            if trees := self._trees(hierarchy):
+                tree_files = await self._facts.tree_fingerprints(trees, scope)
+        except OSError as error:
+            expectations[COMPARE] = Expectations([_unreadable_tree(error, self._node.state.me)])
         for about, item in items:
             if item in values:
                 # The items of a kit that verifies its takeover are known not to move with the service.
@@ -413,7 +498,7 @@ class Readiness:
             else:
                 doubt = _doubt(f"cannot read the {item.kind} {item.name} on {self._node.state.me}")
                 expectations.setdefault(about, Expectations()).findings.append(doubt)
-        return _OwnerNeeds(fingerprints, expectations, _extended_lease_ms(self._node, hierarchy))
+        return _OwnerNeeds(fingerprints, expectations, _extended_lease_ms(self._node, hierarchy), tree_files)
 
     async def _handle_fingerprints_request(self, name: str) -> list[_Fingerprint]:
         """Handle the request of a standby of an earlier release, which can compare only fingerprints."""
@@ -474,6 +559,10 @@ def _doubt(problem: str) -> Finding:
     return Finding(problem, "", certain=False)
 
 
+def _unreadable_tree(error: OSError, where: str) -> Finding:
+    return _doubt(f"cannot read {error.filename or 'the compared directories'} on {where}: {error.strerror}")
+
+
 def _describe_doubt(about: str, finding: Finding) -> str:
     text = f"{about}: {finding.problem}" if about else finding.problem
     return f"{text} ({finding.remedy})" if finding.remedy else text
@@ -487,13 +576,22 @@ def _own_shortfall(about: str, problem: Phrase, remedy: str) -> Shortfall:
     return Shortfall(about, in_english(problem), remedy, problem)
 
 
-def _mismatch(fact: _Fingerprint, local_value: str, owner: NodeId) -> Finding:
+def _mismatch(fact: _Fingerprint, local_value: str, owner: NodeId, hierarchy: str = "") -> Finding:
+    """Describe a difference. `hierarchy` is given if the owner's agent can serve its files."""
     item = message("compared-item", kind=_KIND_NAMES.get(fact.kind, fact.kind), item=fact.name)
     remedy = _remedy(fact, local_value, owner)
+    if hierarchy and fact.kind in {"file", "listing"} and not is_distributed(fact.name):
+        remedy = f"see `kage ready {hierarchy} --diff`, then use --copy or --accept"
+    ours, theirs = (
+        message("compared-contents") if value.startswith("contents ") else value
+        for value in (local_value, fact.value)
+    )
+    if ours == theirs:
+        return own_finding(message("shortfall-contents", item=item, owner=owner), remedy)
     if local_value == ABSENT:
-        problem = message("shortfall-missing", item=item, owner=owner, theirs=fact.value)
+        problem = message("shortfall-missing", item=item, owner=owner, theirs=theirs)
         return own_finding(problem, remedy, path=fact.name if fact.kind in {"file", "program"} else "")
-    problem = message("shortfall-differs", item=item, ours=local_value, theirs=fact.value, owner=owner)
+    problem = message("shortfall-differs", item=item, ours=ours, theirs=theirs, owner=owner)
     return own_finding(problem, remedy)
 
 
@@ -506,7 +604,8 @@ def _remedy(fact: _Fingerprint, local_value: str, owner: NodeId) -> str:
                 f"{shell_word(fact.name)}"
             )
         case "program":
-            return f"install the same version on both nodes: {fact.value}"
+            version = "" if fact.value.startswith("contents ") else f": {fact.value}"
+            return f"install the same version on both nodes{version}"
         case "user" | "group":
             suffix, option = ("add", "--") if local_value == ABSENT else ("mod", "--")
             return f"{fact.kind}{suffix} {option}{fact.kind[0]}id {number} {fact.name}"

@@ -46,6 +46,7 @@ from agent.reconfig.history import Version, Versions
 from agent.reconfig.progress import ChangeResult
 from agent.runtime.result import Rejection, Result, Status
 from agent.services.approvals import Task
+from agent.services.config_files.messages import FileReport
 from agent.services.explain import Explanation
 from agent.services.inspection import Activity, KitSample
 from agent.system.condition_view import ConditionView
@@ -109,6 +110,7 @@ class FakeAgent:
             explainer=_Explainer(self),
             inspector=_Inspector(self),
             drills=_Drills(self),
+            config_files=_ConfigFiles(),
             hosts=None,
             sign_outs=_SignOuts(),
             **dict.fromkeys(
@@ -301,6 +303,11 @@ class _Conditions:
 
     async def collect(self) -> tuple[list[ConditionView], list[str]]:
         return list(self._agent.peer_conditions), []
+
+
+class _ConfigFiles:
+    async def submit(self, _node: str, _request: object) -> FileReport:
+        return FileReport()
 
 
 class _SignOuts:

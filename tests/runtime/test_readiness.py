@@ -142,7 +142,7 @@ async def test_mismatch_and_its_resolution_are_each_reported_once(
     async with pair(tmp_path) as (_, standby):
         facts = HostFacts.fingerprints
 
-        async def other_contents(self: HostFacts, things: object) -> dict[Same, str]:
+        async def other_contents(self: HostFacts, things: object, _scope: object) -> dict[Same, str]:
             found = dict(await facts(self, things))  # type: ignore[arg-type]
             mine = self is standby.readiness._facts
             return dict.fromkeys(found, "contents 0123") if mine else found
@@ -152,8 +152,8 @@ async def test_mismatch_and_its_resolution_are_each_reported_once(
             for _ in range(2):
                 (shortfall,) = (await check_now(standby)).shortfalls
         assert shortfall.about == "db"
-        assert shortfall.problem.startswith(
-            "the file /bin/true differs: contents 0123 on this standby, contents "
+        assert (
+            shortfall.problem == "the file /bin/true differs: it has other contents on this standby than on a"
         )
         assert shortfall.remedy == "copy the file from the owner: scp -p a:/bin/true /bin/true"
         (event,) = notices_of_kind(standby, "standby-not-ready")
@@ -178,7 +178,7 @@ async def test_missing_dependency_is_tolerated_only_on_protected_filesystem(
     async def relies_on(_self: object) -> list[Same]:
         return [needed]
 
-    async def nothing_here(things: Iterable[Same]) -> dict[Same, str]:
+    async def nothing_here(things: Iterable[Same], _scope: object) -> dict[Same, str]:
         return dict.fromkeys(things, ABSENT)
 
     monkeypatch.setattr(GenericKit, "relies_on", relies_on)
@@ -271,7 +271,7 @@ async def test_inconclusive_validation_leaves_readiness_unknown(
 async def test_unreadable_item_leaves_readiness_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, side: int
 ) -> None:
-    async def unreadable(_items: Iterable[Same]) -> dict[Same, str]:
+    async def unreadable(_items: Iterable[Same], _scope: object) -> dict[Same, str]:
         return {}
 
     async with pair(tmp_path) as agents:
@@ -391,7 +391,7 @@ async def test_status_of_every_node_has_last_shortfalls_of_standby(
 async def test_missing_script_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = tmp_path / "start"
 
-    async def on_owner(_items: Iterable[Same]) -> dict[Same, str]:
+    async def on_owner(_items: Iterable[Same], _scope: object) -> dict[Same, str]:
         return {Same("file", str(script)): "contents 0123"}
 
     async with pair(tmp_path) as (owner, standby):

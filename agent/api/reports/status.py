@@ -369,6 +369,7 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     shortfalls: list[ShortfallView] = msgspec.field(default_factory=list)
     # The AWS permissions that no dry run can prove. They do not affect `ready`.
     unproved: list[str] = msgspec.field(default_factory=list)
+    remarks: list[str] = msgspec.field(default_factory=list)  # The differences that do not affect `ready`.
 
 
 class ReadyView(msgspec.Struct, frozen=True, kw_only=True):

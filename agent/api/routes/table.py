@@ -7,6 +7,7 @@ from agent.api.routes.backend import Backend
 from agent.api.routes.balancers import BalancerEndpoints
 from agent.api.routes.cluster import ClusterEndpoints
 from agent.api.routes.config import ConfigEndpoints
+from agent.api.routes.config_files import FileEndpoints
 from agent.api.routes.history import HistoryEndpoints
 from agent.api.routes.hosts import HostEndpoints
 from agent.api.routes.inspection import InspectionEndpoints
@@ -40,6 +41,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
         *BalancerEndpoints(reports, core).operations(with_timeout),
         *InstanceEndpoints(services.pools, privileged=api.privileged).operations(with_timeout),
+        *FileEndpoints(services.config_files).operations(),
         *HostEndpoints(services.hosts).operations(),
         *QuorumEndpoints(services.forced_quorum).operations(),
         *ConfigEndpoints(reports, services.reloader, services.config_coordinator).operations(

@@ -84,5 +84,6 @@ def _standby_view(
         compared_with=check.compared_with or None,
         looked_time=check.time,
         unproved=check.unproved,
+        remarks=check.notes,
         shortfalls=shortfalls,
     )

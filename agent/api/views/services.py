@@ -10,6 +10,7 @@ from agent.reconfig.forced_quorum import ForcedQuorum
 from agent.reconfig.reload import Reloader
 from agent.services.approvals import Approvals
 from agent.services.conditions import ClusterConditions
+from agent.services.config_files.service import ConfigFiles
 from agent.services.explain import Explainer
 from agent.services.health_policies import HierarchyHealth
 from agent.services.hosts.service import HostService
@@ -36,6 +37,7 @@ class Services:
     health: HierarchyHealth
     tasks: Approvals
     conditions: ClusterConditions
+    config_files: ConfigFiles
     explainer: Explainer
     hosts: HostService
     inspector: Inspector

@@ -167,9 +167,11 @@ def _confirm(client: AgentClient, plan: PlanReport) -> bool:
     targets = {(planned.hierarchy, planned.after) for planned in _affected_hierarchies(plan)}
     unready = [
         f"{standby.node} is not known to be ready to take over {view.hierarchy}. See `kage ready`."
+        if not standby.ready
+        else f"{standby.node}: {'; '.join(standby.remarks)}."
         for view in client.ready()
         for standby in view.standbys
-        if (view.hierarchy, standby.node) in targets and not standby.ready
+        if (view.hierarchy, standby.node) in targets and (standby.remarks or not standby.ready)
     ]
     if confirm_by_typing(
         plan.name, "\n".join([*unready, CONFIRMATION_WARNINGS[plan.event].format(name=plan.name)])

@@ -6,7 +6,7 @@ from argparse import ArgumentParser
 from pathlib import Path
 
 from agent.cli.parser.builder import CONSOLE_SOCKET, CommandGroup, add_hierarchy
-from agent.cli.parser.values import Default, count, moment, month
+from agent.cli.parser.values import Default, absolute_path, count, moment, month
 
 
 def _status(commands: CommandGroup) -> None:
@@ -113,7 +113,7 @@ def _report(commands: CommandGroup) -> None:
 
 def _ready(commands: CommandGroup) -> None:
     parser = commands.add(
-        "ready", "show.ready:show_ready", "show whether the standbys are ready to take over"
+        "ready", "operate.ready_files:run_ready", "show whether the standbys are ready to take over"
     )
     parser.add_argument(
         "name",
@@ -121,6 +121,28 @@ def _ready(commands: CommandGroup) -> None:
         nargs="?",
         help="the name of a hierarchy, or the tag of any resource in it (default: all hierarchies)",
     )
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
+        "--diff",
+        action="store_true",
+        help="show how the standbys' configuration files differ from the owner's",
+    )
+    mode.add_argument(
+        "--copy",
+        metavar="PATH",
+        nargs="*",
+        type=absolute_path,
+        help="show the differences in these files or directories, or in all, and copy the owner's versions "
+        "to the standbys",
+    )
+    mode.add_argument(
+        "--accept",
+        metavar="FILE[:SETTING]",
+        action="append",
+        type=absolute_path,
+        help="let this file, or one setting in it such as a server ID, differ between nodes",
+    )
+    parser.add_argument("--yes", action="store_true", help="copy without showing the contents or asking")
 
 
 def _metrics(commands: CommandGroup) -> None:

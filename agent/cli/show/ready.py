@@ -5,13 +5,19 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
+from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import ReadyView, ShortfallView, StandbyView
 from agent.cli import exits
+from agent.cli.common.config_files import describe_difference, differs_inside
 from agent.cli.ui.screen import Cell, Page, Row, Screen
 from agent.cli.ui.terminal import print_json
+from agent.services.config_files.messages import FileReport, FileRequest
 
+MAX_FILE_NOTES = 10
 _READINESS_LABELS = {True: ("ready", "green"), False: ("not ready", "bold red"), None: ("unknown", "yellow")}
 
 
@@ -20,13 +26,36 @@ def show_ready(options: Namespace) -> int:
     client, name = AgentClient(options.socket), options.name
     if name is not None:
         name = require_hierarchy(client.status(), name).name
-    report = [view for view in client.ready() if name in {None, view.hierarchy}]
+    report = [
+        replace(view, standbys=[_with_discovered(client, view, standby) for standby in view.standbys])
+        for view in client.ready()
+        if name in {None, view.hierarchy}
+    ]
     if options.json:
         print_json(report)
     else:
         Screen.for_stdout().show(ready_page(report))
     ready = all(standby.ready for view in report for standby in view.standbys)
     return exits.OK if ready and not any(view.obstacles for view in report) else exits.REFUSED
+
+
+def _with_discovered(client: AgentClient, view: ReadyView, standby: StandbyView) -> StandbyView:
+    """Add a note for each difference in the application's configuration that the readiness check omits."""
+    if view.owner is None or standby.looked_time is None:
+        return standby
+    try:
+        report = client.files(standby.node, FileRequest("compare", view.hierarchy))
+    except NotOffered:
+        return standby
+    except ApiError as error:
+        report = FileReport(error=error.text)
+    files = [item for item in report.differences if not (item.is_checked and differs_inside(item))]
+    notes = [*standby.remarks, *report.notes, *map(describe_difference, files[:MAX_FILE_NOTES])]
+    if files:
+        notes.append(f"`kage ready {view.hierarchy} --diff` shows all differences in files")
+    if report.error:
+        notes.append(f"cannot search for further differences: {report.error}")
+    return replace(standby, remarks=notes)
 
 
 def ready_page(report: Sequence[ReadyView]) -> Page:
@@ -52,7 +81,9 @@ def _standby_rows(standby: StandbyView) -> list[Row]:
     label, style = _READINESS_LABELS[standby.ready]
     lines = [Row((Cell(f"{standby.node}  "), Cell(label, style)), indent=2)]
     lines += _shortfall_rows(standby.shortfalls)
-    lines += [Row((Cell(f"note: {note}", "dim"),), indent=4) for note in standby.unproved]
+    lines += [
+        Row((Cell(f"note: {note}", "dim"),), indent=4) for note in (*standby.remarks, *standby.unproved)
+    ]
     return lines + ([Row((Cell(standby.why_unknown),), indent=4)] if standby.why_unknown else [])
 
 

@@ -45,7 +45,7 @@ _SHARED = {"default", "sysconfig", "systemd", "security", "ssl", "pki", "opt", "
 # Outside /etc, an argument with another suffix may be a file to which the application writes.
 _STATIC = re.compile(
     r".*\.(conf|cfg|cnf|ini|toml|ya?ml|properties|env|sh|py|rb|pl|php|[cm]?js|jar)"
-    r"|.*(/etc/|conf|settings).*\.(json|xml)|/usr/local/(etc|s?bin)/.*"
+    r"|.*(/(etc|conf|config)/|conf|settings)[^/]*\.(json|xml)|/usr/local/(etc|s?bin)/.*"
 )
 
 Properties = Mapping[str, str]

@@ -76,6 +76,7 @@ def test_console_socket_hides_or_forbids_privileged_routes(console: Path) -> Non
         ):
             for right in ("", tokens.encode_token(forged, bytes.fromhex(told["secrets"][0]))):
                 assert api_request(socket_path, method, target, admin_token=right)[0] == 403, target
+        assert api_request(socket_path, "POST", "/v1/files", b"{}")[0] == 404
         assert api_request(socket_path, "POST", "/v1/host", b"{}")[0] == 404
         assert api_request(socket_path, "POST", "/v1/quorum/force", b'{"nodes_are_off": []}')[0] == 404
         word = b'{"node": "db-02", "owner_is_off": "db-01"}'

@@ -31,7 +31,9 @@ from agent.runtime import (
     stop_obstacles,
 )
 from agent.runtime.client_paths.verified import PathKey
+from agent.runtime.comparison.upgrades import OriginQuery, Origins
 from agent.services import approvals, drill_cleanup, drills, explain, inspection, sign_outs, topology, what_if
+from agent.services.config_files.messages import FileContent, FileReport, FileRequest, Manifest
 from agent.services.hosts.messages import HostRecord, HostReport, HostRequest
 from agent.services.pools import messages, override_sync
 from agent.services.pools.hooks import HookRecord
@@ -115,6 +117,14 @@ FORMATS: dict[str, Any] = {
     "resource-activity request": inspection.ActivityQuery,
     "resource-activity response": inspection.Activity,
     "shortfalls request": known_shortfalls._Announcement,
+    "file-origins request": OriginQuery,
+    "file-origins response": Origins,
+    "files request": FileRequest,
+    "files response": FileReport,
+    "file-manifest request": str,
+    "file-manifest response": Manifest,
+    "file-content request": tuple[str, str],
+    "file-content response": FileContent,
     "host request": HostRequest,
     "host response": HostReport,
     "host record": HostRecord,

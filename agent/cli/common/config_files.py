@@ -1,0 +1,84 @@
+"""Finds and copies the configuration files in which the standbys of a hierarchy differ from its owner."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.api.analysis.lookup import require_hierarchy
+from agent.api.client import AgentClient
+from agent.api.reports import HierarchyView
+from agent.services.config_files.messages import Difference, FileReport, FileRequest, FileState
+
+
+class StandbyFile(NamedTuple):
+    """A file that differs on one standby."""
+
+    hierarchy: str
+    node: str
+    difference: Difference
+
+    def is_among(self, paths: Sequence[Path | str]) -> bool:
+        """Return whether the file is one of `paths`, or below one of them."""
+        return any(map(Path(self.difference.path).is_relative_to, paths))
+
+    def copy(self, client: AgentClient) -> FileReport:
+        """Make the standby's file like the owner's."""
+        return client.files(self.node, FileRequest("copy", self.hierarchy, self.difference))
+
+
+def find_differences(client: AgentClient, hierarchy: HierarchyView) -> tuple[list[StandbyFile], list[str]]:
+    """Return the differing files, and an error for each standby that cannot be compared.
+
+    Files precede links, and removals come last, so that an interrupted copy leaves no dangling link.
+    """
+    files, errors = list[StandbyFile](), list[str]()
+    for node in hierarchy.nodes:
+        if node != hierarchy.owner:
+            report = client.files(node, FileRequest("compare", hierarchy.name))
+            files += [
+                StandbyFile(hierarchy.name, node, item) for item in sorted(report.differences, key=_rank)
+            ]
+            errors += [f"cannot compare the files of {node}: {report.error}"] if report.error else []
+    return files, errors
+
+
+def copy_to_standbys(client: AgentClient, name: str, paths: Sequence[Path | str]) -> list[str]:
+    """Copy the differing files among or below `paths` from the owner to each standby. Return the errors."""
+    files, errors = find_differences(client, require_hierarchy(client.status(), name))
+    return errors + [
+        f"cannot copy {file.difference.path} to {file.node}: {error}"
+        for file in files
+        if file.is_among(paths) and (error := file.copy(client).error)
+    ]
+
+
+def describe_difference(difference: Difference) -> str:
+    """Return a sentence about a difference that reveals nothing of the file's contents."""
+    path, ours, theirs = difference.path, difference.on_standby, difference.on_owner
+    if ours is None or theirs is None:
+        return f"{path} exists only on the {'owner' if ours is None else 'standby'}"
+    if _describe_state(ours) == _describe_state(theirs):
+        return f"{path} has other contents than on the owner"
+    contents = (
+        "has other contents, and " if ours.digest and theirs.digest and differs_inside(difference) else ""
+    )
+    here, there = _describe_state(ours), _describe_state(theirs)
+    return f"{path} {contents}is {here} on the standby, but {there} on the owner"
+
+
+def differs_inside(difference: Difference) -> bool:
+    """Return whether more than the owner and the mode of a file differ."""
+    ours, theirs = difference.on_standby, difference.on_owner
+    return not (ours and theirs and (ours.link, ours.shared_digest) == (theirs.link, theirs.shared_digest))
+
+
+def _describe_state(state: FileState) -> str:
+    return f"a link to {state.link}" if state.link else f"{state.user}:{state.group} {state.mode:04o}"
+
+
+def _rank(difference: Difference) -> int:
+    if difference.on_owner is not None:
+        return 1 if difference.on_owner.link else 0
+    return 2 if difference.on_standby and difference.on_standby.link else 3

@@ -1,0 +1,121 @@
+"""Recognizes the differences that arise only because a standby has a newer version of a package.
+
+Invariants:
+- A difference is attributed to an upgrade only if neither node has modified or deleted the packaged file.
+- An older package on the standby is never accepted, because it may be unable to read the owner's data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+import msgspec
+
+from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
+from agent.core.ids import NodeId
+from agent.executor.data_placement import resolve
+from agent.runtime.comparison.packages import PackageDatabase, spellings
+from agent.system.blocking import DiskRunner
+from recovery_kits.contract import CommandFailed
+
+TIMEOUT_S = 12.0
+_ALGORITHMS = {32: "md5", 40: "sha1", 64: "sha256", 128: "sha512"}  # by the length of the hexadecimal digest
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """The source of a file on one host."""
+
+    real_path: str
+    package: str  # "" if the file belongs to no package
+    is_intact: bool  # The file has its packaged contents, or it neither exists nor belongs to a package.
+
+
+class OriginQuery(msgspec.Struct, frozen=True):
+    """A request for the origins of files, and for the versions of their packages and of `packages`."""
+
+    paths: list[str]
+    packages: list[str]
+
+
+class Origins(msgspec.Struct, frozen=True):
+    """The origins by path, and the versions by package."""
+
+    files: dict[str, Origin]
+    versions: dict[str, str]
+
+
+GET_ORIGINS = Method("file-origins", json_of(OriginQuery), json_of(Origins), TIMEOUT_S)
+
+
+class Upgrades:
+    """Both ends of the comparison of packaged files."""
+
+    def __init__(self, packages: PackageDatabase, rpc: PeerRpc) -> None:
+        self._packages, self._rpc, self._disk = packages, rpc, DiskRunner(TIMEOUT_S)
+        rpc.register(GET_ORIGINS, self._find_origins)
+
+    async def explain(
+        self, owner: NodeId, paths: Collection[str], programs: Collection[str] = ()
+    ) -> dict[str, str]:
+        """Return a note for each of the differing `paths` that an upgrade of this standby accounts for.
+
+        Those that are `programs` may be links to a name that contains the version. After an error, no path is
+        accounted for.
+        """
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                return await self._explain(owner, paths, programs) if paths else {}
+        except (CommandFailed, OSError, PeerUnavailableError):
+            return {}
+
+    async def _explain(
+        self, owner: NodeId, paths: Collection[str], programs: Collection[str]
+    ) -> dict[str, str]:
+        ours = await self._find_origins(OriginQuery(sorted(paths), []))
+        if not (intact := [path for path, origin in ours.files.items() if origin.is_intact]):
+            return {}
+        theirs = await self._rpc.call(owner, GET_ORIGINS, OriginQuery(intact, list(ours.versions)))
+        installed = await self._packages.installed() if theirs.versions else {}
+        notes = {
+            name: f"the package {name} is newer on this standby ({installed[name].version}) than on {owner} "
+            f"({version}); after a move, upgrade {owner} before the service returns to it"
+            for name, version in theirs.versions.items()
+            if name in installed and await self._packages.is_newer(installed[name].version, version)
+        }
+        return {
+            path: notes[package]
+            for path, origin in theirs.files.items()
+            if origin.is_intact
+            and (path in programs or origin.real_path in spellings(ours.files[path].real_path))
+            and (package := ours.files[path].package or origin.package) in notes
+        }
+
+    async def _find_origins(self, query: OriginQuery) -> Origins:
+        try:
+            await self._packages.refresh()
+            real = await self._disk.run(lambda: {path: str(resolve(Path(path))) for path in query.paths})
+            owners, digests = await self._packages.owners(list(real.values())), dict[str, str]()
+            for package in set(owners.values()):
+                digests |= await self._packages.digests(package)
+            files = await self._disk.run(
+                lambda: {path: _origin(name, owners.get(name, ""), digests) for path, name in real.items()}
+            )
+            names = {*owners.values(), *query.packages}
+            installed = await self._packages.installed() if names else {}
+        except (CommandFailed, OSError):
+            return Origins({}, {})
+        return Origins(files, {name: installed[name].version for name in names if name in installed})
+
+
+def _origin(name: str, package: str, digests: Mapping[str, str]) -> Origin:
+    path = Path(name)
+    expected = next((digests[spelling] for spelling in spellings(name) if spelling in digests), "")
+    if not path.is_file() or len(expected) not in _ALGORITHMS:
+        return Origin(name, package, is_intact=not package and not path.exists())
+    digest = hashlib.new(_ALGORITHMS[len(expected)], usedforsecurity=False)
+    with path.open("rb") as opened:
+        hashlib.file_digest(opened, lambda: digest)
+    return Origin(name, package, is_intact=digest.hexdigest() == expected)

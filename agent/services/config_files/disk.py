@@ -1,0 +1,168 @@
+"""Reads and replaces configuration files. The functions block, and raise OSError on failure.
+
+Invariants:
+- No symbolic link of an unprivileged user is followed, because an application may own its directory in /etc.
+- A file is replaced or removed atomically, and only after its backup is on disk.
+"""
+
+from __future__ import annotations
+
+import errno
+import grp
+import hashlib
+import os
+import pwd
+import re
+import stat
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from agent.runtime.comparison.scope import Scope
+from agent.services.config_files.messages import MAX_FILE_BYTES, FileState
+
+BACKUPS = "replaced-files"  # in the state directory, because a copy beside the file may be included
+_TEMPORARY = ".kagemusha-new"
+_MAX_STEPS = 256  # the directories and links on the way to one file
+_PEM = re.compile(rb"^-----BEGIN (CERTIFICATE|[A-Z ]*PRIVATE KEY)-----", re.MULTILINE)
+_KEPT_ATTRIBUTES = ("security.selinux", "system.posix_acl_access")
+
+
+def read_file(path: Path, scope: Scope) -> tuple[FileState | None, bytes]:
+    """Return the state of a file or None, and up to one byte more than `MAX_FILE_BYTES` of its contents."""
+    try:
+        with _open_directory(path.parent) as directory:
+            status = os.lstat(path.name, dir_fd=directory)
+            if stat.S_ISLNK(status.st_mode):
+                return replace(_ownership(status), link=os.readlink(path.name, dir_fd=directory), mode=0), b""
+            if not stat.S_ISREG(status.st_mode):
+                return None, b""
+            descriptor = os.open(path.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
+    except (FileNotFoundError, NotADirectoryError):
+        return None, b""
+    with os.fdopen(descriptor, "rb") as file:
+        content, state = file.read(MAX_FILE_BYTES + 1), _ownership(os.fstat(descriptor))
+        shared = digest = hashlib.file_digest(file, lambda: hashlib.sha256(content)).hexdigest()
+    if len(content) <= MAX_FILE_BYTES:
+        shared = hashlib.sha256(scope.shared_part(str(path), content)).hexdigest()
+    return replace(state, digest=digest, shared_digest=shared, is_pem=bool(_PEM.search(content))), content
+
+
+def describe_parents(path: Path) -> dict[str, FileState]:
+    """Return the owner and mode of each existing directory above a file."""
+    return {str(parent): _ownership(parent.stat()) for parent in path.parents if parent.is_dir()}
+
+
+def back_up(path: Path, state: FileState, content: bytes, state_dir: Path) -> Path:
+    """Store a file in a new directory that only root can open, and return the path of the copy."""
+    (state_dir / BACKUPS).mkdir(mode=0o700, exist_ok=True)
+    prefix = time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())
+    backup = Path(tempfile.mkdtemp(prefix=prefix, dir=state_dir / BACKUPS), path.name)
+    write_file(backup, state, content, {})
+    for parent in (state_dir / BACKUPS, state_dir):
+        with _open_directory(parent) as directory:
+            os.fsync(directory)
+    return backup
+
+
+def write_file(path: Path, state: FileState | None, content: bytes, parents: Mapping[str, FileState]) -> None:
+    """Replace a file, or remove it if `state` is None. Create missing directories as `parents` describes."""
+    for parent in reversed(path.parents):
+        if not parent.exists() and str(parent) in parents:
+            _make_directory(parent, parents[str(parent)])
+    with _open_directory(path.parent) as directory:
+        if state is None:
+            os.unlink(path.name, dir_fd=directory)
+        else:
+            _discard_temporary(directory)
+            try:
+                _write_temporary(directory, path, state, content)
+                os.replace(_TEMPORARY, path.name, src_dir_fd=directory, dst_dir_fd=directory)
+            finally:
+                _discard_temporary(directory)
+        os.fsync(directory)
+
+
+def _write_temporary(directory: int, path: Path, state: FileState, content: bytes) -> None:
+    ids = _numeric_ids(state)
+    if state.link:
+        os.symlink(state.link, _TEMPORARY, dir_fd=directory)
+        os.chown(_TEMPORARY, *ids, dir_fd=directory, follow_symlinks=False)
+        return
+    descriptor = os.open(_TEMPORARY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory)
+    with os.fdopen(descriptor, "wb") as file:
+        os.fchown(descriptor, *ids)
+        for name in os.listxattr(path, follow_symlinks=False) if path.exists() else ():
+            if name in _KEPT_ATTRIBUTES:
+                os.setxattr(descriptor, name, os.getxattr(path, name, follow_symlinks=False))
+        os.fchmod(descriptor, state.mode)
+        file.write(content)
+        file.flush()
+        os.fsync(descriptor)
+
+
+def _discard_temporary(directory: int) -> None:
+    with suppress(FileNotFoundError):
+        os.unlink(_TEMPORARY, dir_fd=directory)
+
+
+def _make_directory(path: Path, state: FileState) -> None:
+    ids = _numeric_ids(state)
+    with _open_directory(path.parent) as parent:
+        os.mkdir(path.name, 0o700, dir_fd=parent)
+        created = os.open(path.name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+        try:
+            os.fchown(created, *ids)
+            os.fchmod(created, state.mode)
+        finally:
+            os.close(created)
+        os.fsync(parent)
+
+
+@contextmanager
+def _open_directory(path: Path) -> Iterator[int]:
+    """Yield the descriptor of a directory. Each link is checked and read through one descriptor."""
+    remaining, descriptor = list(path.absolute().parts), os.open("/", os.O_DIRECTORY)
+    try:
+        for _ in range(_MAX_STEPS):
+            if not remaining:
+                yield descriptor
+                return
+            step = os.open(remaining.pop(0), os.O_PATH | os.O_NOFOLLOW, dir_fd=descriptor)
+            try:
+                status = os.fstat(step)
+                if not stat.S_ISLNK(status.st_mode):
+                    descriptor, parent = os.open(".", os.O_DIRECTORY, dir_fd=step), descriptor
+                    os.close(parent)
+                elif status.st_uid in {0, os.geteuid()}:
+                    remaining[:0] = Path(os.readlink("", dir_fd=step)).parts
+                else:
+                    raise OSError(errno.EPERM, "a symbolic link in this path is not root's", str(path))
+            finally:
+                os.close(step)
+        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+    finally:
+        os.close(descriptor)
+
+
+def _ownership(status: os.stat_result) -> FileState:
+    user, group = str(status.st_uid), str(status.st_gid)
+    with suppress(KeyError):
+        user = pwd.getpwuid(status.st_uid).pw_name
+    with suppress(KeyError):
+        group = grp.getgrgid(status.st_gid).gr_name
+    return FileState(user=user, group=group, mode=stat.S_IMODE(status.st_mode))
+
+
+def _numeric_ids(state: FileState) -> tuple[int, int]:
+    try:
+        return (
+            int(state.user) if state.user.isdigit() else pwd.getpwnam(state.user).pw_uid,
+            int(state.group) if state.group.isdigit() else grp.getgrnam(state.group).gr_gid,
+        )
+    except KeyError:
+        raise OSError(errno.EINVAL, f"create the user and group {state.user}:{state.group} first") from None

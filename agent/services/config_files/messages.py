@@ -1,0 +1,72 @@
+"""The requests with which root compares and copies the configuration files of a hierarchy."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+TIMEOUT_S = 60.0
+MAX_FILE_BYTES = 256 * 1024  # Two versions of a file must fit into one RPC message.
+
+
+class FileState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A regular file or a symbolic link on one host."""
+
+    digest: str = ""  # of the whole contents
+    shared_digest: str = ""  # of the contents without the settings that may differ
+    link: str = ""  # the target of a symbolic link, which has no digests and no mode
+    user: str = ""
+    group: str = ""
+    mode: int = 0
+    is_pem: bool = False  # The file contains a certificate or a private key.
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """A file that differs. A state is None if that node does not have the file."""
+
+    path: str
+    on_owner: FileState | None
+    on_standby: FileState | None
+    is_checked: bool = False  # The readiness check also compares the file.
+
+
+class FileRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A request to a standby. `read` and `copy` take a difference that the latest `compare` has reported."""
+
+    action: Literal["compare", "read", "copy"]
+    hierarchy: str
+    difference: Difference | None = None
+
+
+class FileReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The response of a standby."""
+
+    error: str = ""
+    differences: list[Difference] = []
+    notes: list[str] = []  # the differences in numeric IDs
+    before: bytes = b""  # the contents on the standby
+    after: bytes = b""  # the contents after a copy
+    backup: str = ""
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    """The compared files and accounts on the owner."""
+
+    error: str = ""
+    checked: list[str] = []  # the entries that the readiness check compares, in the syntax of `compare`
+    listings: list[str] = []  # the glob patterns that the readiness check compares
+    discovered: list[str] = []
+    files: dict[str, FileState] = {}
+    accounts: list[tuple[Literal["user", "group"], str, str]] = []  # the kind, name and fingerprint
+
+
+class FileContent(msgspec.Struct, frozen=True, kw_only=True):
+    """One file of the owner's manifest."""
+
+    error: str = ""
+    state: FileState | None = None
+    content: bytes = b""
+    package: str = ""
+    needs_target: bool = False  # The file is a link to something that exists and does not follow the service.
+    parents: dict[str, FileState] = {}  # the owner and mode of each directory above the file

@@ -1,0 +1,278 @@
+"""Compares a standby's configuration files with the owner's, and lets the standby pull them from the owner.
+
+Invariants:
+- The owner serves, and a standby changes, only files that the hierarchy compares. The owner changes nothing.
+- A file is copied only if neither version has changed since the comparison that the operator has seen.
+- File contents travel only in the encrypted peer RPC and on root's socket. No error or event contains them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from agent.comm.rpc import Method, PeerUnavailableError, compressed, json_of
+from agent.core.effects import Kind, Severity
+from agent.core.ids import HierarchyId, NodeId
+from agent.core.phrases import message
+from agent.executor.data_placement import resolve
+from agent.runtime.comparison.discovery import discover
+from agent.runtime.comparison.scope import TREE, Scope, is_distributed
+from agent.runtime.context import ServiceContext
+from agent.runtime.fingerprint import HostFacts
+from agent.runtime.readiness import COMPARISON_VERSION, Readiness
+from agent.services.config_files import disk
+from agent.services.config_files.messages import (
+    MAX_FILE_BYTES,
+    TIMEOUT_S,
+    Difference,
+    FileContent,
+    FileReport,
+    FileRequest,
+    FileState,
+    Manifest,
+)
+from agent.system.blocking import DiskRunner
+from recovery_kits.contract import CommandFailed, Same
+
+OWNER_TIMEOUT_S, DISK_TIMEOUT_S = 30.0, 10.0
+_MAX_REPLY_BYTES = 8 << 20
+_ERRORS = (CommandFailed, OSError, ValueError, PeerUnavailableError)  # A refusal is a ValueError.
+_CHANGED = "the file or the cluster has changed since the comparison; run the command again"
+
+REQUEST = Method("files", json_of(FileRequest), compressed(json_of(FileReport), _MAX_REPLY_BYTES), TIMEOUT_S)
+GET_MANIFEST = Method(
+    "file-manifest", json_of(str), compressed(json_of(Manifest), _MAX_REPLY_BYTES), OWNER_TIMEOUT_S
+)
+# The request is the hierarchy and the path.
+GET_CONTENT = Method("file-content", json_of(tuple[str, str]), json_of(FileContent), OWNER_TIMEOUT_S)
+
+
+class ConfigFiles:
+    """The owner's and the standby's parts in comparing and copying files."""
+
+    def __init__(self, context: ServiceContext, readiness: Readiness) -> None:
+        self._context, self._readiness, self._disk = context, readiness, DiskRunner(DISK_TIMEOUT_S)
+        self._facts = HostFacts(readiness.run_command)
+        self._manifests = dict[str, Manifest]()  # the latest one that this node has served, by hierarchy
+        # The result of the latest comparison, with the owner and the configuration for which it is valid.
+        self._compared = dict[str, tuple[tuple[NodeId, str], list[Difference]]]()
+        context.rpc.register(REQUEST, self._handle_request)
+        context.rpc.register(GET_MANIFEST, self._handle_manifest_request)
+        context.rpc.register(GET_CONTENT, self._handle_content_request)
+
+    async def submit(self, node: NodeId, request: FileRequest) -> FileReport:
+        """Have the standby `node` execute a request."""
+        if node == self._context.me:
+            return await self._handle_request(request)
+        try:
+            self._require_support(node)
+            return await self._context.rpc.call(node, REQUEST, request)
+        except _ERRORS as error:
+            return FileReport(error=_describe(error))
+
+    def _require_support(self, node: NodeId) -> None:
+        if node not in self._context.peers:
+            raise ValueError(f"{node} is not a voting node")
+        if reason := self._context.rpc.unavailable_reason(node):
+            raise PeerUnavailableError(f"{node}: {reason}")
+        if self._context.cluster.protocol_version(node) < COMPARISON_VERSION:
+            raise ValueError(f"{node} runs 0.3.0 or an earlier release; upgrade it")
+
+    def _basis(self, name: HierarchyId) -> tuple[NodeId, str]:
+        """Return the owner and the configuration's digest. Raise ValueError unless this node is a standby."""
+        context = self._context
+        nodes = [
+            node for spec in context.config.cluster.hierarchies if spec.name == name for node in spec.nodes
+        ]
+        if context.me not in nodes or (owner := context.cluster.owner_of(name)) == context.me:
+            raise ValueError(f"{context.me} is not a standby of {name}")
+        if owner is None:
+            raise ValueError(f"{name} has no owner to compare this standby with")
+        self._require_support(owner)
+        return owner, context.config.digest
+
+    async def _handle_request(self, request: FileRequest) -> FileReport:
+        name = HierarchyId(request.hierarchy)
+        try:
+            async with asyncio.timeout(TIMEOUT_S - 1):
+                if request.action == "compare":
+                    return await self._compare(name)
+                if request.difference is None:
+                    return FileReport(error=f"the action {request.action} needs a difference")
+                return await self._pull(name, request.difference, writes=request.action == "copy")
+        except _ERRORS as error:
+            return FileReport(error=_describe(error))
+
+    async def _compare(self, name: HierarchyId) -> FileReport:
+        owner, _ = basis = self._basis(name)
+        manifest, scope = await self._context.rpc.call(owner, GET_MANIFEST, name), self._readiness.scope(name)
+        if manifest.error:
+            return FileReport(error=f"{owner}: {manifest.error}")
+        found = await self._disk.run(lambda: _find_differences(manifest, scope))
+        upgraded = await self._readiness.upgrades.explain(owner, [difference.path for difference in found])
+        differences = [difference for difference in found if difference.path not in upgraded]
+        self._compared[name] = basis, differences
+        theirs = {Same(kind, account): value for kind, account, value in manifest.accounts}
+        notes = [
+            f"the {item.kind} {item.name} differs: {value} on this standby, {theirs[item]} on {owner}"
+            for item, value in (await self._facts.fingerprints(theirs)).items()
+            if value != theirs[item]
+        ]
+        return FileReport(differences=differences, notes=notes)
+
+    def _require_compared(self, name: HierarchyId, difference: Difference) -> NodeId:
+        """Return the owner. Raise ValueError unless a comparison that is still valid found `difference`."""
+        current, (basis, differences) = self._basis(name), self._compared.get(name, (None, []))
+        if basis != current or difference not in differences:
+            raise ValueError(_CHANGED)
+        return current[0]
+
+    async def _pull(self, name: HierarchyId, difference: Difference, *, writes: bool) -> FileReport:
+        context, path, scope = self._context, difference.path, self._readiness.scope(name)
+        owner = self._require_compared(name, difference)
+        source = await context.rpc.call(owner, GET_CONTENT, (name, path))
+        if source.error:
+            return FileReport(error=f"{owner}: {source.error}")
+        if not writes:
+            before, after = await self._disk.run(lambda: _versions(difference, source, scope))
+            with suppress(ValueError):  # A file that cannot be merged is still shown.
+                after = scope.merge(path, after, before)
+            return FileReport(before=before, after=after)
+        await self._require_copyable(path, source.package)
+        self._require_compared(name, difference)  # This node may have taken over in the meantime.
+        backup = await self._disk.run(lambda: _install(difference, source, scope, context.state_dir))
+        text = message("file-copied", item=path, owner=owner, backup=backup or "-")
+        context.emit(Kind.COMMAND, Severity.INFO, text)
+        self._readiness.check_soon(name)
+        if "/systemd/system/" in path:
+            await self._readiness.run_command("systemctl", "daemon-reload")
+        return FileReport(backup=backup)
+
+    async def _require_copyable(self, path: str, package: str) -> None:
+        if package and is_distributed(path):
+            raise ValueError(f"install the owner's version of the package {package} instead")
+        await self._readiness.packages.refresh()
+        if package and package not in await self._readiness.packages.installed():
+            raise ValueError(f"install the package {package} first")
+
+    async def _handle_manifest_request(self, name: str) -> Manifest:
+        try:
+            async with asyncio.timeout(OWNER_TIMEOUT_S - 1):
+                self._manifests[name] = await self._build_manifest(HierarchyId(name))
+        except _ERRORS as error:
+            return Manifest(error=_describe(error))
+        return self._manifests[name]
+
+    def _require_ownership(self, name: str) -> None:
+        context = self._context
+        is_configured = any(spec.name == name for spec in context.config.cluster.hierarchies)
+        if not is_configured or context.cluster.owner_of(HierarchyId(name)) != context.me:
+            raise ValueError(f"this node does not own {name}")
+
+    async def _build_manifest(self, name: HierarchyId) -> Manifest:
+        self._require_ownership(name)
+        readiness, config, scope = self._readiness, self._context.config, self._readiness.scope(name)
+        resources = [
+            item for spec in config.cluster.hierarchies if spec.name == name for item in spec.resources
+        ]
+        managed = [thing.name.partition(" ") for resource in resources for thing in resource.touches]
+        units = [unit for kind, _, unit in managed if kind == "unit"]
+        application = await discover(readiness.run_command, readiness.packages, units, scope)
+        items = await readiness.compared_items(name)
+        accounts = await self._facts.fingerprints(item for item in application.accounts if item not in items)
+        listed = config.compare.get(name, ())
+        # The readiness check ignores a directory without the wildcard, and a drop-in that the owner lacks.
+        directories = [*listed, *(Path(f"/etc/systemd/system/{unit}.d") for unit in units)]
+        manifest = Manifest(
+            checked=[*map(str, listed), *(item.name for item in items if item.kind == "file")],
+            listings=[item.name for item in items if item.kind == "listing"],
+            discovered=[*map(str, application.entries), *(str(entry / TREE) for entry in directories)],
+            accounts=[
+                ("user" if item.kind == "user" else "group", item.name, value)
+                for item, value in accounts.items()
+            ],
+        )
+        return replace(manifest, files=await self._disk.run(lambda: _read_states(manifest, scope)))
+
+    async def _handle_content_request(self, request: tuple[str, str]) -> FileContent:
+        name, path = request
+        try:
+            self._require_ownership(name)
+            if path not in self._manifests.get(name, Manifest()).files:
+                return FileContent(error=_CHANGED if await self._disk.run(Path(path).exists) else "")
+            scope, owners = self._readiness.scope(name), await self._readiness.packages.owners([path])
+            content = await self._disk.run(lambda: _read_content(Path(path), scope))
+        except _ERRORS as error:
+            return FileContent(error=_describe(error))
+        return replace(content, package=owners.get(path, ""))
+
+
+def _read_states(manifest: Manifest, scope: Scope) -> dict[str, FileState]:
+    entries = [Path(entry) for entry in (*manifest.checked, *manifest.discovered)]
+    entries += [
+        file for pattern in map(Path, manifest.listings) for file in pattern.parent.glob(pattern.name)
+    ]
+    paths = {*scope.expand(entries), *manifest.files}
+    return {path: state for path in paths if (state := disk.read_file(Path(path), scope)[0]) is not None}
+
+
+def _find_differences(manifest: Manifest, scope: Scope) -> list[Difference]:
+    ours, theirs = _read_states(manifest, scope), manifest.files
+    checked, discovered = [*manifest.checked, *manifest.listings], manifest.discovered
+    # The owner has not reported on a file that only a link on this standby leads to.
+    paths = {*theirs, *(path for path in ours if _selects([*checked, *discovered], path))}
+    return [
+        Difference(path, theirs.get(path), ours.get(path), _selects(checked, path))
+        for path in sorted(paths)
+        if _essentials(theirs.get(path)) != _essentials(ours.get(path))
+    ]
+
+
+def _selects(entries: Iterable[str], path: str) -> bool:
+    return any(
+        Path(path).is_relative_to(entry.parent) if entry.name == TREE else Path(path).match(str(entry))
+        for entry in map(Path, entries)
+    )
+
+
+def _essentials(state: FileState | None) -> object:
+    return state and (state.link or replace(state, digest=""))
+
+
+def _read_content(path: Path, scope: Scope) -> FileContent:
+    state, content = disk.read_file(path, scope)
+    needs_target = path.is_symlink() and not scope.moves(path) and path.exists()
+    parents = disk.describe_parents(path)
+    return FileContent(state=state, content=content, needs_target=needs_target, parents=parents)
+
+
+def _versions(difference: Difference, source: FileContent, scope: Scope) -> tuple[bytes, bytes]:
+    """Return the contents of this standby's file and of the owner's, unless either has changed."""
+    state, content = disk.read_file(Path(difference.path), scope)
+    if (source.state, state) != (difference.on_owner, difference.on_standby):
+        raise ValueError(_CHANGED)
+    if max(len(content), len(source.content)) > MAX_FILE_BYTES:
+        raise ValueError(f"the file is larger than {MAX_FILE_BYTES // 1024} KiB; copy it with scp -p")
+    return content, source.content
+
+
+def _install(difference: Difference, source: FileContent, scope: Scope, state_dir: Path) -> str:
+    """Make this standby's file like the owner's, and return the path of the backup or ""."""
+    path, (before, after) = Path(difference.path), _versions(difference, source, scope)
+    if source.state and source.needs_target and not resolve(path.parent / source.state.link).exists():
+        raise ValueError(f"the link's target {source.state.link} is missing; copy or install it first")
+    after = scope.merge(difference.path, after, before)
+    backup = difference.on_standby and disk.back_up(path, difference.on_standby, before, state_dir)
+    disk.write_file(path, source.state, after, source.parents)
+    return str(backup or "")
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return str(error) or "the request timed out"

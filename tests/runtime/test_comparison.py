@@ -1,0 +1,112 @@
+"""Tests the discovery of configuration files, the exclusions from their comparison, and the rpm queries."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+from agent.runtime.comparison import discovery, packages, scope
+from agent.runtime.comparison.scope import Scope
+from tests.support.capabilities import needs, program
+from tests.support.waiting import on_loop
+
+SPEC = """Name: shop
+Version: 1.9
+Release: 1
+Summary: Test
+License: MIT
+BuildArch: noarch
+%description
+%install
+mkdir -p %{buildroot}/etc/shop %{buildroot}/usr/bin
+echo a | tee %{buildroot}/etc/shop/shop.conf %{buildroot}/usr/bin/shop
+%files
+%config(noreplace) /etc/shop/shop.conf
+/usr/bin/shop
+"""
+
+
+def create(root: Path, names: str) -> list[str]:
+    for name in names.split():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).touch()
+    return [str(root / name) for name in names.split()]
+
+
+@pytest.mark.parametrize(("unit", "own"), [("shop", "etc/shop/**"), ("shop@a", "etc/shop/a/**")])
+def test_discovery_selects_configuration_but_no_data_or_shared_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unit: str, own: str
+) -> None:
+    monkeypatch.setattr(discovery, "ETC", tmp_path / "etc")
+    conffiles = create(tmp_path, "etc/logrotate.d/shop etc/pam.d/shop etc/my.cnf.d/shop.cnf")
+    create(tmp_path, "etc/shop/a/x etc/default/shop etc/extra.ini etc/extra.d/1 etc/ssl/certs/ca")
+    create(tmp_path, "app/site.yaml app/state.json app/out.log data/moves.conf")
+    (tmp_path / "etc/default/shop").write_text(f'OPTIONS="-c{tmp_path}/etc/extra.ini"\n')
+    arguments = f"--config=site.yaml state.json out.log ../data/moves.conf ../etc/ssl/certs {'x' * 300}.conf"
+    properties = defaultdict(
+        str,
+        Id=f"{unit}.service",
+        WorkingDirectory=f"{tmp_path}/app",
+        EnvironmentFiles=f"{tmp_path}/etc/default/shop (ignore_errors=yes)",
+        ExecStart=f"{{ path=/usr/bin/env ; argv[]=/usr/bin/env {arguments} ; ignore_errors=no }}",
+    )
+    found = discovery._find_entries(properties, ["shop"], conffiles, Scope(moving=[tmp_path / "data"]))
+    assert {str(entry.relative_to(tmp_path)) for entry in found} == {
+        *(own, "app/site.yaml", "etc/default/shop", "etc/extra.ini", "etc/extra.d/**", "etc/pam.d/shop"),
+        *("etc/my.cnf.d/shop.cnf", "etc/my.cnf.d/**"),
+    }
+
+
+def test_directory_omits_leftovers_accepted_files_and_moving_storage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create(tmp_path, "etc/a etc/a~ etc/a.dpkg-dist etc/local/id etc/data/rows target")
+    (tmp_path / "etc/link").symlink_to("../target")
+    (tmp_path / "etc/loop").symlink_to("loop")
+    os.mkfifo(tmp_path / "etc/pipe")
+    rules, entries = Scope([tmp_path / "etc/local"], [tmp_path / "etc/data"]), [tmp_path / "etc/**"]
+    assert [Path(path).name for path in rules.expand(entries)] == ["a", "link", "loop", "target"]
+    monkeypatch.setattr(scope, "MAX_FILES", 3)
+    with pytest.raises(OSError, match="above 3"):
+        rules.expand(entries)
+
+
+def test_accepted_setting_hides_only_its_own_lines() -> None:
+    rules = Scope([Path("/a:server-id")])
+    assert rules.shared_part("/a", b" SERVER_ID=1\r\nserver-id-bits 2\n") == b"server-id-bits 2\n"
+    assert rules.shared_part("/b", b"server-id 1") == b"server-id 1"
+    assert rules.merge("/a", b"server-id 1\nnew\n", b"old\nserver_id 2") == b"server_id 2\nnew\n"
+    with pytest.raises(ValueError, match="by hand"):
+        rules.merge("/a", b"server-id 1\n", b"")
+
+
+@needs(program("rpmbuild"))
+@on_loop
+async def test_rpm_reports_conffiles_digests_and_version_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def execute(*argv: str) -> str:
+        return subprocess.check_output(argv, env=os.environ | {"HOME": str(tmp_path)}, text=True)
+
+    async def run(*argv: str, **_: object) -> str:
+        return execute(*argv)
+
+    (tmp_path / ".rpmmacros").write_text(f"%_dbpath {tmp_path}/db\n%__os_install_post %{{nil}}\n")
+    (tmp_path / "shop.spec").write_text(SPEC)
+    await run("rpmbuild", "-bb", f"{tmp_path}/shop.spec")
+    await run("rpm", "-i", "--justdb", "--nodeps", f"{tmp_path}/rpmbuild/RPMS/noarch/shop-1.9-1.noarch.rpm")
+    monkeypatch.setattr(packages, "DATABASES", (f"{tmp_path}/no-dpkg",))
+    database, digest = packages.PackageDatabase(run), hashlib.sha256(b"a\n").hexdigest()
+    await database.refresh()
+    assert await database.installed() == {"shop": packages.Package("0:1.9-1", "shop-1.9-1.src.rpm")}
+    assert await database.owners(["/usr/bin/shop", "/etc/none"]) == {"/usr/bin/shop": "shop"}
+    assert await database.conffiles(["shop"]) == {"/etc/shop/shop.conf": digest}
+    assert (await database.digests("shop"))["/usr/bin/shop"] == digest
+    for newer in ("0:1.10-1", "0:1.9-2.el9", "1:0.1-1"):
+        assert await database.is_newer(newer, "0:1.9-1")
+        assert not await database.is_newer("0:1.9-1", newer)
