@@ -92,6 +92,7 @@ nav:
       - Patch a cluster: docs/how-to/patch-a-cluster.md
       - Use maintenance mode: docs/how-to/maintenance-mode.md
       - Stop and start all services: docs/how-to/stop-the-cluster.md
+      - Unprotect a service or remove the cluster: docs/how-to/unprotect.md
       - Upgrade a cluster: docs/how-to/upgrade.md
       - Rotate the cluster key: docs/how-to/rotate-the-key.md
       - Back up and restore the configuration: docs/how-to/back-up-configuration.md

@@ -71,7 +71,43 @@ drill_timers() {
     done
 }
 
+# Succeed if a hierarchy is configured, or if `kage unprotect` has not finished. This needs neither the agent nor the
+# package's files.
+protects_services() {
+    set -- /var/lib/kagemusha/unprotect/*.json
+    [ -e "$1" ] || grep -Eqs "^[[:space:][]*[\"']?hierarchy[\"']?[[:space:]]*[].=]" /etc/kagemusha/cluster.toml
+}
+
+warn_of_protected_services() {
+    protects_services || return 0
+    sed 's/^/kagemusha: /' >&2 <<'END'
+WARNING: the cluster of this host still protects services. Those that run here keep running,
+but they will NOT START AFTER A REBOOT, and no other node takes them over.
+To return them to systemd with their current data, install the package again and run:
+    systemctl enable --now kagemusha-softdog    (only if it was enabled)
+    systemctl enable --now kagemusha
+    kage cluster destroy                        (or, for one service: kage unprotect NAME)
+Do not start their units by hand: if they use a mirror, the local files are outdated.
+END
+}
+
+# Copy the files without which the services cannot be returned to systemd. A failure stops the purge.
+back_up_before_purge() {
+    protects_services || return 0
+    mkdir -p /var/backups
+    backup=$(mktemp -d /var/backups/kagemusha.XXXXXX)
+    for folder in /etc/kagemusha /var/lib/kagemusha; do
+        [ ! -d $folder ] || cp -a --parents $folder "$backup"
+    done
+    sed 's/^/kagemusha: /' >&2 <<END
+Services are still protected, so the configuration, the state and the CLUSTER KEY were saved in
+$backup. Delete that directory if you do not need it. Otherwise, restore it before you reinstall:
+    cp -a $backup/etc/kagemusha /etc/; cp -a $backup/var/lib/kagemusha /var/lib/
+END
+}
+
 retire_agent() {
+    warn_of_protected_services
     rm -f $was_running
     if has_systemd; then
         systemctl disable --quiet --now $unit $other_units $(drill_timers)

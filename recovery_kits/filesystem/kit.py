@@ -40,7 +40,7 @@ from recovery_kits.filesystem.validation import findings
 from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unstable_name_warning
 from recovery_kits.linux.obstacles import SEARCH_THREADS, FindsObstacles, StopScope
 
-_PROBE_FILE = ".kagemusha-check"
+PROBE_FILE = ".kagemusha-check"
 # A shell script that tests writing to the probe file. It unlinks the file and creates it exclusively, so that
 # an application that owns the directory cannot make root follow a symbolic link. It deletes the file
 # afterwards, so that every check has to allocate new blocks. It writes the second block as the user `nobody`,
@@ -242,7 +242,7 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles):
             if "ro" in self.parameters.flags:
                 await self.tools.run("stat", "--file-system", "--", str(point))
             else:
-                probe = str(point / _PROBE_FILE)
+                probe = str(point / PROBE_FILE)
                 await self.tools.run(
                     "sh", "-c", _WRITE_SCRIPT, "sh", probe, env={"FULL": _DISK_FULL_ERRORS[0]}
                 )

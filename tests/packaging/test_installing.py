@@ -165,11 +165,32 @@ def test_removal_stops_agent_and_keeps_configuration_and_state(
     assert root.run("ls -d /opt/kagemusha /usr/bin/kage 2>/dev/null || true") == ""
 
 
+def test_removal_warns_only_while_a_service_is_protected(
+    root: ScratchRoot, manager: PackageManager, versions: tuple[Path, Path]
+) -> None:
+    for text, is_warned in (("# [hierarchy.shop]", False), ("[hierarchy.shop]", True)):
+        root.run(f"{manager.install} {root.copy_in(versions[0])}; echo '{text}' >/etc/kagemusha/cluster.toml")
+        assert ("kage cluster destroy" in root.run(f"{manager.remove} 2>&1")) is is_warned
+
+
+def test_purge_of_protecting_node_prints_command_that_restores_its_files(
+    root: ScratchRoot, built: BuildArtifacts
+) -> None:
+    package = root.copy_in(built.without_libraries().package(build_deb, "0.9.0"))
+    root.run(f"dpkg --install {package}; cp {CLUSTER} /etc/kagemusha; echo 7 >/var/lib/kagemusha/votes")
+    (restore,) = re.findall("cp -a .*", root.run("dpkg --purge kagemusha 2>&1"))
+    assert root.run("test ! -e /etc/kagemusha && stat -c %a /var/backups/kagemusha.*").strip() == "700"
+    assert root.run(f"{restore}; ls /etc/kagemusha; cat /var/lib/kagemusha/*").split() == [
+        "cluster.toml",
+        "7",
+    ]
+
+
 def test_purge_removes_all_files(root: ScratchRoot, built: BuildArtifacts) -> None:
     package = root.copy_in(built.without_libraries().package(build_deb, "0.9.0"))
     root.run(f"dpkg --install {package}; mkdir -p /var/lib/kagemusha; touch /etc/kagemusha/cluster.key")
     root.run("dpkg --purge kagemusha")
-    places = "/etc /opt/kagemusha /usr/bin /usr/lib/systemd /usr/share/doc /var/lib"
+    places = "/etc /opt/kagemusha /usr/bin /usr/lib/systemd /usr/share/doc /var/lib /var/backups"
     left = root.run(f"find {places} -name '*kage*' 2>/dev/null || true")
     assert [each for each in left.splitlines() if "kagemusha" in each] == []
 

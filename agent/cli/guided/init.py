@@ -50,10 +50,8 @@ def init(options: Namespace) -> int:
 def start_over_hint(options: Namespace) -> str:
     """Return the instruction for discarding the cluster that this host belongs to."""
     return (
-        "nothing was changed. To discard the existing cluster on this "
-        "host, take its services out of service, "
-        f"run `systemctl disable --now kagemusha`, and move {options.config}, its key file and "
-        f"{options.state_dir} away"
+        "nothing was changed. To discard the existing cluster, run `kage cluster destroy`, with --this-node "
+        f"if its agent is not running. It archives {options.config}, the key and the state"
     )
 
 

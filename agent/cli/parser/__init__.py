@@ -30,6 +30,7 @@ from agent.cli.parser import (
     protect,
     setup,
     show,
+    unprotect,
 )
 from agent.cli.parser.builder import CONFIG, EXIT_CODES_HELP, KEY_FILE, SOCKET, STATE_DIR, CommandGroup
 from agent.cli.parser.values import Default
@@ -45,7 +46,7 @@ __all__ = [
     "suggest",
 ]
 
-COMMAND_MODULES = (show, plan, operate, mirrors, guided, protect, setup, admin, lab, demo)
+COMMAND_MODULES = (show, plan, operate, mirrors, guided, protect, unprotect, setup, admin, lab, demo)
 
 # argparse searches the disk for translations of the same three texts for every subcommand. Caching the
 # lookups halves the time needed to build the parser.

@@ -57,6 +57,8 @@ GROUPS: dict[str, dict[str, str]] = {
         "check": "validate a configuration file",
         "extend": "let another node run a hierarchy",
         "unextend": "remove a node from a hierarchy",
+        "unprotect": "return a service to systemd, with its data",
+        "cluster": "destroy the cluster, and keep its services",
         "kit": "list, create and test recovery kits",
         "iam-policy": "print the IAM policy that the cluster needs",
         "import-lifekeeper": "convert a LifeKeeper configuration",

@@ -93,7 +93,7 @@ def _literal(value: Value, inside: KeyPath = ()) -> Any:
     import tomlkit  # noqa: PLC0415
 
     if isinstance(value, int):
-        text = str(value)
+        text = str(value).lower()  # A bool is an int.
     else:
         text = quoted(value) if isinstance(value, str) else f"[{', '.join(map(quoted, value))}]"
     for key in reversed(inside):

@@ -11,14 +11,16 @@ import asyncio
 from pathlib import Path
 from typing import assert_never
 
-from agent.services.hosts import directories, mirror_setup, system
+from agent.services.hosts import directories, mirror_setup, removal, system
 from agent.services.hosts.messages import (
+    Delegate,
     HostError,
     HostReport,
     HostRequest,
     Inspect,
     Prepare,
     PrepareMirror,
+    Retire,
     Revert,
 )
 from agent.services.hosts.record import load_record, save_record
@@ -39,6 +41,10 @@ def execute(request: HostRequest, state_dir: Path) -> HostReport:
                 _prepare(request, state_dir)
             case Revert():
                 _revert(request, state_dir)
+            case Retire():
+                return removal.retire(request, state_dir)
+            case Delegate():
+                return removal.delegate(request, state_dir)
             case _:
                 assert_never(request)
         return HostReport(record=load_record(state_dir, request.hierarchy))

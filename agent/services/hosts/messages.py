@@ -58,7 +58,23 @@ class Revert(Request, frozen=True, kw_only=True, tag="revert"):
     """A request to undo `Prepare`, which also starts the units that were running before it."""
 
 
-HostRequest = Inspect | PrepareMirror | Prepare | Revert
+class Retire(Request, frozen=True, kw_only=True, tag="retire"):
+    """A request to disable the units on a standby, after their hierarchy has left the configuration."""
+
+    receipt: str  # The id of the removal.
+    keeps_guards: bool = True
+
+
+class Delegate(Request, frozen=True, kw_only=True, tag="delegate"):
+    """A request to run `kage unprotect` for the hierarchy. Repeating the request polls for the result."""
+
+    attempt: Name
+    destroys: bool = False  # Run `kage cluster destroy --this-node` instead.
+    dry_run: bool = False
+    keep_address: bool = False
+
+
+HostRequest = Inspect | PrepareMirror | Prepare | Revert | Retire | Delegate
 
 
 class UnitState(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,4 +111,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     record: HostRecord = msgspec.field(default_factory=HostRecord)
     units: dict[str, UnitState] = {}
     disk: DiskState | None = None
+    guards: list[str] = []  # The files of the start guards that remain after `Retire`.
+    exit_code: int | None = None  # The result of `Delegate`, or None while its command runs.
+    output: str = ""
     outdated: list[str] = []  # The nodes whose agents are not known to support requests and start guards.

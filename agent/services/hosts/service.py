@@ -16,7 +16,7 @@ from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.ids import NodeId
 from agent.reconfig.validation import PROTOCOL_VERSION
 from agent.runtime.context import ServiceContext
-from agent.services.hosts.messages import TIMEOUT_S, HostReport, HostRequest, Inspect, Prepare, Revert
+from agent.services.hosts.messages import TIMEOUT_S, HostReport, HostRequest, Inspect, Prepare, Retire, Revert
 from agent.system.blocking import BlockingRunner
 
 FIRST_VERSION = 4  # The first protocol version with host requests and start guards.
@@ -67,7 +67,7 @@ class HostService:
         return execute(request, self._context.state_dir)
 
     def _find_conflict(self, request: HostRequest) -> str:
-        if not isinstance(request, Prepare | Revert):
+        if not isinstance(request, Prepare | Revert | Retire):
             return ""
         names = {f"unit {unit}" for unit in request.units}
         names |= {f"mount point {path}" for path in request.directories if isinstance(request, Revert)}

@@ -13,6 +13,7 @@ from agent.api.incidents.ledger import Ledger
 from agent.api.reports import DrillReport
 from agent.arbiters.cluster_identity import Fingerprints
 from agent.arbiters.contract import Record
+from agent.cli.guided.unprotect.records import Handover
 from agent.comm import removal
 from agent.core.effects import DurableState
 from agent.core.messages import Register
@@ -128,6 +129,7 @@ FORMATS: dict[str, Any] = {
     "host request": HostRequest,
     "host response": HostReport,
     "host record": HostRecord,
+    "handover": Handover,
     "sign-outs request": sign_outs._Entries,
     "sign-outs response": sign_outs._Entries,
     "conditions response": list[ConditionView],

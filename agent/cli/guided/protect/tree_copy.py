@@ -36,13 +36,18 @@ class Entry(NamedTuple):
     device: int = 0
 
 
-def scan(root: Path) -> dict[Path, Entry]:
-    """Return the entries of a tree, except sockets, by relative path, each directory before its entries."""
+def scan(root: Path, skip: Collection[Path] = ()) -> dict[Path, Entry]:
+    """Return the entries of a tree, except sockets, by relative path, each directory before its entries.
+
+    The relative paths in `skip` are left out.
+    """
     found, pending = {Path(): _entry(root)}, [Path()]
     while pending:
         directory = pending.pop()
         with suppress(FileNotFoundError):  # A running server deletes files and directories.
             for path in (root / directory).iterdir():
+                if skip and directory / path.name in skip:
+                    continue
                 with suppress(FileNotFoundError):
                     entry, name = _entry(path), directory / path.name
                     is_directory = stat.S_ISDIR(entry.mode) and name != Path("lost+found")
@@ -75,14 +80,17 @@ def differs(original: Path, copy: Path) -> bool:
 class TreeCopy:
     """Makes `target` equal to `source`. `on_progress` receives the share of a pass that is complete."""
 
-    def __init__(self, source: Path, target: Path, on_progress: Callable[[float], None]) -> None:
+    def __init__(
+        self, source: Path, target: Path, on_progress: Callable[[float], None], *, skip: Collection[Path] = ()
+    ) -> None:
+        self._skip = skip  # The relative paths that are not copied, and may change at any time.
         self._source, self._target, self._on_progress = source, target, on_progress
         self._copied = dict[Path, tuple[Entry, Entry]]()
 
     def copy_live(self, mapped: Collection[Path] = ()) -> None:
         """Copy a tree that is in use. Writes to the memory-`mapped` files may not change their timestamps."""
         settled_ns = time.time_ns() - TIMESTAMP_MARGIN_NS
-        entries = scan(self._source)
+        entries = self._scan_source()
         self._copy(entries, missing_ok=True)
         self._copied = {
             name: pair
@@ -92,12 +100,12 @@ class TreeCopy:
 
     def copy_idle(self) -> None:
         """Complete the copy of a tree that is not in use. Raise OSError if the tree changes meanwhile."""
-        entries = scan(self._source)
+        entries = self._scan_source()
         self._copy(entries, missing_ok=False)
         for name in (name for name, entry in entries.items() if stat.S_ISDIR(entry.mode)):
             times = (self._source / name).lstat()
             os.utime(self._target / name, ns=(times.st_atime_ns, times.st_mtime_ns))
-        if scan(self._source) != entries:
+        if self._scan_source() != entries:
             raise OSError(f"{self._source} was modified while it was being copied")
 
     def _prune(self, entries: dict[Path, Entry]) -> dict[Path, Entry]:
@@ -113,6 +121,12 @@ class TreeCopy:
                 shutil.rmtree(self._target / name)
                 del present[name]
         return present
+
+    def _scan_source(self) -> dict[Path, Entry]:
+        entries = scan(self._source, self._skip)
+        for parent in {name.parent for name in self._skip} & entries.keys():
+            entries[parent] = entries[parent]._replace(size=0, changed_ns=0)
+        return entries
 
     def _copy(self, entries: dict[Path, Entry], *, missing_ok: bool) -> None:
         present = self._prune(entries)

@@ -1,0 +1,68 @@
+"""Starts and enables a returned service and its addresses on the node that keeps them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import ip_interface
+from pathlib import Path
+
+from agent.cli.guided import host
+from agent.services.hosts import system
+from agent.services.hosts.messages import HostError
+from agent.services.hosts.removal import STARTED_BY, flush_units, show
+from agent.system.atomic_file import replace_file
+from recovery_kits.systemd import guard
+
+
+def address_unit(name: str) -> str:
+    """Return the name of the unit that adds the kept addresses of a service."""
+    return f"{name}-address.service"
+
+
+def keep_addresses(name: str, addresses: Mapping[str, str], units: Sequence[str], config: Path) -> None:
+    """Add virtual addresses to their devices, now and at every boot."""
+    lines = [
+        "# Written by `kage unprotect --keep-address`. It is skipped if a cluster has the address again.",
+        "[Unit]",
+        f"Description=Former virtual IP address of {name}",
+        "Wants=network-online.target",
+        "After=network-online.target",
+        f"Before={' '.join(unit for unit in units if unit.endswith('.service'))}",
+        "[Service]",
+        "Type=oneshot",
+    ]
+    for address, device in addresses.items():
+        pattern = f"^[^#]*address *= *.{ip_interface(address).ip}[^0-9a-f:]"
+        lines.append(f"""ExecCondition=sh -c '! grep -qs "{pattern}" "{config}"'""")
+        lines.append(f"ExecStart=ip address replace {address} dev {device}" + " nodad" * (":" in address))
+    lines += ["[Install]", "WantedBy=multi-user.target", ""]
+    replace_file(guard.UNITS / address_unit(name), "\n".join(lines).encode(), mode=0o644)
+    host.systemctl("enable", "--now", "--", address_unit(name))
+
+
+def start(units: Sequence[str]) -> Iterator[str]:
+    """Remove the guards and start the units that are not running. Yield a message for each that fails."""
+    for unit in units:
+        asyncio.run(guard.remove_guard(system.run_async, unit))
+    for unit in units:
+        try:
+            system.start_unit(unit)
+        except HostError as error:
+            yield error.text
+        else:
+            if not host.is_running(unit) and show(unit, "Type") != ["oneshot"]:
+                yield f"{unit} is not running; see `systemctl status {unit}`"
+
+
+def enable(units: Sequence[str]) -> Iterator[str]:
+    """Start the units at boot, and yield a message for each that nothing starts."""
+    for unit in units:
+        if set(show(unit, "TriggeredBy")).isdisjoint(units):
+            system.set_enabled(unit, enabled=True)
+        if system.start_conf(unit) is not None:  # This wrapper starts the clusters whose mode is `auto`.
+            system.set_enabled("postgresql.service", enabled=True)
+    flush_units()
+    for unit in units:
+        if not system.unit_state(unit).enabled and not show(unit, STARTED_BY):
+            yield f"nothing starts {unit} at boot; run `systemctl add-wants multi-user.target {unit}`"

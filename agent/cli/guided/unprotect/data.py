@@ -1,0 +1,172 @@
+"""Copies directories from a mirror to staging directories on the local disk, and renames them into place.
+
+Invariants:
+- The mirror is only read, and the files that a copy replaces are renamed instead of being deleted.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import permutations
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from agent.cli.guided import host
+from agent.cli.guided.protect.tree_copy import TreeCopy, scan
+from agent.cli.guided.steps import StepError
+from agent.cli.guided.unprotect.moved_database import BACKUP_SUFFIX, restore_postgresql_config
+from agent.cli.guided.unprotect.records import Directory
+from agent.services.hosts.directories import has_entries, rename, unused_name
+from recovery_kits.filesystem.mounts import read_mounts
+
+RESERVE_BYTES = 100_000_000  # The copy must not fill a disk on which the agent stores its votes.
+
+
+def staging_path(directory: Directory) -> Path:
+    """Return the directory that holds a copy until the hierarchy has left the configuration."""
+    target = Path(directory.target)
+    return target / ".unprotect" if directory.is_volume else target.with_name(f".{target.name}.unprotect")
+
+
+def require_room(directories: Sequence[Directory], managed: Sequence[str]) -> int:
+    """Return the size of the data. Raise StepError unless it can be put in place.
+
+    `managed` are the mount points that the cluster unmounts.
+    """
+    for inner, outer in permutations(directories, 2):
+        if Path(inner.target).is_relative_to(outer.target):
+            problem = f"{inner.target} is mounted inside {outer.target}; nothing was changed"
+            raise StepError(problem, "copy the data by hand, as docs/how-to/unprotect.md describes")
+    foreign = Counter(mount.mount_point for mount in read_mounts()) - Counter(
+        [*managed, *(item.target for item in directories if item.is_volume)]
+    )
+    needed, total = Counter[int](), 0
+    for directory in directories:
+        staging, size = staging_path(directory), _size(Path(directory.source), directory.skip)
+        if point := next((point for point in foreign if Path(point).is_relative_to(directory.target)), None):
+            raise StepError(
+                f"{directory.target} cannot be replaced, because the host has its own mount on {point}",
+                "remove that mount from /etc/fstab and reboot, or move the service to a node without it",
+            )
+        device, free = staging.parent.stat().st_dev, shutil.disk_usage(staging.parent).free
+        needed[device] += size - _size(staging, ())
+        total += size
+        if needed[device] + RESERVE_BYTES > free:
+            raise StepError(
+                f"the data needs {(needed[device] + RESERVE_BYTES) / 1e6:,.0f} MB in {staging.parent}, "
+                f"but only {free / 1e6:,.0f} MB are free; nothing was changed",
+                "enlarge that filesystem, and run the same command again",
+            )
+    return total
+
+
+class StagedCopy:
+    """One attempt to copy the directories. It never trusts the files of an earlier attempt."""
+
+    def __init__(self, directories: Sequence[Directory], on_progress: Callable[[str], None]) -> None:
+        def prepare(directory: Directory) -> TreeCopy:
+            return TreeCopy(
+                Path(directory.source),
+                staging_path(directory),
+                lambda share: on_progress(f"copying {directory.target} ({share:.0%})"),
+                skip=[Path(name) for name in directory.skip],
+            )
+
+        self._copies = {directory: prepare(directory) for directory in directories}
+
+    def copy_live(self) -> None:
+        """Copy the files while the service runs, which shortens its outage."""
+        for directory, copy in self._copies.items():
+            copy.copy_live(_mapped_files(directory))
+            _flush(staging_path(directory))
+
+    def complete(self) -> tuple[Directory, ...]:
+        """Complete the copies of a stopped service, and return the directories with their inodes."""
+        for directory, copy in self._copies.items():
+            copy.copy_idle()
+            _flush(staging_path(directory))
+        return tuple(replace(item, inode=staging_path(item).stat().st_ino) for item in self._copies)
+
+
+def discard(directories: Sequence[Directory]) -> None:
+    """Delete the copies of an attempt that was not committed."""
+    for directory in directories:
+        with suppress(FileNotFoundError):
+            shutil.rmtree(staging_path(directory))
+
+
+def install(directory: Directory) -> None:
+    """Give a complete copy its final name, unless it has that name already."""
+    staging, target = staging_path(directory), Path(directory.target)
+    backup = target / f"{BACKUP_SUFFIX}-{directory.inode}"
+    copy = staging if staging.exists() else target
+    is_complete = copy.exists() and copy.stat().st_ino == directory.inode
+    if not (is_complete or (directory.is_volume and backup.exists())):
+        raise StepError(
+            f"the complete copy of {directory.source} is missing from {staging}",
+            "the mirror still has the data: restore the hierarchy with `kage config rollback`, and run the "
+            "same command again",
+        )
+    if copy == staging and directory.is_volume:
+        _exchange_entries(staging, backup)
+    elif copy == staging:
+        if has_entries(target):
+            target.rename(unused_name(target, BACKUP_SUFFIX))
+        staging.rename(target)
+    if directory.postgresql_config:
+        restore_postgresql_config(target, Path(directory.postgresql_config))
+    _flush(target)
+
+
+def _exchange_entries(staging: Path, backup: Path) -> None:
+    """Replace the entries of a mount point. `backup` exists once all of the old entries are in it."""
+    target, partial = staging.parent, backup.with_name(f"{BACKUP_SUFFIX}-partial")
+    if not backup.exists():
+        partial.mkdir(mode=0o700, exist_ok=True)
+        os.chown(partial, target.stat().st_uid, target.stat().st_gid)  # A database reads its whole directory.
+        for path in set(target.iterdir()) - {staging, partial, target / "lost+found"}:
+            path.rename(partial / path.name)
+        _flush(target)
+        rename(partial, backup)
+    for path in list(staging.iterdir()):
+        path.rename(target / path.name)
+    staging.rmdir()
+
+
+def list_backups(directories: Sequence[Directory]) -> list[str]:
+    """Return the directories that hold the files which the copies have replaced."""
+    return [
+        str(path)
+        for directory in directories
+        for path in sorted(staging_path(directory).parent.iterdir())
+        if str(path).removeprefix(directory.target).removeprefix("/").startswith(BACKUP_SUFFIX)
+    ]
+
+
+def _size(root: Path, skip: Sequence[str]) -> int:
+    entries = scan(root, [Path(name) for name in skip]) if root.exists() else {}
+    return sum(entry.size for entry in entries.values())
+
+
+def _mapped_files(directory: Directory) -> set[Path]:
+    """Return the source's files that a process has mapped, directly or through the bind mount."""
+    names = set[str]()
+    for maps in Path("/proc").glob("[0-9]*/maps"):
+        with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+            lines = maps.read_text(errors="surrogateescape").splitlines()
+            names.update(line.split(None, 5)[-1] for line in lines)
+    return {
+        Path(directory.source, name.removeprefix(prefix))
+        for prefix in (f"{directory.source}/", f"{directory.target}/")
+        for name in names
+        if name.startswith(prefix)
+    }
+
+
+def _flush(path: Path) -> None:
+    host.run("sync", "--file-system", "--", str(path))

@@ -1,0 +1,146 @@
+"""Determines what systemd needs in order to run a hierarchy without the cluster, or why it cannot."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from agent.cli.guided.protect.tree_copy import scan
+from agent.cli.guided.steps import StepError
+from agent.cli.guided.unprotect import moved_database
+from agent.cli.guided.unprotect.records import Directory, Handover, Receipt
+from agent.config.model import Config
+from agent.core.ids import HierarchyId, NodeId, Tag
+from recovery_kits.filesystem.kit import PROBE_FILE
+from recovery_kits.systemd.guard import GUARDABLE
+
+_DATABASES = ("postgresql", "mariadb", "mysql")
+# The kits whose resources end with the hierarchy, and the consequence that the plan states.
+_DROPPED = {
+    "ip": "",
+    "link": "",
+    "track": "",
+    "mirror": "",
+    "route": "the VPC routes of {tag} keep pointing at {node}.",
+    "transit-gateway-route": "the transit gateway routes of {tag} keep pointing at the attachment of {node}.",
+    "route53": "the DNS record of {tag} keeps pointing at {node}.",
+}
+
+
+class Inventory:
+    """The resources of one hierarchy, with the parameters that they have on the node `me`."""
+
+    def __init__(self, config: Config, name: str, me: str) -> None:
+        self._config, self.name, self._me = config, name, NodeId(me)
+        self._spec = config.cluster.hierarchy(HierarchyId(name))
+        self.tags = [resource.tag for resource in self._spec.resources]  # In start order.
+        self.volumes = {
+            tag: Path(parameters.mount_point)
+            for tag, parameters in self.select("filesystem").items()
+            if self._is_on_mirror(tag)
+        }
+        self.binds = {
+            tag: Directory(source=parameters.device, target=str(parameters.mount_point), skip=(PROBE_FILE,))
+            for tag, parameters in self.select("filesystem").items()
+            if "bind" in parameters.flags and self._is_on_volume(Path(parameters.device))
+        }
+
+    def select(self, *kits: str) -> dict[Tag, Any]:
+        """Return the parameters of the resources that use one of these kits, in start order."""
+        setups = (self._config.resources[tag] for tag in self.tags)
+        return {setup.tag: setup.parameters[self._me] for setup in setups if setup.kit in kits}
+
+    @property
+    def applications(self) -> dict[Tag, Any]:
+        """Return the parameters of the units and the databases, in start order."""
+        return self.select("systemd", *_DATABASES)
+
+    def describe_handover(self, state_dir: Path, *, keep_address: bool) -> Handover:
+        """Return a new handover. Raise StepError if systemd cannot take over every resource."""
+        units, directories, obstacles = list[str](), list(self.binds.values()), list(self._find_obstacles())
+        for tag, parameters in self.applications.items():
+            kit = self._config.resources[tag].kit
+            if parameters.unit:
+                units.append(parameters.unit)
+            elif self._is_on_volume(parameters.data) and (
+                origin := moved_database.find_origin(self.name, kit, parameters.data, state_dir)
+            ):
+                units.append(origin.unit)
+                directories.append(origin.directory(parameters.data))
+            else:
+                obstacles.append(f"{tag}: set `unit` to a systemd unit that runs it on {parameters.data}")
+        if obstacles:
+            raise StepError(
+                "\n  ".join([f"systemd cannot run {self.name} as it is; nothing was changed", *obstacles]),
+                f"prepare the replacements, run `kage stop {self.name} --hierarchy`, delete the hierarchy "
+                "with `kage config edit`, and start them on one node; see docs/how-to/unprotect.md",
+            )
+        directories += list(self._remainders(directories))
+        receipt = Receipt(
+            name=self.name,
+            id=secrets.token_hex(4),
+            node=self._me,
+            standbys=tuple(node for node in self._spec.nodes if node != self._me),
+            units=tuple(units),
+            has_data=bool(directories),
+        )
+        addresses = {str(ip.address): ip.device for ip in self.select("ip").values() if keep_address}
+        notes = tuple(self._describe_effects(keep_address=keep_address))
+        return Handover(receipt=receipt, directories=tuple(directories), addresses=addresses, notes=notes)
+
+    def _is_on_mirror(self, tag: Tag) -> bool:
+        devices = {f"/dev/md/{mirror.name or name}" for name, mirror in self.select("mirror").items()}
+        return self.select("filesystem")[tag].device in devices
+
+    def _is_on_volume(self, path: Path) -> bool:
+        return any(path.is_relative_to(point) for point in self.volumes.values())
+
+    def _remainders(self, directories: list[Directory]) -> Iterator[Directory]:
+        """Yield each mirrored filesystem without the `directories`. Its other files keep their paths."""
+        sources = [Path(directory.source) for directory in directories]
+        for point in self.volumes.values():
+            moved = [str(source.relative_to(point)) for source in sources if source.is_relative_to(point)]
+            skip = [Path(name) for name in (PROBE_FILE, *moved)]
+            parents = {parent for path in skip for parent in path.parents}
+            if not moved or ("." not in moved and not scan(point, skip).keys() <= parents):
+                yield Directory(source=str(point), target=str(point), skip=(PROBE_FILE, *moved))
+
+    def _find_obstacles(self) -> Iterator[str]:
+        used = {self.select("filesystem")[tag].device for tag in self.volumes}
+        for resource in self._spec.resources:
+            tag, kit = resource.tag, self._config.resources[resource.tag].kit
+            parameters = self.select(kit)[tag]
+            if kit == "filesystem":
+                if tag not in self.volumes and tag not in self.binds:
+                    entry = (
+                        f"{parameters.device} {parameters.mount_point} {parameters.type} {parameters.options}"
+                    )
+                    yield f"{tag}: mount it on one node only, with this line in /etc/fstab: {entry} 0 0"
+            elif kit == "mirror" and (device := f"/dev/md/{parameters.name or tag}") not in used:
+                yield f"{tag}: no filesystem resource mounts {device}, so copy its data to a local disk"
+            elif kit == "systemd":
+                if parameters.unit.startswith("kagemusha-active@"):
+                    yield f"{tag}: let multi-user.target start the units that {parameters.unit} starts"
+                elif not parameters.unit.endswith(GUARDABLE):
+                    yield f"{tag}: enable {parameters.unit} on one node only"
+            elif kit not in _DROPPED and kit not in _DATABASES:
+                remedy = "assign the address to one node" if resource.is_address else "write a unit for it"
+                yield f"{tag}: only the agent runs the {kit} kit, so {remedy}"
+
+    def _describe_effects(self, *, keep_address: bool) -> Iterator[str]:
+        own = next(path.addresses[self._me] for path in self._config.paths if self._me in path.addresses)
+        for ip in self.select("ip").values():
+            yield (
+                f"{self._me} keeps the virtual IP address {ip.address.ip}, also after a reboot."
+                if keep_address
+                else f"the virtual IP address {ip.address.ip} is removed, unless you add --keep-address. "
+                f"Clients must connect to {self._me} ({own})."
+            )
+        for kit, text in _DROPPED.items():
+            yield from (text.format(tag=tag, node=self._me) for tag in self.select(kit) if text)
+        for tag in self.select("mirror"):
+            replicas = self._config.resources[tag].parameters.items()
+            disks = ", ".join(f"{mirror.disk} on {node}" for node, mirror in replicas)
+            yield f"the disks of {tag} ({disks}) keep their contents, but are no longer used."

@@ -1,0 +1,117 @@
+"""The two records from which an interrupted `kage unprotect` resumes.
+
+The *handover* is a file on the node that keeps the service. The *receipt* is a comment in the configuration,
+and is added by the change that deletes the hierarchy. That change is the commit point.
+
+Invariants:
+- Staged data is installed only if the receipt has the handover's id. A handover that a failover or a manual
+  deletion of the hierarchy has overtaken therefore never starts the service on stale data.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from agent.cli.guided.steps import StepError
+from agent.config.toml.editor import TomlEditor
+from agent.decoding import decode_json
+from agent.services.hosts.removal import DIRECTORY
+from agent.system.atomic_file import replace_file
+
+_RECEIPT_PREFIX = "# Returned to systemd by `kage unprotect`: "
+_PROTECT_COMMENT = re.compile(
+    r"^# Added by `kage protect`.*\n(?!\[hierarchy|# (?!Added|Returned))", re.MULTILINE
+)
+
+
+class Directory(msgspec.Struct, frozen=True, kw_only=True):
+    """A directory on a mirror, and the path on the local disk that receives its files."""
+
+    source: str
+    target: str
+    skip: tuple[str, ...] = ()  # The relative paths that are not copied.
+    postgresql_config: str = ""  # The file from which `kage protect` moved the settings to the mirror.
+    is_volume: bool = False  # The host has its own filesystem on `target`, which cannot be renamed.
+    inode: int = 0  # Identifies the complete copy across its rename. It is 0 while there is none.
+
+
+class Receipt(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts about a returned service that every node needs."""
+
+    name: str
+    id: str
+    node: str
+    standbys: tuple[str, ...]
+    units: tuple[str, ...]  # In start order.
+    has_data: bool
+
+
+class Handover(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts that the service's node needs once the hierarchy has left the configuration."""
+
+    receipt: Receipt
+    term: int = 0  # The term in which this node last owned the hierarchy.
+    directories: tuple[Directory, ...] = ()
+    addresses: dict[str, str] = {}  # The network device of each virtual address that the node keeps.
+    notes: tuple[str, ...] = ()
+
+
+def load_handover(state_dir: Path, name: str) -> Handover | None:
+    """Return the unfinished handover of a hierarchy on this node, or None."""
+    path = handover_path(state_dir, name)
+    try:
+        return decode_json(path.read_bytes(), type=Handover)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        hint = f"if `kage status` still lists {name}, delete the file; otherwise see docs/how-to/unprotect.md"
+        raise StepError(f"cannot read {path}: {error}", hint) from error
+
+
+def save_handover(state_dir: Path, handover: Handover) -> None:
+    """Write a handover to disk."""
+    replace_file(handover_path(state_dir, handover.receipt.name), msgspec.json.encode(handover))
+
+
+def handover_path(state_dir: Path, name: str) -> Path:
+    """Return the file that holds the handover of a hierarchy."""
+    return state_dir / DIRECTORY / f"{name}.json"
+
+
+def read_receipts(text: str) -> dict[str, Receipt]:
+    """Return the receipts in a configuration text, by the name of the hierarchy."""
+    return {receipt.name: receipt for _, receipt in _receipt_lines(text)}
+
+
+def without_hierarchy(text: str, receipt: Receipt) -> str:
+    """Replace a hierarchy with its receipt, which supersedes earlier receipts for its name or its units."""
+    others = [
+        other
+        for other in read_receipts(text).values()
+        if other.name != receipt.name and set(other.units).isdisjoint(receipt.units)
+    ]
+    for line, _ in list(_receipt_lines(text)):
+        text = text.replace(line, "")
+    editor = TomlEditor(text)
+    editor.delete(("hierarchy", receipt.name) if len(editor.values["hierarchy"]) > 1 else ("hierarchy",))
+    for name, table in editor.values.get("hierarchy", {}).items():
+        for key in ("after", "waits_for", "avoid"):
+            if receipt.name in table.get(key, ()):
+                editor.set_list(
+                    ("hierarchy", name, key), [item for item in table[key] if item != receipt.name]
+                )
+    # A comment belongs to the table above it and is deleted with that table, so the receipts come first.
+    lines = [f"{_RECEIPT_PREFIX}{msgspec.json.encode(item).decode()}\n" for item in (*others, receipt)]
+    return "".join(lines) + _PROTECT_COMMENT.sub("", editor.text().removeprefix("\ufeff"))
+
+
+def _receipt_lines(text: str) -> Iterator[tuple[str, Receipt]]:
+    for line in text.splitlines(keepends=True):
+        if line.startswith(_RECEIPT_PREFIX):
+            with suppress(msgspec.DecodeError):  # An edited receipt is an ordinary comment.
+                yield line, decode_json(line.removeprefix(_RECEIPT_PREFIX), type=Receipt)

@@ -1,0 +1,27 @@
+"""The result of `kage unprotect` and `kage cluster destroy`, which is also their last line of JSON."""
+
+from __future__ import annotations
+
+import msgspec
+
+from agent.services.hosts.messages import HostReport
+
+
+class Report(msgspec.Struct, kw_only=True):
+    """The messages for the operator, to which the steps add while they run."""
+
+    text: str = ""
+    notes: list[str] = []
+    problems: list[str] = []  # Each needs the operator's action, and makes the command fail.
+
+    def add_leftovers(self, node: str, host: HostReport) -> None:
+        """Add a note for each kind of file that remains on a node."""
+        if originals := list(filter(None, host.record.originals.values())):
+            self.notes.append(f"{node} keeps its data from before `kage protect` in {', '.join(originals)}.")
+        if host.record.files:
+            self.notes.append(f"{node} keeps the changes for the mirror: {', '.join(host.record.files)}.")
+        if host.guards:
+            self.notes.append(
+                f"start guards keep {node} from running a second or outdated instance. To reuse the units "
+                f"there, delete {' '.join(host.guards)} and run `systemctl daemon-reload`."
+            )

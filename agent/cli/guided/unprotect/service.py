@@ -1,0 +1,275 @@
+"""Plans the return of one service to systemd, according to this node's role and the progress so far."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from textwrap import indent
+
+from msgspec.structs import replace
+
+from agent.api.analysis.lookup import find_hierarchy
+from agent.api.client import AgentClient
+from agent.api.reports import HierarchyView
+from agent.cli import exits
+from agent.cli.guided import host
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.steps import Step, StepError
+from agent.cli.guided.unprotect import boot, data, records, remote
+from agent.cli.guided.unprotect.inventory import Inventory
+from agent.cli.guided.unprotect.records import Handover, Receipt
+from agent.cli.guided.unprotect.report import Report
+from agent.cli.guided.unprotect.withdrawal import Withdrawal
+from agent.config.errors import ConfigError
+from agent.config.load import parse
+from agent.core.ids import NodeId
+from agent.services.hosts import removal
+from agent.services.hosts.messages import Delegate, HostReport, Inspect, Retire
+from agent.system.programs import find_program
+from recovery_kits.registry import kits
+
+
+class Planner:
+    """The cluster as the local agent sees it, and the steps that return its services to systemd."""
+
+    def __init__(self, options: Namespace, report: Report) -> None:
+        self.options, self.client, self.report = options, AgentClient(options.socket), report
+        self.config = parse(self.client.config().text, options.config, kits(), None)
+        self.status = self.client.status()
+        self.me, self.receipts = self.status.node, records.read_receipts(self.config.text)
+        self.absent = [node.name for node in self.status.nodes if node.standing not in {"self", "alive"}]
+        self.keeper = self.me  # The node that keeps the service that was planned last.
+
+    def plan(self, name: str) -> list[Step]:
+        """Return the steps for the service `name`."""
+        view = find_hierarchy(self.status, name)
+        if view is not None and view.name == name:
+            return self._plan_configured(view)
+        if (receipt := self.receipts.get(name)) is None:
+            if "/" not in name and records.load_handover(self.options.state_dir, name) is not None:
+                raise StepError(
+                    f"{name} is not configured, and the configuration does not say that {self.me} keeps it",
+                    "restore the hierarchy with `kage config rollback`, and run the same command again",
+                )
+            names = ", ".join(hierarchy.name for hierarchy in self.status.hierarchies) or "none"
+            raise StepError(
+                f"there is no hierarchy named {name}", f"the hierarchies are: {names}", exits.USAGE
+            )
+        steps, self.keeper = self.plan_removed(name), receipt.node
+        if receipt.node in self.absent:
+            self.report.notes.append(
+                f"{receipt.node} is not reachable. If it was interrupted, repeat this there."
+            )
+        elif any(node.name == receipt.node != self.me for node in self.status.nodes):
+            steps.append(self._remote_step(name, receipt.node))
+        return steps
+
+    def plan_removed(self, name: str) -> list[Step]:
+        """Return this node's steps for a service that has a receipt instead of a hierarchy."""
+        handover, receipt = records.load_handover(self.options.state_dir, name), self.receipts[name]
+        steps = [Step(f"removal of {name} from the cluster", lambda: None, done=True)]
+        if self._is_protected_again(receipt):
+            return steps
+        if handover is not None and handover.receipt.id == receipt.id:
+            return self._plan_handover(handover, partial(self._start, name), "It has left the cluster.")
+        if handover is not None:  # Another node has taken over since this node's attempt.
+            summary = f"unfinished copy on {self.me} deleted"
+            steps.append(Step(summary, partial(self._discard, handover), mark="~"))
+        return [*steps, self.standby_step(receipt)] if self.me in receipt.standbys else steps
+
+    def standby_step(self, receipt: Receipt) -> Step:
+        """Return the step that disables a service on this node."""
+        state_dir = self.options.state_dir
+        return Step(
+            f"{', '.join(receipt.units) or 'no unit'} disabled on {self.me}",
+            lambda: self.report.add_leftovers(self.me, removal.retire(_retirement(receipt), state_dir)),
+            done=removal.is_retired(state_dir, receipt.name, receipt.id),
+            mark="~",
+        )
+
+    def _is_protected_again(self, receipt: Receipt) -> bool:
+        setups = self.config.resources.values()
+        return any(
+            getattr(setup.parameters.get(NodeId(self.me)), "unit", "") in receipt.units for setup in setups
+        )
+
+    def _plan_configured(self, view: HierarchyView) -> list[Step]:
+        name, options = view.name, self.options
+        self._require_peers(view)
+        self.keeper = view.owner or self.me
+        if view.owner is not None and view.owner != self.me:
+            return [self._remote_step(name, view.owner)]
+        earlier = records.load_handover(options.state_dir, name)
+        if (options.state_dir / "protect" / f"{name}.journal").exists():
+            hint = "run that command again first, so that it finishes or undoes its changes"
+            raise StepError(f"`kage protect` was interrupted for {name}", hint)
+        self._require_current_node(view, earlier)
+        cluster, inventory = Cluster(options), Inventory(self.config, name, self.me)
+        handover = self._describe_handover(view, inventory, earlier)
+        self._require_removable(cluster, handover)
+        detail = "The units keep running."
+        if handover.directories:
+            points = [str(parameters.mount_point) for parameters in inventory.select("filesystem").values()]
+            size = data.require_room(handover.directories, points if view.owner else [])
+            amount = f"{size / 1e6:,.0f} MB" if view.owner else "the data"
+            detail = (
+                f"Copies {amount} from the mirror to the local disk while the service runs.\n"
+                "Downtime: the service then stops, and the files that have changed are copied again."
+            )
+        withdrawal = Withdrawal(cluster, inventory, handover)
+        return self._plan_handover(handover, partial(withdrawal.run, partial(self._start, name)), detail)
+
+    def _require_peers(self, view: HierarchyView) -> None:
+        name = view.name
+        if self.absent and self.status.quorum == "none":
+            raise StepError(
+                f'{self.absent[0]} is not reachable, and with quorum = "none" it could start {name} again',
+                f"start its agent, or remove the node with `kage node remove {self.absent[0]}`",
+            )
+        if view.owner in self.absent:
+            hint = "wait until it returns or another node has taken over; `kage status` shows the next step"
+            raise StepError(f"{view.owner}, the active node of {name}, is not reachable", hint)
+        outdated = host.require_success(self.me, self.client.host(self.me, Inspect(hierarchy=name))).outdated
+        if older := [node for node in outdated if node in view.nodes and node not in self.absent]:
+            raise StepError(f"{older[0]} runs an earlier release", "upgrade it first; nothing was changed")
+
+    def _require_current_node(self, view: HierarchyView, earlier: Handover | None) -> None:
+        name, is_resumed = view.name, earlier is not None and earlier.term == view.term
+        if self.me in view.nodes and _is_unused_mirror(view):
+            return
+        is_replicated = any(resource.replicated for resource in view.resources)
+        is_only_node = list(view.nodes) == [self.me] and not is_replicated
+        if self.me not in view.nodes or not (view.owner or is_resumed or is_only_node):
+            raise StepError(
+                f"{name} is not in service, so the node with its current data is unknown",
+                f"run `kage start {name} --hierarchy` first. If `kage unprotect` was interrupted, repeat it "
+                f"on the node that ran {name}. If the service cannot start, see docs/how-to/unprotect.md",
+            )
+        if is_replicated and self.me not in view.in_sync:
+            raise StepError(
+                f"the replica of {name} on {self.me} is not in sync; nothing was changed",
+                "`kage mirror status` shows the replicas; wait for the resync, or switch over to one in sync",
+            )
+
+    def _describe_handover(
+        self, view: HierarchyView, inventory: Inventory, earlier: Handover | None
+    ) -> Handover:
+        if earlier is not None and earlier.directories and not view.owner:
+            return earlier  # The data is not mounted, so it cannot be inspected again.
+        new = inventory.describe_handover(self.options.state_dir, keep_address=self.options.keep_address)
+        if _is_unused_mirror(view):
+            return replace(new, directories=())
+        if earlier is not None:  # That attempt may have dropped the standbys, or still be committing its id.
+            standbys = tuple(dict.fromkeys((*earlier.receipt.standbys, *new.receipt.standbys)))
+            return replace(new, receipt=replace(new.receipt, id=earlier.receipt.id, standbys=standbys))
+        return new
+
+    def _require_removable(self, cluster: Cluster, handover: Handover) -> None:
+        receipt = handover.receipt
+        for unit in receipt.units:
+            if (state := host.show_unit(unit)["LoadState"]) != "loaded":
+                raise StepError(f"systemd cannot start {unit} ({state})", "repair it; nothing was changed")
+        if handover.addresses and not find_program("ip"):
+            raise StepError("--keep-address needs the program ip", "install iproute2; nothing was changed")
+        try:
+            text = records.without_hierarchy(self.config.text, receipt)
+            parse(text, Path("the remaining configuration"), kits(), None)
+        except ConfigError as error:
+            problems = [f"{problem.key}: {problem.message}" for problem in error.problems]
+            raise StepError(
+                "\n  ".join([f"the configuration would be invalid without {receipt.name}", *problems]),
+                "remove these references with `kage config edit`; nothing was changed",
+            ) from error
+        trial = cluster.client.apply_config(self.config.text, dry_run=True)
+        if not trial.accepted:
+            raise StepError(f"the configuration cannot be changed now: {trial.text}", "nothing was changed")
+
+    def _plan_handover(self, handover: Handover, hand_over: Callable[[], None], detail: str) -> list[Step]:
+        """Return this node's steps. The whole outage is in the first, so that no output can prolong it."""
+        receipt, lines = handover.receipt, [detail]
+        units = ", ".join(receipt.units) or "no unit"
+        self.report.notes += handover.notes
+        self.report.notes += [
+            f"{node} is not reachable, and cannot start {receipt.name} when it returns. Then run "
+            f"`sudo kage unprotect {receipt.name}` there, which disables its units."
+            for node in receipt.standbys
+            if node in self.absent
+        ]
+        if targets := ", ".join(directory.target for directory in handover.directories):
+            lines.append(f"Puts the data in {targets}. Older files there are renamed and kept.")
+        if handover.addresses:
+            lines.append(f"Creates {boot.address_unit(receipt.name)} for {', '.join(handover.addresses)}.")
+        steps = [Step(_describe_step(receipt), hand_over, mark="~", detail="\n".join(lines))]
+        steps += [
+            Step(f"{units} disabled on {node}", partial(self._retire_on, node, receipt), mark="~")
+            for node in receipt.standbys
+            if node not in self.absent
+        ]
+        return [*steps, Step(f"{units} enabled on {self.me}", partial(self._enable, receipt), mark="~")]
+
+    def _start(self, name: str) -> None:
+        """Put the data and the addresses in place, and start the units. This is idempotent."""
+        if (handover := records.load_handover(self.options.state_dir, name)) is None:
+            raise StepError(f"{records.handover_path(self.options.state_dir, name)} is missing")
+        for directory in handover.directories:
+            data.install(directory)
+        if backups := data.list_backups(handover.directories):
+            self.report.notes.append(f"outdated files are kept in {', '.join(backups)}.")
+        receipt = handover.receipt
+        try:
+            if handover.addresses:
+                boot.keep_addresses(receipt.name, handover.addresses, receipt.units, self.options.config)
+        except StepError as error:  # The service is started nevertheless.
+            self.report.problems.append(error.text)
+        self.report.problems += boot.start(receipt.units)
+
+    def _retire_on(self, node: str, receipt: Receipt) -> None:
+        result = self.client.host(node, _retirement(receipt))
+        self.report.add_leftovers(node, result)
+        if result.error:  # The standby's units are still guarded or disabled, so this node continues.
+            self.report.problems.append(
+                f"{node}: {result.error}; run `sudo kage unprotect {receipt.name}` there"
+            )
+
+    def _enable(self, receipt: Receipt) -> None:
+        state_dir = self.options.state_dir
+        self.report.problems += boot.enable(receipt.units)
+        self.report.add_leftovers(self.me, HostReport(record=removal.forget(state_dir, receipt.name)))
+        records.handover_path(state_dir, receipt.name).unlink()
+
+    def _discard(self, handover: Handover) -> None:
+        data.discard(handover.directories)
+        records.handover_path(self.options.state_dir, handover.receipt.name).unlink()
+
+    def _remote_step(self, name: str, node: str) -> Step:
+        def run(*, dry_run: bool = False) -> list[remote.PlannedStep]:
+            keeps, attempt = self.options.keep_address, remote.new_attempt()
+            request = Delegate(hierarchy=name, attempt=attempt, dry_run=dry_run, keep_address=keeps)
+            result = remote.run(self.client, node, request)
+            self.report.notes += result.notes
+            self.report.problems += result.problems
+            return result.steps
+
+        steps = run(dry_run=True)
+        detail = "\n".join(f"~ {step.summary}\n{indent(step.detail, '    ')}".rstrip() for step in steps)
+        summary = f"steps for {name} on {node}, through its agent"
+        return Step(summary, run, done=not steps, mark="~", detail=detail)
+
+
+def _describe_step(receipt: Receipt) -> str:
+    return f"handover of {receipt.name} from the cluster to systemd on {receipt.node}"
+
+
+def _retirement(receipt: Receipt) -> Retire:
+    units = list(receipt.units)
+    return Retire(hierarchy=receipt.name, units=units, receipt=receipt.id, keeps_guards=receipt.has_data)
+
+
+def _is_unused_mirror(view: HierarchyView) -> bool:
+    """Return whether a hierarchy has only a filesystem on a mirror that was never created."""
+    contents = {copy.holds for node in view.nodes.values() for copy in node.copies.values()}
+    has_no_data = not view.in_sync or (bool(contents) and contents <= {"blank", "foreign"})
+    kinds = {resource.kit for resource in view.resources}
+    return view.owner is None and kinds == {"mirror", "filesystem"} and has_no_data

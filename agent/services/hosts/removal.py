@@ -1,0 +1,107 @@
+"""Executes the host requests of `kage unprotect` and `kage cluster destroy`. The functions block.
+
+Invariants:
+- A former standby loses a unit's start guard only if the service has no replicated data, the unit is disabled
+  on disk, and no other unit pulls it in.
+- A delegated command runs in its own systemd unit, so it outlives both its caller and this agent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+from agent.services.hosts import system
+from agent.services.hosts.messages import Delegate, HostError, HostRecord, HostReport, Retire
+from agent.services.hosts.record import load_record, save_record
+from agent.system.atomic_file import replace_file
+from recovery_kits.systemd import guard
+
+DIRECTORY = "unprotect"  # In the state directory.
+STARTED_BY = "WantedBy,RequiredBy,BoundBy,UpheldBy,TriggeredBy"
+DELEGATE_UNIT = "kagemusha-removal.service"
+MAX_OUTPUT_BYTES = 100_000
+_STATE_DIR, _RUNTIME_DIR = Path("/var/lib/kagemusha"), Path("/run/kagemusha")
+_SCRIPT = '"$$@" >"$$0.out" 2>&1; echo $$? >"$$0.code"'  # systemd halves the dollar signs.
+
+
+def show(unit: str, properties: str) -> list[str]:
+    """Return the words in the values of a unit's comma-separated properties."""
+    return system.systemctl("show", "--value", f"--property={properties}", "--", unit).split()
+
+
+def flush_units() -> None:
+    """Make the changes to this host's units survive a power cut."""
+    system.run("sync", "--file-system", "--", str(guard.UNITS))
+
+
+def retire(request: Retire, state_dir: Path) -> HostReport:
+    """Disable the units on a former standby, and report the files that remain."""
+    units = request.units
+    installed = [unit for unit in units if system.unit_state(unit).exists]
+    if running := next(filter(system.is_running, installed), None):
+        raise HostError(f"{running} is running on this standby", "stop it, and run the same command again")
+    for unit in installed:
+        system.set_enabled(unit, enabled=False)
+    flush_units()
+    is_pulled_in = any(set(show(unit, STARTED_BY)).difference(units) for unit in installed)
+    for unit in units:
+        guard.forbid_start(unit)
+        if not (request.keeps_guards or is_pulled_in):
+            asyncio.run(guard.remove_guard(system.run_async, unit))
+        elif not guard.guard_files(unit):
+            asyncio.run(guard.install_guard(system.run_async, unit))
+    record = forget(state_dir, request.hierarchy)
+    replace_file(_retirement_path(state_dir, request.hierarchy), request.receipt.encode())
+    return HostReport(record=record, guards=[str(path) for unit in units for path in guard.guard_files(unit)])
+
+
+def is_retired(state_dir: Path, hierarchy: str, receipt: str) -> bool:
+    """Return whether `retire` has finished for the removal with this id."""
+    path = _retirement_path(state_dir, hierarchy)
+    return path.exists() and path.read_bytes() == receipt.encode()
+
+
+def move_record_path(state_dir: Path, hierarchy: str) -> Path:
+    """Return the file that describes a database which `kage protect` has moved to a directory under /mnt."""
+    return state_dir / "protect" / f"{hierarchy}.json"
+
+
+def forget(state_dir: Path, hierarchy: str) -> HostRecord:
+    """Delete the records that a later `kage protect` would take for its own, and return the host's record."""
+    record = load_record(state_dir, hierarchy)
+    move_record_path(state_dir, hierarchy).unlink(missing_ok=True)
+    save_record(state_dir, hierarchy, HostRecord())
+    return record
+
+
+def delegate(request: Delegate, state_dir: Path) -> HostReport:
+    """Start the requested command unless it has been started, and report its result once it has one."""
+    if state_dir != _STATE_DIR:
+        raise HostError("its agent does not use the default directories", "run the command on that node")
+    base = _RUNTIME_DIR / f"removal-{request.attempt}"
+    output, code = Path(f"{base}.out"), Path(f"{base}.code")
+    if system.is_running(DELEGATE_UNIT):  # This may also be the command of an interrupted caller.
+        return HostReport()
+    if output.exists():
+        text = output.read_bytes()[-MAX_OUTPUT_BYTES:].decode(errors="replace")
+        return HostReport(exit_code=int(code.read_text() or 1) if code.exists() else 1, output=text)
+    for path in _RUNTIME_DIR.glob("removal-*"):
+        path.unlink()
+    verb = ["cluster", "destroy", "--this-node"] if request.destroys else ["unprotect", request.hierarchy]
+    flags = [
+        "--json",
+        "--dry-run" if request.dry_run else "--yes",
+        *["--keep-address"] * request.keep_address,
+    ]
+    program = str(Path(sys.argv[0]).absolute())
+    kage = [program] if Path(program).name == "kage" else [sys.executable, "-P", "-m", "agent.cli.main"]
+    output.touch()
+    unit = ("--collect", f"--unit={DELEGATE_UNIT}")
+    system.run("systemd-run", *unit, "sh", "-c", _SCRIPT, str(base), *kage, *verb, *flags)
+    return HostReport()
+
+
+def _retirement_path(state_dir: Path, hierarchy: str) -> Path:
+    return state_dir / DIRECTORY / f"{hierarchy}.retired"

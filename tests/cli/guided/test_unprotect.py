@@ -1,0 +1,167 @@
+"""Tests the parts of `kage unprotect` that need no systemd: its inventory, its receipt and its copies."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tomllib
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from agent.cli.guided.protect import tables
+from agent.cli.guided.steps import StepError
+from agent.cli.guided.unprotect import data, records
+from agent.cli.guided.unprotect.inventory import Inventory
+from agent.cli.guided.unprotect.records import Directory, Handover, Receipt
+from agent.config.load import parse
+from recovery_kits.filesystem.kit import PROBE_FILE
+from recovery_kits.registry import kits
+
+CLUSTER = """[cluster]
+name = "shop"
+key_file = "/etc/kagemusha/cluster.key"
+[comm_path.main]
+priority = 1
+a = "10.0.1.4"
+b = "10.0.2.4"
+c = "10.0.3.4"
+"""
+RECEIPT = Receipt(name="app", id="1", node="a", standbys=("b",), units=("app.service",), has_data=False)
+UNIT: dict[str, object] = {"kit": "systemd", "unit": "app.service"}
+
+
+def hierarchy(name: str, **resources: dict[str, object]) -> str:
+    rendered = (tables.resource_table(name, tag, "A resource.", keys) for tag, keys in resources.items())
+    return tables.hierarchy_table(name, ["a", "b"]) + "".join(rendered)
+
+
+def describe(folder: Path, **resources: dict[str, object]) -> Handover:
+    config = parse(CLUSTER + hierarchy("app", **resources), Path("cluster.toml"), kits(), None)
+    return Inventory(config, "app", "a").describe_handover(folder, keep_address=False)
+
+
+@pytest.fixture
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Directory:
+    """Provide current files on a mirror, and stale files at their target."""
+    monkeypatch.setattr(data, "_flush", lambda _: None)
+    for name, text in (("mirror", "current"), ("local", "stale")):
+        (tmp_path / name).mkdir()
+        for file in ("rows", f"only-{text}"):
+            (tmp_path / name / file).write_text(text)
+    return Directory(source=str(tmp_path / "mirror"), target=str(tmp_path / "local"), skip=(PROBE_FILE,))
+
+
+def stage(directory: Directory, on_progress: Callable[[str], None] = lambda _: None) -> Directory:
+    return data.StagedCopy([directory], on_progress).complete()[0]
+
+
+def contents(path: str) -> dict[str, str]:
+    return {file.name: file.read_text() for file in Path(path).iterdir() if file.is_file()}
+
+
+@pytest.mark.parametrize("has_other_files", [False, True])
+def test_inventory_covers_every_file_on_the_mirror(tmp_path: Path, *, has_other_files: bool) -> None:
+    (tmp_path / "var/app").mkdir(parents=True)
+    if has_other_files:
+        (tmp_path / "var/notes").touch()
+    bind = {"kit": "filesystem", "type": "none", "options": "bind", "depends_on": ["disk"]}
+    handover = describe(
+        tmp_path,
+        copy={"kit": "mirror", "disk": "/dev/disk/by-id/one"},
+        disk={"kit": "filesystem", "depends_on": ["copy"], "device": "/dev/md/copy", "mount_point": tmp_path},
+        files={**bind, "device": tmp_path / "var/app", "mount_point": "/srv/app"},
+        unit={**UNIT, "depends_on": ["files"]},
+    )
+    assert [item.target for item in handover.directories] == ["/srv/app", *[str(tmp_path)] * has_other_files]
+    assert handover.receipt.has_data
+
+
+def test_inventory_names_a_replacement_for_each_resource_that_needs_the_agent(tmp_path: Path) -> None:
+    with pytest.raises(StepError) as raised:
+        describe(
+            tmp_path,
+            raw={"kit": "mirror", "disk": "/dev/disk/by-id/one"},
+            shared={"kit": "filesystem", "device": "/dev/sdz", "mount_point": "/srv/db", "type": "xfs"},
+            script={"kit": "generic", "id": "job", "restore": "/bin/true", "remove": "/bin/true"},
+            server={"kit": "postgresql", "data": "/srv/db/data", "depends_on": ["shared"]},
+            unit=UNIT,
+        )
+    advice = dict(line.strip().split(": ", 1) for line in raised.value.text.splitlines()[1:])
+    assert advice.keys() == {"raw", "shared", "script", "server"}
+    assert "/etc/fstab: /dev/sdz /srv/db xfs" in advice["shared"]
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_receipts_survive_later_removals_and_references_do_not(newline: str) -> None:
+    other = hierarchy("web", web={**UNIT, "unit": "web.service"}).replace(
+        "nodes =", 'avoid = ["app"]\nnodes ='
+    )
+    text = (CLUSTER + hierarchy("app", unit=UNIT) + other).replace("\n", newline)
+    text = records.without_hierarchy(text, RECEIPT)
+    assert [spec.avoid for spec in parse(text, Path("new"), kits(), None).cluster.hierarchies] == [()]
+    second = replace(RECEIPT, name="web", units=("web.service",))
+    text = records.without_hierarchy(text, second)
+    assert records.read_receipts(text) == {"app": RECEIPT, "web": second}
+    assert tomllib.loads(text) == tomllib.loads(CLUSTER)
+    assert "Added by" not in text
+
+
+def test_receipt_supersedes_an_earlier_one_for_the_same_unit() -> None:
+    text = records.without_hierarchy(CLUSTER + hierarchy("app", unit=UNIT), RECEIPT)
+    later = replace(RECEIPT, name="renamed", node="b", standbys=("a",))
+    text = records.without_hierarchy(text + hierarchy("renamed", unit=UNIT), later)
+    assert records.read_receipts(text) == {"renamed": later}
+
+
+@pytest.mark.parametrize("is_volume", [False, True])
+def test_installation_resumes_after_every_rename(
+    directory: Directory, monkeypatch: pytest.MonkeyPatch, *, is_volume: bool
+) -> None:
+    old, staged = contents(directory.target), stage(replace(directory, is_volume=is_volume))
+
+    def rename_and_stop(source: Path, target: Path) -> None:
+        source.replace(target)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Path, "rename", rename_and_stop)
+    for _ in range(5):
+        with suppress(KeyboardInterrupt):
+            data.install(staged)
+    data.install(staged)
+    assert contents(directory.target) == contents(directory.source)
+    Path(directory.target, "rows").write_text("newer")
+    data.install(staged)
+    assert contents(directory.target)["rows"] == "newer"
+    assert list(map(contents, data.list_backups([staged]))) == [old]
+
+
+def test_incomplete_or_missing_copy_is_not_installed(directory: Directory) -> None:
+    staged = stage(directory)
+    with pytest.raises(StepError, match="is missing"):
+        data.install(directory)
+    data.discard([staged])
+    with pytest.raises(StepError, match="is missing"):
+        data.install(staged)
+
+
+def test_last_pass_tolerates_the_agents_probe_but_no_other_writer(directory: Directory) -> None:
+    os.utime(directory.source, (0, 0))
+    stage(directory, lambda _: Path(directory.source, PROBE_FILE).touch())
+    assert not (data.staging_path(directory) / PROBE_FILE).exists()
+    with pytest.raises(OSError, match="modified"):
+        stage(directory, lambda _: Path(directory.source, "late").touch())
+
+
+def test_data_that_would_fill_the_disk_is_refused(
+    directory: Directory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=data.RESERVE_BYTES + 500_000))
+    assert data.require_room([directory], []) > 0
+    Path(directory.source, "large").write_bytes(b"x" * 600_000)
+    with pytest.raises(StepError, match="are free"):
+        data.require_room([directory], [])

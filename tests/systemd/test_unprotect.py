@@ -1,0 +1,241 @@
+"""Tests `kage unprotect` and `kage cluster destroy` on two nodes and a witness.
+
+A directory that the nodes share stands in for the mirror, which tests/lab covers. The tests run in order on
+one cluster, and each uses its own hierarchy.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from tests.machines.machine import wait_until
+from tests.support.capabilities import SYSTEMD, program, require
+from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
+from tests.systemd.test_guarded_units import DATA, DATABASE, INSTALL, QUERY, VERSION, SharedDiskCluster, shell
+from tests.systemd.test_guided_setup import ENVIRONMENT
+from tests.systemd.unit_cluster import CLUSTER_TABLES, Cluster
+
+TABLES = CLUSTER_TABLES.replace('quorum = "none"', 'witnesses = ["witness"]').replace(
+    'db-02 = "10.0.2.4"', 'db-02 = "10.0.2.4"\nwitness = "10.0.3.4"'
+)
+BIND = 'kit = "filesystem", type = "none", options = "bind", check_interval = "1s"'
+HIERARCHIES = {
+    "web": """nodes = ["db-01", "db-02"]
+resource.web-service = { kit = "systemd", unit = "web.service" }
+resource.web-ip = { kit = "ip", depends_on = ["web-service"], address = "10.1.0.10/32", device = "eth0" }""",
+    "shop": f"""nodes = ["db-01", "db-02"]
+resource.shop-disk = {{ {BIND}, device = "/mnt/disk/shop", mount_point = "/mnt/shop" }}
+resource.files = {{ {BIND}, depends_on = ["shop-disk"], device = "/mnt/shop/www", mount_point = "/srv/shop" }}
+resource.shop-service = {{ kit = "systemd", depends_on = ["files"], unit = "shop.service", guard = true }}""",
+    "db": f"""nodes = ["db-01", "db-02"]
+resource.db-disk = {{ {BIND}, device = "/mnt/disk/db", mount_point = "/mnt/db" }}
+resource.db-server = {{ kit = "postgresql", depends_on = ["db-disk"], data = "/mnt/db/data" }}""",
+    "broken": f"""nodes = ["db-01", "db-02"]
+resource.job-disk = {{ {BIND}, device = "/mnt/disk/broken", mount_point = "/mnt/broken" }}
+resource.job = {{ kit = "systemd", depends_on = ["job-disk"], unit = "broken.service", failover = false }}""",
+    "mail": """nodes = ["db-02", "db-01"]
+resource.mail-service = { kit = "systemd", unit = "mail.service", guard = true }""",
+}
+# Runs `kage`, and replaces the function that $FAULT names with SIGKILL or an error.
+KAGE = f"""#!{sys.executable}
+import os, sys
+from unittest.mock import patch
+from agent.cli.guided.unprotect.inventory import Inventory
+from agent.cli.main import main
+
+Inventory._is_on_mirror = lambda self, tag: tag.endswith("-disk")
+if fault := os.environ["FAULT"].split():
+    effect = OSError("injected") if fault[0] == "fail" else lambda *_: os.kill(os.getpid(), 9)
+    patch("agent.cli.guided.unprotect." + fault[1], side_effect=effect).start()
+sys.exit(main())
+"""
+FILES = {
+    "/usr/local/lib/kage-with-faults": KAGE,
+    "/etc/systemd/system/web.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
+    "/etc/systemd/system/mail.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
+    "/etc/systemd/system/broken.service": "[Service]\nExecStartPre=test ! -e /run/broken\n"
+    f"ExecStart=sleep infinity{INSTALL}",
+    # The service's last write before each stop goes both to its data and to a file outside it.
+    "/etc/systemd/system/shop.service": "[Service]\nExecStart=sleep infinity\n"
+    f"ExecStop=sh -c 'date -Ins | tee -a /srv/shop/rows >>/mnt/disk/rows'{INSTALL}",
+}
+SETUP = "mkdir -p /mnt/disk/shop/www /mnt/disk/db /mnt/shop /mnt/db /srv/shop; echo stale >/srv/shop/rows"
+CREATE_DATABASE = (
+    f"rm -rf /etc/postgresql/* {DATA}; pg_createcluster --start-conf=manual {VERSION} main -- --no-sync"
+)
+MOVE_AS_IN_0_3 = f"""
+cp -a {DATA} /mnt/disk/db/data; mv {DATA}/global/pg_control {DATA}/global/pg_control.moved
+cd /etc/postgresql/{VERSION}/main; cp -a postgresql.conf pg_hba.conf pg_ident.conf conf.d /mnt/disk/db/data
+cd /mnt/disk/db/data
+sed -Ei 's/^(data_directory|external_pid_file|hba_file|ident_file)/# Disabled by kage protect: &/' *.conf
+echo 'work_mem = 5MB' >>postgresql.conf
+"""
+KILLED = 128 + 9
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    require(SYSTEMD, program("pg_createcluster"))
+    started = SharedDiskCluster(tmp_path_factory.mktemp("unprotect"), TABLES, FILES, SETUP)
+    started._nodes = ("db-01", "db-02", "witness")
+    try:
+        started.start()
+        for box in started.boxes.values():
+            wait_in_step(box)
+        yield started
+    finally:
+        started.stop()
+
+
+def kage(box: SystemdContainer, arguments: str, code: int = 0, fault: str = "") -> str:
+    """Run `kage`, assert its exit code, and return all its output."""
+    script = f'/usr/local/lib/kage-with-faults {arguments} 2>&1; echo "exit $?"'
+    output = box.run("sh", "-c", script, env={**ENVIRONMENT, "FAULT": fault})
+    print(f"{box.machine.name}$ kage {arguments} {fault}\n{output}", flush=True)
+    assert output.endswith(f"exit {code}"), output
+    return output
+
+
+def client(box: SystemdContainer) -> AgentClient:
+    return AgentClient(box.path("/run/kagemusha/agent.sock"), 90.0)
+
+
+def wait_in_step(box: SystemdContainer) -> None:
+    """Wait until a node reaches all others, has their configuration, and sees every hierarchy running."""
+
+    def is_in_step() -> bool:
+        try:
+            status = client(box).status()
+        except ApiError:
+            return False
+        return all(
+            node.standing in {"self", "alive"} and node.config_digest == status.config_digest
+            for node in status.nodes
+        ) and all(view.owner and view.nodes[view.owner].phase == "running" for view in status.hierarchies)
+
+    wait_until(is_in_step, TIMEOUT_S, "the nodes agree", 0.5)
+
+
+def protect(box: SystemdContainer, name: str) -> None:
+    wait_in_step(box)
+    text = f"{client(box).config().text}\n[hierarchy.{name}]\n{HIERARCHIES[name]}\n"
+    result = client(box).apply_config(text, dry_run=False)
+    assert result.accepted, result.text
+    wait_in_step(box)
+
+
+def states(box: SystemdContainer, unit: str) -> tuple[str, str]:
+    return box.unit_property(unit, "ActiveState"), box.unit_property(unit, "UnitFileState")
+
+
+def can_start(box: SystemdContainer, unit: str) -> bool:
+    box.run("systemctl", "start", unit)
+    return box.unit_property(unit, "ActiveState") == "active"
+
+
+def test_unguarded_unit_keeps_process_and_address_while_standby_is_absent(cluster: Cluster) -> None:
+    owner, standby, _ = cluster.boxes.values()
+    protect(owner, "web")
+    pid, before = owner.unit_property("web", "MainPID"), client(owner).config().text
+    assert "Clients must connect to db-01 (10.0.1.4)" in kage(owner, "unprotect web --dry-run")
+    assert client(owner).config().text == before
+    kage(owner, "unprotect web --yes", 1, "fail withdrawal.out_of_service")
+    assert (client(owner).config().text, owner.unit_property("web", "MainPID")) == (before, pid)
+    standby.run("systemctl", "stop", "kagemusha")
+    kage(owner, "unprotect web --keep-address --yes", KILLED, "kill boot.start")
+    assert states(owner, "web") == ("active", "disabled")
+    kage(owner, "unprotect web --keep-address --yes")
+    assert (owner.unit_property("web", "MainPID"), *states(owner, "web")) == (pid, "active", "enabled")
+    assert "10.1.0.10/32" in owner.run("ip", "address")
+    assert owner.unit_property("web", "DropInPaths") == ""
+
+    standby.run("systemctl", "start", "kagemusha")
+    wait_in_step(standby)
+    assert client(standby).status().hierarchies == []
+    assert states(standby, "web") == ("inactive", "disabled")
+
+
+@pytest.mark.long
+def test_interruptions_and_a_move_lose_no_write_and_never_expose_stale_data(cluster: Cluster) -> None:
+    first, second, _ = cluster.boxes.values()
+    protect(first, "shop")
+    for box in (first, second):
+        box.run("systemctl", "enable", "shop")
+    command = "unprotect shop --yes"
+    kage(first, command, 1, "fail data.StagedCopy.complete")
+    wait_until(lambda: states(first, "shop")[0] == "active", TIMEOUT_S, "the cluster restarts it", 0.5)
+
+    # The first node has a complete copy, which the second node's writes make stale.
+    kage(first, command, KILLED, "kill withdrawal.Cluster.change")
+    assert "is not in service" in kage(second, command, 1)
+    kage(second, "start shop --node db-02 --force")
+    for function in ("data.StagedCopy.complete", "withdrawal.Cluster.change", "data.install", "boot.start"):
+        kage(second, command, KILLED, f"kill {function}")
+        assert not can_start(first, "shop")
+        assert not can_start(second, "shop")
+    assert "systemd manages it on db-02" in kage(first, command)
+
+    assert states(second, "shop") == ("active", "enabled")
+    assert second.run("cat", "/srv/shop/rows") == second.run("cat", "/mnt/disk/rows")
+    assert second.run("cat", "/srv/shop.before-unprotect/rows") == "stale"
+    assert not can_start(first, "shop")
+    assert states(first, "shop") == ("inactive", "disabled")
+    assert not first.path("/srv/.shop.unprotect").exists()
+    assert "Nothing needs to be changed" in kage(second, command)
+
+
+@pytest.mark.long
+def test_database_of_release_0_3_returns_to_its_unit_with_rows_and_settings(cluster: Cluster) -> None:
+    owner, standby, _ = cluster.boxes.values()
+    shell(standby, CREATE_DATABASE)
+    shell(owner, CREATE_DATABASE + MOVE_AS_IN_0_3)
+    protect(owner, "db")
+    shell(owner, f"{QUERY} 'CREATE TABLE kept AS SELECT 53'")
+    kage(owner, "unprotect db --yes")
+    shell(owner, f"systemctl stop postgresql {DATABASE}; systemctl start postgresql")
+    query = f"{QUERY} 'TABLE kept' -c 'SHOW work_mem' -c 'SHOW data_directory'"
+    assert shell(owner, query).split() == ["53", "5MB", DATA]
+    assert states(owner, "postgresql") == ("active", "enabled")
+    assert not can_start(standby, DATABASE)
+
+
+@pytest.mark.long
+def test_service_that_cannot_start_is_returned_and_reported(cluster: Cluster) -> None:
+    owner = cluster.boxes["db-01"]
+    for node in ("db-01", "db-02"):
+        shell(cluster.boxes[node], "mkdir -p /mnt/disk/broken /mnt/broken; touch /mnt/disk/broken/row")
+    protect(owner, "broken")
+    kage(owner, "stop broken")
+    owner.run("touch", "/run/broken")
+    kage(owner, "start broken --node db-01 --force", 1)
+    assert "broken.service` failed" in kage(owner, "unprotect broken --yes", 1)
+    assert states(owner, "broken") == ("failed", "enabled")
+    assert owner.run("ls", "-A", "/mnt/broken") == "row"
+
+
+def test_destroy_returns_service_of_another_node_and_allows_a_new_cluster(cluster: Cluster) -> None:
+    first, second, witness = cluster.boxes.values()
+    protect(first, "mail")
+    first.run("systemctl", "enable", "mail")
+    pid = second.unit_property("mail", "MainPID")
+    assert "still protects mail" in kage(witness, "cluster destroy --this-node --yes", 1)
+    kage(first, "cluster destroy --yes", KILLED, "kill archive._move_files")
+    assert json.loads(kage(first, "cluster destroy --yes --json").splitlines()[1])["problems"] == []
+
+    assert (second.unit_property("mail", "MainPID"), *states(second, "mail")) == (pid, "active", "enabled")
+    assert states(first, "mail") == ("inactive", "disabled")
+    wait_until(lambda: states(witness, "kagemusha-removal")[0] == "inactive", TIMEOUT_S, "it has ended", 0.5)
+    for box in (first, second, witness):
+        assert states(box, "kagemusha") == ("inactive", "disabled")
+        assert box.unit_property("mail", "DropInPaths") == ""
+        assert (
+            shell(box, "ls /etc/kagemusha; cd /var/lib/kagemusha/destroyed-2*; ls cluster.toml")
+            == "cluster.toml"
+        )
+    kage(first, "init again --peer 10.0.2.4 --witness 10.0.3.4 --no-watchdog --no-start --yes")
