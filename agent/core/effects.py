@@ -305,7 +305,12 @@ class Kind(Enum):
     POOL_UP = "pool-up", 2, MOMENTARY
     CLASS_LATE = "class-late", 2, Lasting(Severity.WARNING, ends_with="class-in-time", on_owner=True)
     CLASS_IN_TIME = "class-in-time", 2, MOMENTARY
-    MEMBERS_EXCLUDED = "members-excluded", 3, Lasting(Severity.WARNING, on_change=True, on_owner=True)
+    # An exclusion may be deliberate, and a pool that lacks backends has a health problem of its own.
+    MEMBERS_EXCLUDED = (
+        "members-excluded",
+        3,
+        Lasting(Severity.WARNING, health="healthy", on_change=True, on_owner=True),
+    )
     CERTIFICATE_REJECTED = "certificate-rejected", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
     CERTIFICATE_EXPIRING = "certificate-expiring", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
     POOL_CHANGED = "pool-changed", 2, Derived("roll-halted")

@@ -12,11 +12,14 @@ from agent.api.analysis.health import Evidence, further_advice, problem_sentence
 from agent.api.reports import ArbiterView, HealthReport, RefusedView, ResourceOnNode, StatusReport, TaskView
 from agent.api.reports.balancers import PoolDetails, PoolMemberView, PoolReport
 from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
+from agent.core.conditions import Condition
+from agent.core.effects import Kind
 from agent.core.phrases import message
 from agent.i18n import LANGUAGES, in_english, texts
 from agent.pools.reports import InstanceView, PolicyStatus, PoolShown
 from agent.pools.state import PoolMaintenance
 from agent.system.condition_view import ConditionView
+from agent.system.conditions import condition_view
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import with_balancer
 from tests.api.verdict_cases import CASES as VERDICT_CASES
@@ -137,6 +140,12 @@ CASES = {
     ),
     "condition without effect": Case(
         status(), "healthy", (), Evidence(conditions=[replace(UNGUARDED, state="healthy")])
+    ),
+    "instances of another VPC excluded": Case(
+        status(),
+        "healthy",
+        (),
+        Evidence(conditions=[condition_view(Condition(Kind.MEMBERS_EXCLUDED, "lb/shop", "i-2"), "db-02")]),
     ),
     "conditions not reported": Case(
         status(), "degraded", ("conditions-unknown",), Evidence(unreported=["db-02"])
