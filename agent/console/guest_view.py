@@ -23,7 +23,7 @@ HIDDEN = "(hidden from guests)"
 # The report fields and verdict placeholders that hold free-form text. A test fails for an unclassified one.
 FREE_TEXT = frozenset(
     {"why", "why_not", "why_unknown", "text", "progress", "trouble", "troubles", "problem", "remedy"}
-    | {"shortfalls", "unproved", "warnings", "remarks", "rolling", "returned", "question"}
+    | {"shortfalls", "unproved", "warnings", "remarks", "rolling", "returned", "question", "error"}
 )
 # The fields that map a configured name to a string. Such a name may equal the name of a field.
 NAMED_STRINGS = frozenset({"services", "troubles", "silent"})

@@ -16,6 +16,7 @@ from starlette.routing import Route
 
 from agent import i18n
 from agent.api import reports
+from agent.api.analysis.health import with_health
 from agent.api.reports.balancers import PoolReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.reports.topology import TopologyReport
@@ -26,6 +27,7 @@ from agent.console import server
 from agent.console.guest_view import FREE_TEXT, HIDDEN, NAMED_STRINGS, filter_report
 from agent.console.upstream import Upstream
 from agent.pools.reports import PoolShown
+from tests.api.analysis.test_health import BALANCED, backends
 from tests.api.fake_agent import server_thread
 from tests.console.conftest import Node, wait_until_port_listens
 from tests.console.http_requests import console_request
@@ -115,6 +117,15 @@ def test_event_of_another_release_is_hidden(phrase: object) -> None:
     shown = as_guest({"kind": "resource-failed", "text": MARKER, "phrase": phrase})
     assert (shown["kind"], shown["text"]) == ("resource-failed", HIDDEN)
     assert MARKER not in str(shown)
+
+
+def test_check_output_of_backend_is_hidden_in_problem_and_headline() -> None:
+    evidence = backends("down")
+    members = evidence.balancers[0].nodes["db-01"].members
+    members[0] = msgspec.structs.replace(members[0], why=MARKER)
+    status = with_health(BALANCED, evidence)
+    assert MARKER in str(status)
+    assert MARKER not in str(as_guest(status))
 
 
 def test_name_that_equals_a_field_changes_nothing() -> None:
