@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from ipaddress import ip_address
 
 import pytest
@@ -12,7 +12,7 @@ from agent.api.analysis.service_state import INTERRUPTED, SERVING, service_state
 from agent.config.toml.host_port import HostPort
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.runtime.client_paths import monitor, verified
-from recovery_kits.contract import ServesClients
+from recovery_kits.contract import Check, ServesClients
 from recovery_kits.generic import GenericKit
 from recovery_kits.haproxy.kit import HaproxyKit
 from tests.runtime.test_health_checks import calls, health_check, texts, web_config
@@ -106,6 +106,31 @@ async def test_worked_path_is_remembered_across_restart_until_probes_are_off(tmp
             a.agent.activate_config(read_config(a.file))
             await until(lambda: saved.read_text() == "[]")
             assert state_seen_by(a) == SERVING
+
+
+@pytest.mark.parametrize(("has_route", "expected"), [(False, "unverified"), (True, "failed")])
+@on_loop
+async def test_third_node_reports_failure_only_if_its_own_path_has_worked(
+    tmp_path, monkeypatch, has_route, expected
+):
+    async def probe(node):
+        return Check.ok() if has_route or node != "c" else Check.failed("no route")
+
+    monkeypatch.setattr(monitor, "build_probe", lambda _, tools: lambda: probe(tools.node))
+    async with health_server() as local, AsyncExitStack() as stack:
+        text = web_config(tmp_path, settings=health_check(local)).replace('["a", "b"]', '["a", "b", "c"]')
+        for network in ("127.92.1", "127.92.2"):
+            text = text.replace(f'b = "{network}.2"', f'b = "{network}.2"\nc = "{network}.3"')
+        a = await stack.enter_async_context(running_node(tmp_path / "a", ME, text))
+        await until_paths(a, a="ok")
+        async with running_node(tmp_path / "b", PEER, text):
+            await until_paths(a, a="ok", b="ok")
+            c = await stack.enter_async_context(running_node(tmp_path / "c", "c", text))
+            await until_paths(c, a="ok", b="ok")
+            saved = tmp_path / "c/state" / verified.FILE
+            await until(lambda: saved.exists() and ('"c"' in saved.read_text()) == has_route)
+            has_route = False
+        await until_paths(a, a="ok", c=expected)
 
 
 @needs(RAW_SOCKETS)

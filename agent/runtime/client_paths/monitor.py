@@ -6,6 +6,8 @@ the nodes' reports, from which every node learns which paths have worked.
 Invariants:
 - No result restarts or moves a resource.
 - Only a path that has worked can fail. It keeps that record when the hierarchy moves or an agent restarts.
+- The first two nodes of a hierarchy share that record. A further node, which may be in another network, has
+  its own, and probes in advance until its path has worked once.
 - A result counts only while the resource and the hierarchy's addresses stay in service on the same owner.
 - A standby's failed probe counts only while the owner's heartbeats arrive. A lost node has its own alarm.
 """
@@ -13,7 +15,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -50,11 +52,7 @@ class _Path(NamedTuple):
     target: Target
     owner: NodeId
     prober: NodeId
-
-    @property
-    def key(self) -> PathKey:
-        """Return the key under which the path is remembered."""
-        return _key(self.target.tag, self.target.endpoint, remote=self.prober != self.owner)
+    key: PathKey  # The key under which the path is remembered.
 
     @property
     def subject(self) -> str:
@@ -112,8 +110,8 @@ class ClientPathMonitor:
             group.create_task(self._verified.run())
             while True:
                 self._changed.clear()
-                me, specs = self._context.me, self._node.state.cluster.hierarchies
-                wanted = {path for spec in specs for path in self._paths(spec) if path.prober == me}
+                specs = self._node.state.cluster.hierarchies
+                wanted = {path for spec in specs for path in self._own_paths(spec)}
                 for path in tasks.keys() - wanted:
                     tasks.pop(path).cancel()
                     self._announce_drop(path)
@@ -138,38 +136,54 @@ class ClientPathMonitor:
         if (results := tuple(self._results.values())) != self._node.state.client_paths:
             self._feed(ClientPathsProbed(self._context.clock.boottime_ms(), results))
 
-    def _remember(self, specs: Iterable[Hierarchy]) -> None:
+    def _remember(self, specs: Sequence[Hierarchy]) -> None:
         """Add the paths that any node knows to have worked, and forget those that are not configured."""
+        spec_of = {resource.tag: spec for spec in specs for resource in spec.resources}
         known = self._verified.keys | {
-            PathKey(report.tag, report.host, report.port, remote=node != report.owner)
+            _key(
+                spec_of[report.tag],
+                report.tag,
+                HostPort(report.host, report.port),
+                owner=report.owner,
+                prober=node,
+            )
             for node in self._node.state.cluster.nodes
             for report in self._reported_by(node)
-            if report.result != UNVERIFIED
+            if report.result != UNVERIFIED and report.tag in spec_of
         }
         configured = (
-            _key(target.tag, target.endpoint, remote=remote)
+            _key(spec, target.tag, target.endpoint, owner=owner, prober=prober)
             for spec in (specs if known else ())
             for owner in spec.nodes
             for target in self._targets(spec, owner)
-            for remote in (False, self._probes_remotely(spec))
+            for prober in (spec.nodes if self._probes_remotely(spec) else [owner])
         )
         self._verified.replace(known.intersection(configured))
+
+    def _own_paths(self, spec: Hierarchy) -> Iterator[_Path]:
+        """Yield the paths that this node must probe, and those that it has yet to verify as a stand-in."""
+        me = self._context.me
+        for path in self._paths(spec):
+            if path.prober == me:
+                yield path
+            elif path.key.remote and me in spec.nodes:
+                own = _path(spec, path.target, path.owner, me)
+                if own.key.stand_in and own.key not in self._verified.keys:
+                    yield own
 
     def _paths(self, spec: Hierarchy) -> Iterator[_Path]:
         """Yield the paths of a hierarchy that any node must probe now."""
         if (owner := self._context.cluster.owner_of(spec.name)) is None or not (tags := self._serving(spec)):
             return
         local = [
-            _Path(spec.name, target, owner, owner)
-            for target in self._targets(spec, owner)
-            if target.tag in tags
+            _path(spec, target, owner, owner) for target in self._targets(spec, owner) if target.tag in tags
         ]
         yield from local
         standby = next((node for node in spec.nodes if node != owner and self._is_prober(node)), None)
         if standby is not None and self._probes_remotely(spec):
             for path in local:  # A failure on the owner needs no second alarm.
                 if (report := self._reported(path)) is None or report.result != FAILED:
-                    yield path._replace(prober=standby)
+                    yield _path(spec, path.target, owner, standby)
 
     def _probes_remotely(self, spec: Hierarchy) -> bool:
         return spec.name not in self._context.config.client_probes
@@ -296,5 +310,11 @@ class ClientPathMonitor:
             conditions.clear(Kind.CLIENT_PATH_UNKNOWN, path.subject)
 
 
-def _key(tag: Tag, endpoint: HostPort, *, remote: bool) -> PathKey:
-    return PathKey(tag, endpoint.host, endpoint.port, remote)
+def _path(spec: Hierarchy, target: Target, owner: NodeId, prober: NodeId) -> _Path:
+    key = _key(spec, target.tag, target.endpoint, owner=owner, prober=prober)
+    return _Path(spec.name, target, owner, prober, key)
+
+
+def _key(spec: Hierarchy, tag: Tag, endpoint: HostPort, *, owner: NodeId, prober: NodeId) -> PathKey:
+    stand_in = "" if prober in (owner, *spec.nodes[:2]) else prober
+    return PathKey(tag, endpoint.host, endpoint.port, prober != owner, stand_in)

@@ -24,12 +24,13 @@ _log = logging.getLogger(__name__)
 
 
 class PathKey(msgspec.Struct, frozen=True, order=True):
-    """The identity of a client path. It names no node, so that it outlasts a move of the hierarchy."""
+    """The identity of a client path. It names no owner, so that it outlasts a move of the hierarchy."""
 
     tag: Tag
     host: str
     port: int
     remote: bool  # Whether the path starts at a standby instead of the owner.
+    stand_in: str = ""  # The name of that standby, unless it is one of the hierarchy's first two nodes.
 
 
 class VerifiedPaths:
