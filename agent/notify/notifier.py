@@ -15,6 +15,7 @@ from agent.config.model import Config
 from agent.config.schema.notify import CloudWatchParameters, NotifySetup
 from agent.core.effects import Kind
 from agent.core.ids import NodeId
+from agent.core.phrases import message
 from agent.notify.cloudwatch import CloudWatch, NodeMetrics
 from agent.notify.cursor import PositionFile, delete_positions_except
 from agent.notify.factory import RegionalSessions, open_destination
@@ -88,7 +89,12 @@ class Notifier:
         config = self._config
         wanted = {setup.name: setup for setup in config.notify}
         tag_hierarchies = hierarchies_by_tag(config)
-        self._conditions.retain(Kind.DESTINATION_FAILED, wanted)
+        # The peers need the closing event, because they choose the sender of an incident by these events.
+        for condition in self._conditions.active():
+            if condition.kind is Kind.DESTINATION_FAILED and (name := condition.subject) not in wanted:
+                self._conditions.clear(
+                    Kind.DESTINATION_FAILED, name, message("destination-changed", name=name)
+                )
         for name in list(self._running):
             if name not in wanted:
                 self._stop(name)

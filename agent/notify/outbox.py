@@ -96,7 +96,9 @@ class Outbox:
             self._wake.clear()
             await self._retry_until_success(self._send_all)
             # A changed filter can empty the backlog without a delivery.
-            self._conditions.clear(Kind.DESTINATION_FAILED, self._name)
+            self._conditions.clear(
+                Kind.DESTINATION_FAILED, self._name, message("destination-changed", name=self._name)
+            )
             await self._wake.wait()
 
     async def _retry_until_success(self, work: Callable[[], Awaitable[bool]]) -> None:

@@ -200,3 +200,20 @@ async def test_each_destination_receives_notices_in_its_language(tmp_path: Path)
         await until(lambda: "階層は稼働中です" in received_texts(tmp_path, "ja"))
     first = json.loads((tmp_path / "ja.got").read_text().splitlines()[0])
     assert not any(first[key].isascii() for key in ("happened", "did", "left"))
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+@on_loop
+async def test_change_that_ends_failure_of_destination_emits_closing_event(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_deleted: bool
+) -> None:
+    """The peers conclude from these events which node can announce an incident."""
+    monkeypatch.setattr("agent.notify.outbox.REPORT_FAILURE_AFTER_S", 0)
+    monkeypatch.setattr("agent.notify.outbox.retry_delay_s", lambda _failures: 0.01)
+    dead = HOOK.format(name="dead", port=free_port(), limit="10s")
+    async with running_notifier(tmp_path, read_config(write_config(tmp_path, more=dead))) as (notifier, log):
+        log.add(notice("1"))
+        await until(lambda: any(entry.notice.kind is Kind.DESTINATION_FAILED for entry in log.all()))
+        changed = "" if is_deleted else f'{dead}notices = ["drill"]\n'
+        notifier.reconfigure(read_config(write_config(tmp_path, more=changed)))
+        await until(lambda: any(entry.notice.kind is Kind.DESTINATION_MENDED for entry in log.all()))

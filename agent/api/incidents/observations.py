@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 from agent.api.analysis import service_state as service
 from agent.api.analysis.health import DOWN, UNKNOWN, compute_health
+from agent.api.analysis.lookup import find_hierarchy, stopped_resources
 from agent.api.analysis.verdict import REACHABLE, with_verdicts
 from agent.api.reports import HierarchyView, Problem, StatusReport
 from agent.api.reports.evidence import Evidence
 from agent.core.phrases import Phrase, message
-from agent.notify.incident import Subject, Topic
+from agent.notify.incident import Announcement, Subject, Topic
 from agent.pools.reports import PoolShown
 
 FAILURE_GRACE_S = 2.0  # lets the reports and events of one change arrive
@@ -69,6 +70,27 @@ def observe(status: StatusReport, evidence: Evidence) -> dict[Subject, Observati
         found[Subject(hierarchy.name, Topic.OUTAGE)] = outage
         found[Subject(hierarchy.name, Topic.STANDBY)] = standby
     return found
+
+
+def observe_unprobed(status: StatusReport, opening: Announcement) -> Observation | None:
+    """Return the state of a hierarchy that may seem well only because its failed client path is not probed.
+
+    Return None if the incident of `opening` has another cause, or if the probe is not suspended.
+    """
+    hierarchy = find_hierarchy(status, opening.service)
+    if hierarchy is None or opening.why.get("id") != "incident-no-answer":
+        return None
+    if hierarchy.maintenance is not None:
+        return _IN_MAINTENANCE
+    paths = [path for path in hierarchy.client_paths if path.address == opening.why.get("where")]
+    if not paths and stopped_resources(hierarchy):
+        return _STOPPED
+    prober = next((node for node in status.nodes if node.name == opening.why.get("node")), None)
+    if prober is None or prober.name == opening.owner or hierarchy.owner != opening.owner:
+        return None
+    is_away = prober.standing not in REACHABLE or prober.maintenance is not None
+    answers_standby = any(path.state == "ok" and path.node != hierarchy.owner for path in paths)
+    return _PENDING if is_away and not answers_standby else None
 
 
 def describe_failure(tag: str, node: str, why: str) -> Phrase:
@@ -132,6 +154,9 @@ def _observe_owner(hierarchy: HierarchyView, owner: str) -> Observation:
     ]
     if causes:
         return Observation(State.FAILED, causes[0], [owner], FAILURE_GRACE_S)
+    if untested := [path for path in hierarchy.client_paths if path.state == "unknown"]:
+        why = message("incident-cannot-probe", where=untested[0].address, node=untested[0].node)
+        return Observation(State.UNEXPLAINED, why, is_certain=False)
     why = message("incident-stopping" if phase in {"stopping", "stuck"} else "incident-starting", node=owner)
     return Observation(State.UNEXPLAINED, why)
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from agent.api.analysis.verdict import REACHABLE
 from agent.api.incidents import sentences
 from agent.api.incidents.ledger import Incident, Ledger, find_resolution, first_announcement
-from agent.api.incidents.observations import OVERRUN_S, REMOVED, Observation, State
+from agent.api.incidents.observations import OVERRUN_S, REMOVED, Observation, State, observe_unprobed
 from agent.api.incidents.recent_events import Failure, RecentEvents
 from agent.api.reports import StatusReport
 from agent.core.phrases import message
@@ -139,6 +139,9 @@ class IncidentTracker:
                 episode.since = min(episode.since, failure.since)
 
     def _observe(self, subject: Subject, watch: _Watch, seen: Observation) -> None:
+        for incident in self._ledger.find(subject):
+            if seen.state is State.OK and find_resolution(incident) is None:
+                seen = observe_unprobed(self._status, first_announcement(incident)) or seen
         if seen.state in _WELL:
             watch.has_served = seen.state is State.OK
         if seen.state in (*_WELL, State.PENDING):

@@ -383,21 +383,58 @@ def test_pager_that_is_down_for_all_nodes_gets_one_pair_afterwards(pager: Pager)
     assert pager.states == ["outage/1 open", "outage/1 resolved"]
 
 
-def test_failed_client_path_is_outage_until_it_answers(pager: Pager, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def path_states(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Return a list whose last item is the result of b's probe of the service, whenever b would probe it."""
     real_status, states = Facade.status, ["ok"]
 
     def status(facade: Facade) -> StatusReport:
         report = real_status(facade)
+        (view,) = report.hierarchies
         path = ClientPathView(tag="app-db", address="10.0.0.9:80", node="b", state=states[-1])
-        return replace(report, hierarchies=[replace(report.hierarchies[0], client_paths=[path])])
-
-    async def scenario(_: VirtualCluster) -> None:
-        for state in ("failed", "pending"):
-            states.append(state)
-            await asyncio.sleep(20)
-            assert pager.lines == ["outage/1 open: app is down (b got no answer from 10.0.0.9:80)"]
-        states.append("ok")
+        is_probed = view.owner == "a" and view.nodes["b"].eligible and view.maintenance is None
+        return replace(report, hierarchies=[replace(view, client_paths=[path] if is_probed else [])])
 
     monkeypatch.setattr(Facade, "status", status)
+    return states
+
+
+def test_failed_client_path_is_outage_until_it_answers(pager: Pager, path_states: list[str]) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        for state in ("failed", "pending"):
+            path_states.append(state)
+            await asyncio.sleep(20)
+        await kage(cluster, "maintenance on b")
+        await asyncio.sleep(20)
+        assert pager.lines == ["outage/1 open: app is down (b got no answer from 10.0.0.9:80)"]
+        path_states.append("ok")
+        await kage(cluster, "maintenance off b")
+
     run(scenario)
     assert not pager.open
+
+
+@pytest.mark.parametrize(
+    ("command", "outcome"),
+    [("maintenance on app", "an operator started maintenance"), ("maintenance on a --move", "from a to b")],
+)
+def test_operator_can_end_incident_of_client_path(
+    pager: Pager, path_states: list[str], command: str, outcome: str
+) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        path_states.append("failed")
+        await cluster.until(lambda: pager.open)
+        await kage(cluster, command)
+
+    run(scenario)
+    assert pager.states == ["outage/1 open", "outage/1 resolved"]
+    assert outcome in pager.lines[1]
+
+
+def test_client_path_that_cannot_be_probed_is_no_certain_outage(pager: Pager, path_states: list[str]) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        path_states.append("unknown")
+        await cluster.until(lambda: pager.open)
+
+    run(scenario)
+    assert pager.lines == ["outage/1 open: app may be down (b cannot test 10.0.0.9:80)"]
