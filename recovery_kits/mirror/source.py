@@ -91,6 +91,7 @@ class Source:
             relays=relays,
             unsent=unsent,
             recording=recording,
+            are_all_responsive=lambda: all(leg.is_responsive for leg in self.controllers.values()),
             local_latency_ms=self._disk_latency_ms,
         )
         self.controllers: Mapping[str, LegController] = {

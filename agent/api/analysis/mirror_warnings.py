@@ -47,7 +47,7 @@ def _connection_warnings(mirror: MirrorReport) -> Iterator[str]:
         if leg.address and leg.preferred_address not in {"", leg.address}:
             yield (
                 f"replication to {node} uses {leg.address} instead of {leg.preferred_address} on the "
-                "configured comm path. A source newer than 0.3.0 returns to that path when it works. "
+                "configured comm path. Recent releases and kernels return to that path when it works. "
                 f"To force that, at the cost of a resync: kage mirror resync {arguments}"
             )
         if node_status.details is not None and node_status.details.outdated_server:

@@ -77,37 +77,47 @@ class MdControls:
         if {"faulty", "write_error"}.intersection(self.read(f"dev-{device}/state").split(",")):
             raise OSError(errno.EIO, f"a write to {device} has failed")
 
+    def forbid_clean(self) -> bool:
+        """Stop the timer that marks an idle array as clean, and return whether it was enabled."""
+        if not float(self.read("safe_mode_delay")):
+            return False
+        self.write("safe_mode_delay", "0.001")  # This makes a running timer expire at the next tick.
+        self.write("safe_mode_delay", 0)
+        time.sleep(_TWO_TICKS_S)
+        return True
+
     def keep_active(self) -> None:
         """Prepare a suspension: keep the array from being clean, and wait for the flushes in progress.
 
         md must be running no pass, and only the last slot may be empty.
         """
-        self.write("safe_mode_delay", "0.001")  # This makes a running timer expire at the next tick.
-        self.write("safe_mode_delay", 0)
+        self.forbid_clean()
         descriptor = os.open(self._device, os.O_RDONLY)
         try:
             for _ in range(_BUSY_TRIES):
-                time.sleep(_TWO_TICKS_S)
                 os.fsync(descriptor)
                 if (state := self.read("array_state")) == "active":
                     return
                 if state != "write-pending":  # Setting the number of slots wakes the array without any data.
                     self.write("raid_disks", self.read("raid_disks"))
+                time.sleep(_BUSY_PAUSE_S)
         finally:
             os.close(descriptor)
         raise OSError(errno.EBUSY, "md has not marked the array as active")
 
     def allow_clean(self) -> None:
-        """Undo `keep_active`. This never waits."""
+        """Undo `forbid_clean` and `keep_active`. This never waits."""
         self.write("safe_mode_delay", _SAFE_MODE_DELAY_S)
 
     @contextmanager
     def _kept_active(self) -> Iterator[None]:
+        was_allowed = self.forbid_clean()
         try:
             self.keep_active()
             yield
         finally:
-            self.allow_clean()
+            if was_allowed:
+                self.allow_clean()
 
     def drain(self) -> None:
         """Wait until every write that md has started is complete on all legs."""

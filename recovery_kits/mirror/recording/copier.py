@@ -46,14 +46,18 @@ class Disks(Protocol):
 
 def copy_validated(record: BlockRecord, disks: Disks) -> None:
     """Copy the recorded extents in passes, until only those remain that the application keeps changing."""
+    extent_bytes, batch_bytes = _EXTENT_BYTES, _BATCH_BYTES
     while before := record.missing_bytes:
-        for batch in _batches(record.extents(_EXTENT_BYTES), _BATCH_BYTES):
+        for batch in _batches(record.extents(extent_bytes), batch_bytes):
             copied = disks.copy(batch)
             for extent, data in disks.read_settled(batch).items():
                 if data == copied[extent]:
                     record.remove(extent)
-        if not _HELD_BATCH_BYTES < record.missing_bytes <= before * 3 // 4:
+        is_slow = record.missing_bytes > before * 3 // 4
+        if record.missing_bytes <= _HELD_BATCH_BYTES or (is_slow and batch_bytes <= _HELD_BATCH_BYTES):
             return
+        if is_slow:  # A smaller extent is less likely to change, and a smaller batch gives it less time.
+            extent_bytes, batch_bytes = extent_bytes // 8, batch_bytes // 8
 
 
 def _batches(extents: Iterable[Extent], max_bytes: int) -> Iterator[list[Extent]]:

@@ -7,9 +7,10 @@ import re
 
 Version = tuple[int, ...]
 
-# These have "md: synchronize flush io with array reconfiguration", but lack its correction, "md: fix deadlock
-# between mddev_suspend and flush bio".
-_DEADLOCKING = (((6, 1, 75), (6, 1, 102)), ((6, 6, 14), (6, 6, 43)))
+# The first release of each series in which changing `raid_disks` corrupts no memory (CVE-2025-38445), and a
+# suspension cannot deadlock with a flush (CVE-2024-43855). A vendor's backports cannot be detected.
+_FIRST_FIXED: dict[Version, Version] = {(6, 1): (6, 1, 146), (6, 6): (6, 6, 99), (6, 12): (6, 12, 39)}
+_ALL_FIXED = (6, 15, 7)
 # Some versions from this one on put a replaced bitmap at the wrong offset. Every catch-up replaces it.
 _FIRST_WITH_MISPLACED_BITMAP = (6, 18)
 _NUMBER = r"(\d+)\.(\d+)\.(\d+)"
@@ -23,8 +24,8 @@ def read_version() -> Version:
 
 
 def can_suspend(version: Version) -> bool:
-    """Return whether the kernel is free of the known deadlock in the suspension of an array."""
-    return not any(first <= version <= last for first, last in _DEADLOCKING)
+    """Return whether the kernel is known to have the fixes that a write hold needs."""
+    return version >= _FIRST_FIXED.get(version[:2], _ALL_FIXED)
 
 
 def can_record(version: Version) -> bool:

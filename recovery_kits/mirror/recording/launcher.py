@@ -96,6 +96,7 @@ class HelperLauncher:
                     async with asyncio.timeout(self.limit_s):
                         await asyncio.get_running_loop().sock_recv(guard, 1)
                         await self.release_writes(array)
+                        MdControls(array).allow_clean()
 
     async def release_writes(self, array: str) -> None:
         """End a hold whose guard was killed."""

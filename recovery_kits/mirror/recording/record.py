@@ -55,6 +55,7 @@ class Subject(NamedTuple):
     data_offset_bytes: int  # The offset of the data on the target's leg.
     chunk_bytes: int
     superblock: str  # The local leg's md superblock, in hexadecimal.
+    min_events: int  # A disk with a lower md event counter is older than the one that left.
 
     @property
     def block_bytes(self) -> int:

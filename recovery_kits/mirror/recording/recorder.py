@@ -125,9 +125,11 @@ class Recorder:
             md.write("sync_action", "frozen")
             if md.read("degraded") != "0":  # With a vacant slot, adding another would renumber the legs.
                 raise OSError(errno.EIO, "another leg has failed too")
-            if subject.legs > _TWO_LEGS:
-                # If another target took over from a clean superblock, md would clear the bits there.
-                md.write("resync_start", 0)
+            # If another target took over from a clean superblock, md would clear the bits there. Each change
+            # between clean and active is also an event that the absent target misses.
+            md.forbid_clean()
+            while md.read("array_state") not in {"active", "clean"}:
+                time.sleep(_POLL_INTERVAL_S)
             self._is_prepared = True
             with self._holder.held():
                 if subject.legs == _TWO_LEGS:
@@ -136,6 +138,7 @@ class Recorder:
                 md.seat(subject.device, subject.slot, 0)
                 md.write("raid_disks", subject.legs + 1)
                 md.mark_needed(self._record.chunks())
+            md.allow_clean()
             self._record.enter(Phase.RECORDING)
         except OSError as error:
             self._record.report_error(error)

@@ -130,6 +130,8 @@ class Recording:
             and self._spec.dead_after_ms >= _MIN_DEAD_AFTER_MS
             and state.chunk_bytes >= _MIN_CHUNK_BYTES
             and state.sync_action == IDLE
+            # A release before 0.3.0 could not take over while `complete` replaces the bitmap.
+            and all(self._create_link(node).has_current_server for node in self._spec.peers)
             and _count_healthy(state) == state.raid_disks == 1 + len(self._spec.peers)
         )
 
@@ -137,7 +139,8 @@ class Recording:
         """Replace the excluded target behind `link` with a recorder. After a failure, call `end`."""
         async with asyncio.timeout(self.helpers.limit_s + _RESEND_DELAY_S), self._lock:
             await self._unsent.stop_relay(link.node)
-            record = await self.helpers.run_blocking(lambda: self._create_record(link, state))
+            local = await self._array.read_member(self._spec.disk_name)
+            record = await self.helpers.run_blocking(lambda: self._create_record(link, state, local))
             self.record = record
             await self._unsent.require_full_resync(link.node)
             with await self.helpers.start(RECORDER, str(record.directory)) as sock:
@@ -183,6 +186,12 @@ class Recording:
         expected = (departed.created, departed.device_in_slot(subject.slot), subject.data_offset_bytes)
         if (found.created, found.number, found.data_offset_bytes) != expected:
             return "the target's disk has changed since it left"
+        if (
+            found.events < subject.min_events
+            or found.is_in_full_resync
+            or found.size_bytes != departed.size_bytes
+        ):
+            return "the target's disk is older than the one that left"
         if _MIN_SAVING * record.missing_bytes >= len(local.bitmap.dirty) * subject.chunk_bytes:
             return "a bitmap resync is just as fast"
         return ""
@@ -263,10 +272,13 @@ class Recording:
             self._delete()
             self._log(f"{node}: the record of missed blocks was discarded in favour of md's bitmap: {reason}")
 
-    def _create_record(self, link: Link, state: ArrayState) -> BlockRecord:
+    def _create_record(self, link: Link, state: ArrayState, local: Leg) -> BlockRecord:
         md, device = MdControls(state.name), link.device
         if md.read("resync_start") != "none":
             raise OSError(errno.EBUSY, "md has an unfinished resync")
+        if (unsent := self._unsent.unsent_regions(link.node)) is None or local.bitmap is None:
+            raise OSError(errno.ENODATA, "the writes that the target already lacks are unknown")
+        lacks_superblock = any(first <= SUPERBLOCK_AT for first, _ in unsent)
         subject = Subject(
             array=state.name,
             local=self._spec.disk_name,
@@ -278,9 +290,8 @@ class Recording:
             data_offset_bytes=int(md.read(f"dev-{device}/offset")) * SECTOR,
             chunk_bytes=state.chunk_bytes,
             superblock=read_direct(Path(self._spec.leg), SUPERBLOCK_AT, SUPERBLOCK_BYTES).hex(),
+            min_events=local.bitmap.header.events_cleared - lacks_superblock,
         )
-        if (unsent := self._unsent.unsent_regions(link.node)) is None:
-            raise OSError(errno.ENODATA, "the writes that the relay has not delivered are unknown")
         writes = ((first, last - first + 1) for first, last in unsent)
         shutil.rmtree(self._directory, ignore_errors=True)
         return BlockRecord.create(self._directory / link.node, subject, writes)
@@ -313,9 +324,9 @@ async def fail_leg(array: Array, link: Link, device: str) -> None:
 def _restore_array(record: BlockRecord) -> None:
     md = _controls(record)
     md.release_writes()
-    md.allow_clean()
     md.write("sync_action", "frozen")
     md.mark_needed(record.chunks())
+    md.allow_clean()
     if md.read("raid_disks") != str(record.subject.legs):
         md.write("raid_disks", record.subject.legs)
 

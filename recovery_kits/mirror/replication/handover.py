@@ -99,10 +99,11 @@ class Handover:
 
     async def _open(self) -> Session:
         link, working = self._link, self._link.address
-        try:
-            session = await self._open_at(link.preferred_address)
-        except (NbdError, TimeoutError):
-            session = await self._open_at(working)
+        async with asyncio.timeout(self._helpers.limit_s):
+            try:
+                session = await self._open_at(link.preferred_address)
+            except NbdError:
+                session = await self._open_at(working)
         if session.sector_bytes is not None:
             return session
         session.close()

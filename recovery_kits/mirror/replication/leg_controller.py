@@ -87,6 +87,7 @@ class LegContext:
     log: Callable[[str], None]
     relays: RelayLauncher  # Opens the connections that use TLS or async mode.
     recording: Recording | None = None  # Without it, every absence and new connection costs a bitmap resync.
+    are_all_responsive: Callable[[], bool] = lambda: True  # See `LegController.is_responsive`.
 
 
 class LegController:
@@ -175,6 +176,11 @@ class LegController:
         self._update_queue()
 
     @property
+    def is_responsive(self) -> bool:
+        """Return whether the replica is in sync and no write waits for it."""
+        return bool(self.in_sync) and not (self._health.stalled_ms or self.link.dead)
+
+    @property
     def slow_ms(self) -> int:
         """Return the mean service time of an in-sync target if the target is slow, or 0 otherwise."""
         return self._health.slow_ms
@@ -227,7 +233,7 @@ class LegController:
                 self.link, now, timeout_s=self._health.dead_after_ms / 4_000
             )
         )
-        return self._hand_over if is_due else None
+        return self._hand_over if is_due and self._context.are_all_responsive() else None
 
     def _find_reason_to_end_recording(self) -> str:
         assert self._array_state is not None
@@ -321,9 +327,12 @@ class LegController:
     async def _hand_over(self) -> None:
         assert self._array_state is not None
         handover = Handover(self.link, self._lag, self._recording.helpers, self._require_same_leg)
+        started_at = self._context.clock_ms()
         try:
             await handover.run(self._array_state.name)
         except _STEP_ERRORS:
+            if self.link.dead:
+                self._health.record_outage(started_at)
             self.must_reattach = self.must_reattach or self._handover_attempts_left == 1
             self._handover_attempts_left = max(self._handover_attempts_left - 1, 0)
             raise

@@ -89,6 +89,10 @@ class LegHealth:
         """Record that the leg has a new connection. The outage continues until a request completes."""
         self._reconnected = True
 
+    def record_outage(self, since: Instant) -> None:
+        """Record that writes have waited for the leg's dead connection from the time `since`."""
+        self._dead_since = min(since, self._dead_since or since)
+
     def record_attach(self) -> None:
         """Reset the outage tracking, because the leg has a new NBD device."""
         self._dead_since = self._progress_at = self._last_outage = None

@@ -209,9 +209,12 @@ class Link:
     @contextmanager
     def replacing(self) -> Iterator[None]:
         """Mark the block in which the caller ends the working connection and calls `replace`."""
-        self.is_replacing = True
+        self.is_replacing, path_index = True, self._path_index
         try:
             yield
+        except BaseException:
+            self._path_index = path_index  # The old connection may still work.
+            raise
         finally:
             self.is_replacing = False
 

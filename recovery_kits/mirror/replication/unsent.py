@@ -18,7 +18,7 @@ import errno
 import json
 import secrets
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -45,6 +45,7 @@ class UnsentWrites:
         self._leg = ""  # The UUID of this node's leg.
         self._nodes = dict[str, str]()  # The name of the relay's directory, by target.
         self._unknown_keys = dict[str, Any]()  # Unknown keys of the state file, preserved for later releases.
+        self._saving = asyncio.Lock()
         self._killer = BlockingRunner("/proc", timeout_s=_KILL_TIMEOUT_S)
 
     def __contains__(self, node: str) -> bool:
@@ -89,16 +90,16 @@ class UnsentWrites:
 
     async def require_full_resync(self, *nodes: str) -> None:
         """Record durably that `nodes` need a full resync, because their unsent writes are unknown."""
-        await self._save({**self._nodes, **dict.fromkeys(nodes, _NO_RECORD)})
+        await self._save(dict.fromkeys(nodes, _NO_RECORD))
 
     async def use_record(self, node: str, directory: Path) -> None:
         """Persist that the write record in `directory` and md's bitmaps cover all that `node` lacks."""
-        await self._save({**self._nodes, node: directory.name})
+        await self._save({node: directory.name})
 
     async def clear(self, node: str) -> None:
         """Record durably that `node` has no unsent writes, so md's bitmaps cover all writes that it lacks."""
-        if node in self._nodes:
-            await self._save({target: name for target, name in self._nodes.items() if target != node})
+        if node in self._nodes or self._saving.locked():
+            await self._save({node: None})
 
     def report(self, node: str) -> LagReport | None:
         """Return the latest lag report of the relay to `node`, or None if there is no report."""
@@ -186,10 +187,17 @@ class UnsentWrites:
             if directory.name not in {new, self._nodes.get(node)}:
                 shutil.rmtree(directory)
 
-    async def _save(self, nodes: dict[str, str]) -> None:
-        state = self._unknown_keys | {"leg": self._leg, "nodes": nodes}
-        await asyncio.to_thread(replace_file, self._state_file, json.dumps(state).encode())
-        self._nodes = nodes
+    async def _save(self, changes: Mapping[str, str | None]) -> None:
+        """Set or, for None, delete entries. A save outlives a cancellation, so memory and disk agree."""
+
+        async def save() -> None:
+            async with self._saving:
+                nodes = {node: name for node, name in {**self._nodes, **changes}.items() if name is not None}
+                state = self._unknown_keys | {"leg": self._leg, "nodes": nodes}
+                await asyncio.to_thread(replace_file, self._state_file, json.dumps(state).encode())
+                self._nodes = nodes
+
+        await asyncio.shield(save())
 
 
 def _lag_bytes(report: LagReport | None) -> int | None:

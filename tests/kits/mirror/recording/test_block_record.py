@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.md.leg import read_leg
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.recording import kernels
 from recovery_kits.mirror.recording.copier import Pipeline, QueueDepth, copy_validated
 from recovery_kits.mirror.recording.record import BlockRecord, Extent, Phase, Subject
 from recovery_kits.mirror.recording.recorder import RequestParser
+from recovery_kits.mirror.recording.supervisor import Recording
+from tests.kits.mirror.controller_harness import SPEC
+from tests.kits.mirror.legs import DEVICES, FAULTY, DiskLeg, Image
 
 BLOCK, MIB, TIB = 4_096, 1 << 20, 1 << 40
-SUBJECT = Subject("md0", "vda", "nbd0", 1, 1, 2, 4 * MIB + 1_024, MIB, MIB, "")
+SUBJECT = Subject("md0", "vda", "nbd0", 1, 1, 2, 4 * MIB + 1_024, MIB, MIB, "", 0)
 
 
 @pytest.fixture
@@ -120,7 +128,7 @@ def test_copy_that_overwrote_a_newer_write_stays_in_the_record(record: BlockReco
     copy_validated(record, disks)
     disks.read_settled([])
     differing = {extent for extent in extents if disks.local[extent] != disks.target[extent]}
-    assert set() < differing <= set(record.extents(MIB)) < set(extents)
+    assert differing <= set(record.extents(MIB)) < set(extents)
 
 
 def test_pipeline_copies_extents_to_the_data_offset_and_reports_short_reads(tmp_path: Path) -> None:
@@ -143,6 +151,30 @@ def test_queue_depth_grows_on_a_fast_disk_and_shrinks_when_requests_queue() -> N
         assert depth.value == expected
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"events": 39},
+        {"events": 43},
+        {"features": 3},
+        {"size_sectors": 8},
+        {"created": 1},
+        {"roles": [FAULTY, 1]},
+    ],
+    ids=str,
+)
+def test_record_is_not_applied_to_a_disk_that_has_changed(tmp_path: Path, change: dict[str, Any]) -> None:
+    def parse(disk: DiskLeg) -> Any:
+        return asyncio.run(read_leg(Image(disk.image())))
+
+    local = DiskLeg(number=0, device=DEVICES[0], dirty=[0])
+    recording = Recording(SPEC, Mock(), helpers=Mock(), unsent=Mock(), create_link=Mock(), log=Mock())
+    subject = SUBJECT._replace(superblock=local.superblock().hex(), min_events=40)
+    recording.record = BlockRecord.create(tmp_path / "db-02", subject)
+    assert not recording.find_obstacle(parse(local), parse(DiskLeg()))
+    assert recording.find_obstacle(parse(local), parse(replace(DiskLeg(), **change)))
+
+
 def test_kernels_with_known_faults_get_no_recording() -> None:
-    assert all(map(kernels.can_record, [(5, 14, 0), (6, 1, 74), (6, 1, 103), (6, 12, 90)]))
-    assert not any(map(kernels.can_record, [(6, 1, 75), (6, 1, 102), (6, 18, 15)]))
+    assert all(map(kernels.can_record, [(6, 1, 146), (6, 12, 39), (6, 17, 0)]))
+    assert not any(map(kernels.can_record, [(), (5, 14, 0), (6, 1, 145), (6, 8, 0), (6, 18, 15)]))

@@ -4,6 +4,7 @@ received.
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import json
 from pathlib import Path
@@ -172,3 +173,17 @@ def test_lag_report_ignores_unknown_fields_and_requires_known_ones(tmp_path: Pat
     assert LagReport.read(tmp_path / "report") == LagReport(1, 2, 3)
     (tmp_path / "report").write_text('{"at_ms": 1, "mood": "good"}')
     assert LagReport.read(tmp_path / "report") is None
+
+
+def test_concurrent_and_cancelled_saves_lose_no_update(tmp_path: Path) -> None:
+    async def run() -> None:
+        unsent = UnsentWrites(tmp_path / "m.owed.json", tmp_path, print)
+        saves = [asyncio.create_task(unsent.require_full_resync(node)) for node in "abc"]
+        await asyncio.sleep(0)
+        saves[0].cancel()
+        await asyncio.wait(saves)
+        await unsent.clear("b")
+        await unsent.load()
+        assert [node for node in "abc" if node in unsent] == ["a", "c"]
+
+    asyncio.run(run())
