@@ -165,6 +165,8 @@ class Copier:
             md.unseat(subject.device)
             hold.confirm(md)
             md.seat(subject.device, subject.slot, subject.size_bytes)
+            if not md.are_writes_held():  # The spare may have missed writes, which a thaw would now skip.
+                md.write(f"dev-{subject.device}/state", "faulty")
         record.enter(Phase.COMPLETE)
 
     def copy(self, extents: Sequence[Extent]) -> dict[Extent, bytes]:
