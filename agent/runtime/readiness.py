@@ -454,8 +454,10 @@ class Readiness:
         programs = [fact.name for fact in paths if fact.kind == "program"]
         notes = await self.upgrades.explain(owner, set(chain(*paths.values())), programs)
         found = list[tuple[str, Finding]]()
-        # A file may be both in `compare` and a kit's item, which comes later and takes precedence.
-        for fact, value in {fact.item(): (fact, value) for fact, value in mismatches}.values():
+        of_kits = {fact.name for fact in paths if fact.about != COMPARE}
+        for fact, value in mismatches:
+            if fact.about == COMPARE and fact.name in of_kits:
+                continue
             if paths[fact] and all(path in notes for path in paths[fact]):
                 found += [(fact.about, Finding(notes[path], "", note=True)) for path in paths[fact]]
             else:
