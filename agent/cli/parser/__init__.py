@@ -70,6 +70,7 @@ _SUGGESTIONS = {  # The commonly guessed names of each subcommand or action.
 _NEWER_OPTIONS = {
     "drill": {"--skip-in-maintenance"},
     "events": {"--here", "--severity", "--since"},
+    "ready": {"--copy"},
     "iam-policy": {"--with-snapshots"},
     "join": {"--no-start", "--start"},
     "mirror": {"--hierarchy"},
