@@ -58,6 +58,7 @@ sys.exit(main())
 FILES = {
     "/usr/local/lib/kage-with-faults": KAGE,
     "/etc/systemd/system/web.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
+    "/etc/systemd/system/again.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
     "/etc/systemd/system/mail.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
     "/etc/systemd/system/broken.service": "[Service]\nExecStartPre=test ! -e /run/broken\n"
     f"ExecStart=sleep infinity{INSTALL}",
@@ -206,7 +207,7 @@ def test_database_of_release_0_3_returns_to_its_unit_with_rows_and_settings(clus
 
 
 @pytest.mark.long
-def test_service_that_cannot_start_is_returned_and_reported(cluster: Cluster) -> None:
+def test_service_that_cannot_start_is_refused_until_its_resource_is_deleted(cluster: Cluster) -> None:
     owner = cluster.boxes["db-01"]
     for node in ("db-01", "db-02"):
         shell(cluster.boxes[node], "mkdir -p /mnt/disk/broken /mnt/broken; touch /mnt/disk/broken/row")
@@ -214,9 +215,32 @@ def test_service_that_cannot_start_is_returned_and_reported(cluster: Cluster) ->
     kage(owner, "stop broken")
     owner.run("touch", "/run/broken")
     kage(owner, "start broken --node db-01 --force", 1)
-    assert "broken.service` failed" in kage(owner, "unprotect broken --yes", 1)
-    assert states(owner, "broken") == ("failed", "enabled")
+    assert "job failed on db-01" in kage(owner, "unprotect broken --yes", 1)
+    shell(owner, "kage config show | grep -v broken.service >/run/new.toml; kage config apply /run/new.toml")
+    wait_in_step(owner)
+    kage(owner, "unprotect broken --yes")
     assert owner.run("ls", "-A", "/mnt/broken") == "row"
+
+
+@pytest.mark.long
+def test_service_can_be_protected_again_with_the_address_that_it_kept(cluster: Cluster) -> None:
+    owner, standby, _ = cluster.boxes.values()
+    owner.run("systemctl", "enable", "--now", "again")
+    pid = owner.unit_property("again", "MainPID")
+    kage(owner, "protect again --vip 10.1.0.11 --yes")
+    kage(owner, "unprotect again --keep-address --yes")
+    assert states(standby, "again") == ("inactive", "disabled")
+    kage(owner, "protect again --vip 10.1.0.11 --yes")
+    assert owner.unit_property("again", "MainPID") == pid
+    kage(owner, "switchover again")
+    owner.run("systemctl", "start", "again-address")
+    assert "10.1.0.11" not in owner.run("ip", "address")
+    kage(owner, "unprotect again --keep-address --yes")
+    assert (states(standby, "again"), states(owner, "again")) == (
+        ("active", "enabled"),
+        ("inactive", "disabled"),
+    )
+    assert owner.unit_property("again-address", "LoadState") == "not-found"
 
 
 def test_destroy_returns_service_of_another_node_and_allows_a_new_cluster(cluster: Cluster) -> None:

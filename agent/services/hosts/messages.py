@@ -63,6 +63,7 @@ class Retire(Request, frozen=True, kw_only=True, tag="retire"):
 
     receipt: str  # The id of the removal.
     keeps_guards: bool = True
+    addresses: list[str] = []  # The hierarchy's virtual IP addresses, which this host must no longer add.
 
 
 class Delegate(Request, frozen=True, kw_only=True, tag="delegate"):

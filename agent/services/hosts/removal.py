@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Collection
 from pathlib import Path
 
 from agent.services.hosts import system
@@ -21,6 +22,7 @@ from recovery_kits.systemd import guard
 DIRECTORY = "unprotect"  # In the state directory.
 STARTED_BY = "WantedBy,RequiredBy,BoundBy,UpheldBy,TriggeredBy"
 DELEGATE_UNIT = "kagemusha-removal.service"
+ADDRESS_UNIT_HEADER = "# Written by `kage unprotect --keep-address`."
 MAX_OUTPUT_BYTES = 100_000
 _STATE_DIR, _RUNTIME_DIR = Path("/var/lib/kagemusha"), Path("/run/kagemusha")
 _SCRIPT = '"$$@" >"$$0.out" 2>&1; echo $$? >"$$0.code"'  # systemd halves the dollar signs.
@@ -36,6 +38,16 @@ def flush_units() -> None:
     system.run("sync", "--file-system", "--", str(guard.UNITS))
 
 
+def delete_address_units(addresses: Collection[str]) -> None:
+    """Delete the units with which an earlier `kage unprotect` kept one of these addresses on this host."""
+    for path in filter(Path.is_file, guard.UNITS.glob("*-address.service")):
+        text = path.read_text(errors="replace")
+        if text.startswith(ADDRESS_UNIT_HEADER) and any(f" {address}/" in text for address in addresses):
+            system.systemctl("disable", "--no-reload", "--", path.name)
+            path.unlink()
+            system.systemctl("daemon-reload")
+
+
 def retire(request: Retire, state_dir: Path) -> HostReport:
     """Disable the units on a former standby, and report the files that remain."""
     units = request.units
@@ -44,6 +56,7 @@ def retire(request: Retire, state_dir: Path) -> HostReport:
         raise HostError(f"{running} is running on this standby", "stop it, and run the same command again")
     for unit in installed:
         system.set_enabled(unit, enabled=False)
+    delete_address_units(request.addresses)
     flush_units()
     is_pulled_in = any(set(show(unit, STARTED_BY)).difference(units) for unit in installed)
     for unit in units:

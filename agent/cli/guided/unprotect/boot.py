@@ -10,7 +10,7 @@ from pathlib import Path
 from agent.cli.guided import host
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
-from agent.services.hosts.removal import STARTED_BY, flush_units, show
+from agent.services.hosts.removal import ADDRESS_UNIT_HEADER, STARTED_BY, flush_units, show
 from agent.system.atomic_file import replace_file
 from recovery_kits.systemd import guard
 
@@ -23,7 +23,7 @@ def address_unit(name: str) -> str:
 def keep_addresses(name: str, addresses: Mapping[str, str], units: Sequence[str], config: Path) -> None:
     """Add virtual addresses to their devices, now and at every boot."""
     lines = [
-        "# Written by `kage unprotect --keep-address`. It is skipped if a cluster has the address again.",
+        f"{ADDRESS_UNIT_HEADER} It is skipped if a cluster has the address again.",
         "[Unit]",
         f"Description=Former virtual IP address of {name}",
         "Wants=network-online.target",

@@ -89,10 +89,11 @@ def _plan_this_node(planner: Planner) -> list[Step]:
                 f"omit --this-node to destroy the whole cluster, or first run `kage node remove {me}`",
             )
         if me in view.nodes:
-            applications = Inventory(planner.config, view.name, me).applications.values()
+            inventory = Inventory(planner.config, view.name, me)
+            applications = inventory.applications.values()
             units = tuple(item.unit for item in applications if item.unit and item.unit.endswith(GUARDABLE))
             receipt = Receipt(name=view.name, id="", node="", standbys=(me,), units=units, has_data=True)
-            steps.append(planner.standby_step(receipt))
+            steps.append(planner.standby_step(replace(receipt, addresses=inventory.addresses)))
             planner.report.notes.append(
                 f"{me} will never start {view.name} again. Continue only if another host has its data."
             )

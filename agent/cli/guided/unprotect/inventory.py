@@ -36,6 +36,7 @@ class Inventory:
         self._config, self.name, self._me = config, name, NodeId(me)
         self._spec = config.cluster.hierarchy(HierarchyId(name))
         self.tags = [resource.tag for resource in self._spec.resources]  # In start order.
+        self.addresses = tuple(str(ip.address.ip) for ip in self.select("ip").values())
         self.volumes = {
             tag: Path(parameters.mount_point)
             for tag, parameters in self.select("filesystem").items()
@@ -85,6 +86,7 @@ class Inventory:
             standbys=tuple(node for node in self._spec.nodes if node != self._me),
             units=tuple(units),
             has_data=bool(directories),
+            addresses=self.addresses,
         )
         addresses = {str(ip.address): ip.device for ip in self.select("ip").values() if keep_address}
         notes = tuple(self._describe_effects(keep_address=keep_address))

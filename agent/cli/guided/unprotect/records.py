@@ -49,6 +49,7 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
     standbys: tuple[str, ...]
     units: tuple[str, ...]  # In start order.
     has_data: bool
+    addresses: tuple[str, ...] = ()  # The virtual IP addresses that the hierarchy had.
 
 
 class Handover(msgspec.Struct, frozen=True, kw_only=True):

@@ -22,11 +22,12 @@ from agent.cli.guided.unprotect.inventory import Inventory
 from agent.cli.guided.unprotect.records import Handover, Receipt
 from agent.cli.guided.unprotect.report import Report
 from agent.cli.guided.unprotect.withdrawal import Withdrawal
+from agent.cli.ui.status import describe_failure
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.core.ids import NodeId
 from agent.services.hosts import removal
-from agent.services.hosts.messages import Delegate, HostReport, Inspect, Retire
+from agent.services.hosts.messages import Delegate, HostError, HostReport, Inspect, Retire
 from agent.system.programs import find_program
 from recovery_kits.registry import kits
 
@@ -111,6 +112,12 @@ class Planner:
         self._require_removable(cluster, handover)
         detail = "The units keep running."
         if handover.directories:
+            if view.nodes[self.me].phase == "starting" and (failure := describe_failure(view)):
+                raise StepError(
+                    f"the data of {name} cannot be copied while the cluster retries its start: {failure}",
+                    "repair that resource, or delete it and its dependents with `kage config edit` to get "
+                    "only the data back; see docs/how-to/unprotect.md",
+                )
             points = [str(parameters.mount_point) for parameters in inventory.select("filesystem").values()]
             size = data.require_room(handover.directories, points if view.owner else [])
             amount = f"{size / 1e6:,.0f} MB" if view.owner else "the data"
@@ -219,9 +226,10 @@ class Planner:
             self.report.notes.append(f"outdated files are kept in {', '.join(backups)}.")
         receipt = handover.receipt
         try:
+            removal.delete_address_units(receipt.addresses)
             if handover.addresses:
                 boot.keep_addresses(receipt.name, handover.addresses, receipt.units, self.options.config)
-        except StepError as error:  # The service is started nevertheless.
+        except (HostError, StepError) as error:  # The service is started nevertheless.
             self.report.problems.append(error.text)
         self.report.problems += boot.start(receipt.units)
 
@@ -264,7 +272,13 @@ def _describe_step(receipt: Receipt) -> str:
 
 def _retirement(receipt: Receipt) -> Retire:
     units = list(receipt.units)
-    return Retire(hierarchy=receipt.name, units=units, receipt=receipt.id, keeps_guards=receipt.has_data)
+    return Retire(
+        hierarchy=receipt.name,
+        units=units,
+        receipt=receipt.id,
+        keeps_guards=receipt.has_data,
+        addresses=list(receipt.addresses),
+    )
 
 
 def _is_unused_mirror(view: HierarchyView) -> bool:

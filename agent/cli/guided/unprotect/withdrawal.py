@@ -23,6 +23,7 @@ from agent.cli.guided.steps import StepError, ignore_signals, interrupt_on_signa
 from agent.cli.guided.unprotect import data, records
 from agent.cli.guided.unprotect.inventory import Inventory
 from agent.cli.guided.unprotect.records import Handover
+from agent.cli.ui.status import describe_failure
 from agent.cli.ui.terminal import ProgressLine, print_error
 from agent.config.edit import with_nodes
 from agent.config.toml.editor import TomlEditor
@@ -105,7 +106,10 @@ class Withdrawal:
     @staticmethod
     def _has_started(view: HierarchyView) -> Observation:
         """Evaluate the goal that no start is in progress. The applications may have failed or be stopped."""
-        return Observation(reached=phase_on(view, view.owner or "") == "running" and not view.move)
+        if phase_on(view, view.owner or "") == "running" and not view.move:
+            return Observation(reached=True)
+        # The agent retries a failed start indefinitely, so the wait would never become idle.
+        return Observation(blocker=describe_failure(view))
 
     def _stop_without_units(self) -> None:
         cluster, units = self._cluster, self._handover.receipt.units
