@@ -97,7 +97,8 @@ back_up_before_purge() {
     mkdir -p /var/backups
     backup=$(mktemp -d /var/backups/kagemusha.XXXXXX)
     for folder in /etc/kagemusha /var/lib/kagemusha; do
-        [ ! -d $folder ] || cp -a --parents $folder "$backup"
+        mkdir -p "$backup${folder%/*}"
+        [ ! -d $folder ] || cp -a $folder "$backup$folder"
     done
     sed 's/^/kagemusha: /' >&2 <<END
 Services are still protected, so the configuration, the state and the CLUSTER KEY were saved in

@@ -39,6 +39,9 @@ resource.db-server = {{ kit = "postgresql", depends_on = ["db-disk"], data = "/m
     "broken": f"""nodes = ["db-01", "db-02"]
 resource.job-disk = {{ {BIND}, device = "/mnt/disk/broken", mount_point = "/mnt/broken" }}
 resource.job = {{ kit = "systemd", depends_on = ["job-disk"], unit = "broken.service", failover = false }}""",
+    "sql": f"""nodes = ["db-01"]
+resource.sql-disk = {{ {BIND}, device = "/mnt/disk/sql", mount_point = "/mnt/sql" }}
+resource.sql-server = {{ kit = "mariadb", depends_on = ["sql-disk"], data = "/mnt/sql/data" }}""",
     "mail": """nodes = ["db-02", "db-01"]
 resource.mail-service = { kit = "systemd", unit = "mail.service", guard = true }""",
 }
@@ -59,6 +62,8 @@ FILES = {
     "/usr/local/lib/kage-with-faults": KAGE,
     "/etc/systemd/system/web.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
     "/etc/systemd/system/again.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
+    "/etc/systemd/system/mariadb.service": f"[Service]\nType=notify\nUser=mysql\nExecStart=mariadbd{INSTALL}",
+    "/etc/mysql/conf.d/server.cnf": "[mysqld]\ndatadir=/var/lib/mysql\ninnodb_log_file_size=16M",
     "/etc/systemd/system/mail.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
     "/etc/systemd/system/broken.service": "[Service]\nExecStartPre=test ! -e /run/broken\n"
     f"ExecStart=sleep infinity{INSTALL}",
@@ -76,6 +81,12 @@ cd /etc/postgresql/{VERSION}/main; cp -a postgresql.conf pg_hba.conf pg_ident.co
 cd /mnt/disk/db/data
 sed -Ei 's/^(data_directory|external_pid_file|hba_file|ident_file)/# Disabled by kage protect: &/' *.conf
 echo 'work_mem = 5MB' >>postgresql.conf
+"""
+MOVE_MARIADB_OFF_ITS_VOLUME = """
+id mysql || useradd --system --uid 853 mysql
+mkdir -p /var/lib/mysql /mnt/disk/sql /mnt/sql; mount -t tmpfs volume /var/lib/mysql
+install -d -o mysql /var/lib/mysql /run/mysqld; mariadb-install-db --user=mysql --skip-test-db
+cp -a /var/lib/mysql /mnt/disk/sql/data; mv /var/lib/mysql/mysql /var/lib/mysql/mysql.moved
 """
 KILLED = 128 + 9
 
@@ -204,6 +215,19 @@ def test_database_of_release_0_3_returns_to_its_unit_with_rows_and_settings(clus
     assert shell(owner, query).split() == ["53", "5MB", DATA]
     assert states(owner, "postgresql") == ("active", "enabled")
     assert not can_start(standby, DATABASE)
+
+
+@pytest.mark.long
+def test_moved_mariadb_returns_to_a_data_directory_that_is_a_mount_point(cluster: Cluster) -> None:
+    require(program("mariadbd"))
+    owner = cluster.boxes["db-01"]
+    shell(owner, MOVE_MARIADB_OFF_ITS_VOLUME)
+    protect(owner, "sql")
+    owner.run("mariadb", "-e", "CREATE DATABASE shop; CREATE TABLE shop.kept SELECT 53 AS number")
+    kage(owner, "unprotect sql --yes")
+    rows = owner.run("mariadb", "-Ne", "SELECT number, @@datadir FROM shop.kept")
+    assert (*rows.split(), *states(owner, "mariadb")) == ("53", "/var/lib/mysql/", "active", "enabled")
+    assert "unprotect" not in owner.run("mariadb", "-Ne", "SHOW DATABASES")
 
 
 @pytest.mark.long
