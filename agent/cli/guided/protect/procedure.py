@@ -13,13 +13,14 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
 from agent.api.errors import ApiError
 from agent.cli import exits
 from agent.cli.guided import host
-from agent.cli.guided.protect import database, preflight, storage, tables, trial
+from agent.cli.guided.protect import database, former_hold, preflight, storage, tables, trial
 from agent.cli.guided.protect.address import plan_address
 from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.discovery import Discovery
@@ -228,14 +229,15 @@ class Procedure:
                     guard.allow_start(unit.name, unit.jobs)  # A deleted resource has left its guard.
                 trial.start_and_verify(cluster, stopped)
         self._is_committed = True  # Unless it is rejected, a change may take effect despite an error.
+        guarded = [unit.name for unit in self._application.units if unit.guarded]
+        is_new = not self._existing and not self._migration
         try:
-            cluster.add(self._unit_tables(), self._with_compared)
+            with former_hold.lifted(cluster, name, guarded) if is_new else nullcontext():
+                cluster.add(self._unit_tables(), self._with_compared)
         except RejectedError:
             self._is_committed = False
             raise
         journal_path(cluster, name).unlink(missing_ok=True)
-        if not self._existing and (view := cluster.view(name)) and view.held:
-            cluster.client.bring_in_service(name, cluster.me)  # A deleted hierarchy had the same name.
         cluster.await_in_service(name)
 
     def _add_standbys(self) -> None:
