@@ -133,3 +133,17 @@ def test_late_failures_leave_the_service_on_the_mirror_until_the_command_resumes
     assert "Nothing needs to be changed" in kage(cluster, code=0)
     active.run("kage", "switchover", "groupware")
     assert uploads(standby, address=VIP) == expected
+
+
+def test_application_is_protected_again_after_unprotect_and_its_settings_are_copied(cluster: Cluster) -> None:
+    active, standby = cluster.boxes.values()
+    if "groupware-server" in active.run("kage", "config", "show"):
+        active.run("kage", "switchover", "groupware", "--node", "db-01")
+        active.run("kage", "unprotect", "groupware", "--yes")
+    rules, expected = f"/etc/postgresql/{VERSION}/main/pg_hba.conf", uploads(active, "again")
+    shell(active, f"echo 'host all all 10.0.0.0/16 reject' >>{rules}; rm -rf /mnt/disk/mirror/*")
+    for box in (active, standby):
+        box.run("mkdir", "-p", "/mnt/groupware", "/srv/mirror")
+    kage(cluster, code=0)
+    assert standby.run("cat", rules) == active.run("cat", rules)
+    assert uploads(active, address=VIP) == expected

@@ -88,16 +88,14 @@ def _prepare(request: Prepare, state_dir: Path) -> None:
         directories.require_replaceable(path, state_dir)
     record.units = {unit: system.unit_state(unit) for unit in request.units} | record.units
     save_record(state_dir, request.hierarchy, record)
-    for unit in request.units:
-        if unit in request.unguarded:
-            system.set_enabled(unit, enabled=False)
-        elif not request.keeps_running:  # On the active node, the kit installs the guard.
-            guard.forbid_start(unit)
-            asyncio.run(guard.install_guard(system.run_async, unit, paths))
-            if unit in request.enabled:
-                system.set_enabled(unit, enabled=True)
-    if request.keeps_running:
+    guarded = [unit for unit in request.units if unit not in request.unguarded]
+    for unit in (unit for unit in request.units if unit not in guarded):
+        system.set_enabled(unit, enabled=False)
+    if request.keeps_running:  # On the active node, the kit installs the guards.
         return
+    system.close_guards(guarded, [mirror_setup.mount_point(request.hierarchy), *paths] if paths else [])
+    for unit in (unit for unit in guarded if unit in request.enabled):
+        system.set_enabled(unit, enabled=True)
     system.stop_units(request.units)
     for path in paths:
         if str(path) not in record.originals or directories.has_entries(path):

@@ -11,7 +11,7 @@ from pathlib import Path
 from agent.services.hosts.messages import HostError, UnitState
 from agent.system.programs import find_program
 from recovery_kits.sdk.results import last_lines
-from recovery_kits.systemd.guard import guard_files
+from recovery_kits.systemd import guard
 from recovery_kits.systemd.unit import query_unit
 
 TIMEOUT_S = 3_600.0  # A large database can take this long to shut down, or to be flushed to disk.
@@ -116,7 +116,7 @@ def unit_state(unit: str) -> UnitState:
     return UnitState(
         exists=properties["LoadState"] == "loaded" and not lacks_cluster,
         enabled=enabled,
-        guarded=bool(guard_files(unit)),
+        guarded=bool(guard.guard_files(unit)),
         running=properties["ActiveState"] not in {"inactive", "failed"},
     )
 
@@ -133,6 +133,19 @@ def set_enabled(unit: str, *, enabled: bool) -> None:
         disable(unit)
     elif start is None:
         systemctl("enable", "--", unit)
+
+
+def close_guards(units: Sequence[str], mounts: Sequence[Path]) -> None:
+    """Install closed guards for units. Reload systemd only once, because that adds to the downtime."""
+
+    async def run_except_reload(*argv: str, **_: object) -> str:
+        return "" if argv[-1] == "daemon-reload" else run(*argv)
+
+    for unit in units:
+        guard.forbid_start(unit)
+        asyncio.run(guard.install_guard(run_except_reload, unit, mounts))
+    if units:
+        systemctl("daemon-reload")
 
 
 def start_unit(unit: str) -> None:

@@ -57,6 +57,7 @@ class Host(Cluster):
             (system, "stop_units", self._stop),
             (guard, "install_guard", set_guard),
             (guard, "remove_guard", remove_guard),
+            (guard, "allow_start", self._operate),
             (guard, "forbid_start", self._operate),
             (trial, "start_and_verify", self._verify),
             (writers, "_processes", tuple),

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.cli import exits
+from agent.cli.common.config_files import copy_to_standbys
 from agent.cli.guided import host
 from agent.cli.guided.protect import engines, storage
 from agent.cli.guided.protect.cluster import Cluster
@@ -97,6 +98,16 @@ def standalone_step(
         mark="~",
         detail=f"{storage.describe_downtime([server.data], is_copied=move.is_committed)}\n{table}",
     )
+
+
+def configuration_step(cluster: Cluster, name: str, directory: Path) -> Step:
+    """Return the step that copies PostgreSQL's configuration, which only Debian keeps apart from the data."""
+
+    def copy() -> None:
+        if errors := copy_to_standbys(cluster.client, name, [directory]):
+            raise StepError("; ".join(errors), f"copy the files with `kage ready {name} --copy`")
+
+    return Step(f"differing files in {directory} copied to the standbys", copy, mark="~")
 
 
 def remaining_steps(cluster: Cluster, name: str, server: Server | None) -> list[Step]:

@@ -13,7 +13,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
 import time
@@ -74,6 +73,7 @@ class Migration:
         """Prepare the move. With `widens`, PostgreSQL will listen on all addresses."""
         self._cluster, self.journal, self._application = cluster, journal, journal.application
         self._root = mount_point(self._application.name)
+        self._guarded = [unit for unit in self._application.units if unit.guarded]
         self._may_have_run = journal.is_copied  # The application may have written to the copies.
         servers = [unit.server for unit in self._application.units if unit.server and widens]
         self._widened = [Path(server.data) for server in servers if server.kit == "postgresql"]
@@ -90,11 +90,12 @@ class Migration:
                 copy.parent.mkdir(mode=0o700, exist_ok=True)  # The original's parent may be private.
                 directories.rename(self._staging(directory), copy)
         if mount_tables := application.mount_tables(cluster.tags()):
-            cluster.change_host(cluster.me, application.prepare_request())
+            cluster.change_host(cluster.me, replace(application.prepare_request(), units=[]))
             self._may_have_run = True  # Any process can write to a mounted copy.
             cluster.add(mount_tables)
         cluster.await_in_service(application.name)
-        self._install_guards(owner=True)
+        for unit in self._guarded:
+            guard.allow_start(unit.name, unit.jobs)
         for data in self._widened:
             engines.set_listen_everywhere(data, enabled=True)
         on_progress(f"starting {', '.join(application.unit_names)}")
@@ -108,7 +109,8 @@ class Migration:
         if self.journal.is_copied:
             if self._may_have_run:
                 self._require_way_back()
-            self._install_guards(owner=False)
+            for unit in self._guarded:
+                guard.forbid_start(unit.name)
             system.stop_units(application.unit_names)
             self._unmount()
             if self._may_have_run:
@@ -159,19 +161,14 @@ class Migration:
         complete_copies()
         # The guards come last, so that the host boots as before for as long as possible. A unit may have been
         # started until then, which the second pass makes up for.
-        self._install_guards(owner=False)
+        system.close_guards(
+            [unit.name for unit in self._guarded], [self._root, *map(Path, application.paths)]
+        )
         complete_copies()
         if self._root.stat().st_dev != device:
             raise StepError(f"{self._root} was unmounted while the data was being copied")
         self._save(is_copied=True)
         return stopped_at_s
-
-    def _install_guards(self, *, owner: bool) -> None:
-        mounts = list(map(Path, self._application.paths))
-        for unit in (unit.name for unit in self._application.units if unit.guarded):
-            if not owner:
-                guard.forbid_start(unit)
-            asyncio.run(guard.install_guard(system.run_async, unit, mounts, owner=owner))
 
     def _require_way_back(self) -> None:
         for directory in self._application.directories:

@@ -87,8 +87,8 @@ class Procedure:
             *([self._storage.step()] if self._storage else []),
             *(self._standby_step(node, report) for node, report in reports.items() if node != self._active),
             *self._unit_steps(),
-            *self._comparison_steps(),
             *self._address.steps,
+            *self._comparison_steps(),
             *database.remaining_steps(cluster, self._name, application.standalone_server),
         ]
         if not self._storage:
@@ -174,6 +174,9 @@ class Procedure:
             done = self._existing is not None and self._with_accepted(cluster.text) == cluster.text
             summary = f"{', '.join(map(str, accepted))} allowed to differ between nodes"
             yield Step(summary, partial(cluster.change, self._with_accepted), done=done)
+        for unit in self._application.units:
+            if unit.guarded and unit.server and (start := system.start_conf(unit.name)):
+                yield database.configuration_step(cluster, self._name, start.parent)
 
     def _standby_step(self, node: str, report: HostReport) -> Step:
         running = [unit for unit, state in report.units.items() if state.running]
