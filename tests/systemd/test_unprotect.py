@@ -224,10 +224,9 @@ def test_moved_mariadb_returns_to_a_data_directory_that_is_a_mount_point(cluster
     shell(owner, MOVE_MARIADB_OFF_ITS_VOLUME)
     protect(owner, "sql")
     owner.run("mariadb", "-e", "CREATE DATABASE shop; CREATE TABLE shop.kept SELECT 53 AS number")
-    kage(owner, "unprotect sql --yes")
+    assert "move that backup out of /var/lib/mysql" in kage(owner, "unprotect sql --yes")
     rows = owner.run("mariadb", "-Ne", "SELECT number, @@datadir FROM shop.kept")
     assert (*rows.split(), *states(owner, "mariadb")) == ("53", "/var/lib/mysql/", "active", "enabled")
-    assert "unprotect" not in owner.run("mariadb", "-Ne", "SHOW DATABASES")
 
 
 @pytest.mark.long

@@ -224,6 +224,11 @@ class Planner:
             data.install(directory)
         if backups := data.list_backups(handover.directories):
             self.report.notes.append(f"outdated files are kept in {', '.join(backups)}.")
+        self.report.notes += [
+            f"move that backup out of {directory.target}, where the server may take it for a database."
+            for directory in handover.directories
+            if directory.is_volume
+        ]
         receipt = handover.receipt
         try:
             removal.delete_address_units(receipt.addresses)
