@@ -64,8 +64,12 @@ if __name__ == "__main__":
     patch.object(storage, "plan_host", lambda _name: []).start()
     patch.object(Cluster, "add", with_fault(Cluster.add, RejectedError, fault)).start()
     if hasattr(Cluster, "change_host"):  # The driver also runs the code of 0.3.0.
+        from agent.cli.guided.unprotect.inventory import Inventory
         from agent.services.hosts import messages, system
 
+        patch.object(
+            Inventory, "_is_on_mirror", lambda _, tag: tag.endswith(("-mirror", "-filesystem"))
+        ).start()
         patch.object(system, "run", with_fault(system.run, messages.HostError, fault)).start()
         patch.object(Cluster, "change_host", with_fault(Cluster.change_host, RejectedError, fault)).start()
     sys.exit(main())

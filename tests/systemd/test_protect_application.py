@@ -147,3 +147,17 @@ def test_application_is_protected_again_after_unprotect_and_its_settings_are_cop
     kage(cluster, code=0)
     assert standby.run("cat", rules) == active.run("cat", rules)
     assert uploads(active, address=VIP) == expected
+
+
+def test_unprotect_returns_the_whole_application_with_its_data(cluster: Cluster) -> None:
+    active, standby = cluster.boxes.values()
+    kage(cluster, code=0)
+    active.run("kage", "start", "groupware", "--node", "db-01")
+    expected = uploads(active, "protected")
+    kage(cluster, "unprotect groupware --yes", code=0)
+    for box in (active, standby):  # The target starts what a boot would.
+        shell(box, f"systemctl stop postgresql {UNITS}; systemctl start multi-user.target timers.target")
+    assert uploads(active) == expected
+    assert {active.unit_property(unit, "ActiveState") for unit in UNITS.split()} == {"active"}
+    assert {standby.unit_property(unit, "ActiveState") for unit in UNITS.split()} == {"inactive"}
+    assert "kagemusha" not in shell(active, HOST_STATE)
