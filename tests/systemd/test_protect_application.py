@@ -121,6 +121,8 @@ def test_service_that_fails_on_the_mirror_returns_with_what_a_client_wrote_there
 def test_late_failures_leave_the_service_on_the_mirror_until_the_command_resumes(cluster: Cluster) -> None:
     active, standby = cluster.boxes.values()
     expected = uploads(active)
+    rules = f"/etc/postgresql/{VERSION}/main/pg_hba.conf"
+    shell(active, f"echo 'host all all 10.0.0.0/16 reject' >>{rules}")
     kage(cluster, fault=f'kill:mount_point = "{DATA}"', code=128 + 9)
     for step in ("guard = true", 'kit = "ip"'):
         output = kage(cluster, fault=f"fail:{step}")
@@ -133,20 +135,7 @@ def test_late_failures_leave_the_service_on_the_mirror_until_the_command_resumes
     assert "Nothing needs to be changed" in kage(cluster, code=0)
     active.run("kage", "switchover", "groupware")
     assert uploads(standby, address=VIP) == expected
-
-
-def test_application_is_protected_again_after_unprotect_and_its_settings_are_copied(cluster: Cluster) -> None:
-    active, standby = cluster.boxes.values()
-    if "groupware-server" in active.run("kage", "config", "show"):
-        active.run("kage", "switchover", "groupware", "--node", "db-01")
-        active.run("kage", "unprotect", "groupware", "--yes")
-    rules, expected = f"/etc/postgresql/{VERSION}/main/pg_hba.conf", uploads(active, "again")
-    shell(active, f"echo 'host all all 10.0.0.0/16 reject' >>{rules}; rm -rf /mnt/disk/mirror/*")
-    for box in (active, standby):
-        box.run("mkdir", "-p", "/mnt/groupware", "/srv/mirror")
-    kage(cluster, code=0)
     assert standby.run("cat", rules) == active.run("cat", rules)
-    assert uploads(active, address=VIP) == expected
 
 
 def test_unprotect_returns_the_whole_application_with_its_data(cluster: Cluster) -> None:

@@ -87,8 +87,8 @@ class Procedure:
             *([self._storage.step()] if self._storage else []),
             *(self._standby_step(node, report) for node, report in reports.items() if node != self._active),
             *self._unit_steps(),
-            *self._address.steps,
             *self._comparison_steps(),
+            *self._address.steps,
             *database.remaining_steps(cluster, self._name, application.standalone_server),
         ]
         if not self._storage:
