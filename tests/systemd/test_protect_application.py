@@ -120,7 +120,7 @@ def test_service_that_fails_on_the_mirror_returns_with_what_a_client_wrote_there
 
 def test_late_failures_leave_the_service_on_the_mirror_until_the_command_resumes(cluster: Cluster) -> None:
     active, standby = cluster.boxes.values()
-    expected = uploads(active)
+    expected, output = uploads(active), ""
     rules = f"/etc/postgresql/{VERSION}/main/pg_hba.conf"
     shell(active, f"echo 'host all all 10.0.0.0/16 reject' >>{rules}")
     kage(cluster, fault=f'kill:mount_point = "{DATA}"', code=128 + 9)

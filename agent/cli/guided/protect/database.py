@@ -21,10 +21,11 @@ from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.engines import ENGINES, Engine, Server
 from agent.cli.guided.protect.move import Move, load_record
 from agent.cli.guided.steps import Step, StepError
-from agent.cli.ui.terminal import ProgressLine, print_line
+from agent.cli.ui.terminal import ProgressLine, print_error, print_line
 from agent.services.hosts.mirror_setup import mount_point
 from recovery_kits.contract import CommandFailed, Health, KitError, VerifiesTakeover
 
+COPY_ATTEMPTS = 3
 CHECK_TIMEOUT_S = 300.0
 
 
@@ -104,8 +105,12 @@ def configuration_step(cluster: Cluster, name: str, directory: Path) -> Step:
     """Return the step that copies PostgreSQL's configuration, which only Debian keeps apart from the data."""
 
     def copy() -> None:
-        if errors := copy_to_standbys(cluster.client, name, [directory]):
-            raise StepError("; ".join(errors), f"copy the files with `kage ready {name} --copy`")
+        errors = list[str]()
+        for _ in range(COPY_ATTEMPTS):  # The agents are busy with the first checks of the new resources.
+            if not (errors := copy_to_standbys(cluster.client, name, [directory])):
+                return
+        # The service still needs its address, and the readiness check reports any file that differs.
+        print_error("; ".join(errors), f"copy the files with `kage ready {name} --copy`")
 
     return Step(f"differing files in {directory} copied to the standbys", copy, mark="~")
 
