@@ -1,7 +1,7 @@
 # `make help` lists the targets. Each target first installs its own dependencies (requirements/needs.toml).
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-vpc demo-loopback demo-lab test test-slow test-lab test-mysql test-long test-fresh lab lab-database providers mysql terraform lint bench soak \
+.PHONY: help demo demo-vpc demo-loopback demo-lab test test-slow test-lab test-mysql test-long test-fresh lab lab-database lab-mariadb providers mysql terraform lint bench soak \
 	ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
@@ -80,7 +80,7 @@ endif
 test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.4
 	$(PYTEST) -m long $(or $(ONLY),tests/kits/databases)
 
-test-long: lab lab-database mysql setup-test+slow ## Run or resume the long tests before a release (select with SLICE="nfs kits")
+test-long: lab lab-database lab-mariadb mysql setup-test+slow ## Run or resume the long tests before a release (select with SLICE="nfs kits")
 	$(PYTHON) -m tests.cluster.servers
 	$(PYTHON) -m tests.long $(SLICE) $(ARGS)
 
@@ -93,6 +93,9 @@ lab: setup-lab ## Build the images of the virtual machines (as root)
 
 lab-database: lab # Build the image of the guests that have PostgreSQL installed.
 	$(PYTHON) -m tests.lab.debian database
+
+lab-mariadb: lab # Build the image of the guests that have MariaDB installed.
+	$(PYTHON) -m tests.lab.debian mariadb
 
 providers: ## Fetch both major versions of Terraform's AWS provider (2 GB)
 	for major in 5 6; do \

@@ -50,6 +50,11 @@ PREPARE_DATABASE = """
 ln -s /dev/null "$1/etc/systemd/network/99-default.link"
 echo 'KERNEL=="vdb", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1"' >"$1/etc/udev/rules.d/10-root.rules"
 """
+# The guests have little memory, and small disks.
+PREPARE_MARIADB = """
+printf '%s\\n' [mysqld] innodb_buffer_pool_size=32M innodb_buffer_pool_size_max=32M innodb_log_file_size=8M \\
+    innodb_use_native_aio=0 >"$1/etc/mysql/conf.d/lab.cnf"
+"""
 
 
 @dataclass(frozen=True)
@@ -60,6 +65,7 @@ class RootImage:
     size_mb: int  # The image is sparse, and at most half full.
     packages: tuple[str, ...] = ()
     prepare: str = ""
+    archives: tuple[str, ...] = ()  # The packages whose files are kept in /root/upgrade, to reinstall them.
 
     @property
     def image(self) -> Path:
@@ -94,8 +100,10 @@ class RootImage:
         options = ("--mode=root", "--variant=minbase", f"--include={packages}", "--quiet")
         left_out = ("/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/man/*")
         slim = (f"--dpkgopt=path-exclude={pattern}" for pattern in left_out)
+        keep = '--customize-hook=install -Dt "$1/root/upgrade" "$1"/var/cache/apt/archives/{}_*.deb'
+        hooks = map(keep.format, self.archives)
         # A private mount namespace removes mmdebstrap's mounts when it exits, even if it is killed.
-        _run("unshare", "--mount", "mmdebstrap", *options, *slim, "bookworm", str(tree))
+        _run("unshare", "--mount", "mmdebstrap", *options, *slim, *hooks, "bookworm", str(tree))
         shutil.copyfile(CONTROL_SERVER, tree / "usr/local/lib/inside.py")
         (tree / "etc/systemd/system/lab.service").write_text(UNIT)
         _run("sh", "-euc", PREPARE + PREPARE_MODULES + self.prepare, "prepare", str(tree))
@@ -119,8 +127,16 @@ DATABASE = RootImage(
     2048,
     ("initramfs-tools", "mdadm", "postgresql", "procps", "udev", "xfsprogs"),
     PREPARE_DATABASE,
+    ("postgresql-15",),
 )
-ROOTS = {root.name: root for root in (BARE, DATABASE)}
+MARIADB = RootImage(
+    "mariadb",
+    2048,
+    ("initramfs-tools", "mdadm", "mariadb-server", "procps", "udev", "xfsprogs"),
+    PREPARE_DATABASE + PREPARE_MARIADB,
+    ("mariadb-server",),
+)
+ROOTS = {root.name: root for root in (BARE, DATABASE, MARIADB)}
 
 
 def unsupported_reason() -> str:

@@ -1,20 +1,24 @@
-"""Runs the README of examples/postgresql on two Debian instances, and interrupts `kage protect`."""
+"""Runs the tutorial for a whole application, and the README of examples/postgresql, on Debian instances."""
 
 from __future__ import annotations
 
 import re
 import sys
 from collections.abc import Iterator
+from fnmatch import fnmatch
+from functools import partial
 
 import pytest
 
 from agent.cli.guided.conventions import route_table_tag
-from tests.lab import image
+from tests.lab import debian, image
+from tests.lab.guest import Guest
 from tests.lab.instances import DISK, Instances
 from tests.lab.page import Step, steps
-from tests.lab.postgresql_example import EXAMPLE, WAIT_TIMEOUT_S, PostgresqlExample
+from tests.lab.postgresql_example import EXAMPLE, POLL_INTERVAL_S, WAIT_TIMEOUT_S, PostgresqlExample
 from tests.lab.rows import SETUP
-from tests.machines.reference import VIRTUAL_ADDRESS, environment
+from tests.machines.machine import PROJECT, wait_until
+from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS, environment
 from tests.packaging import build_cache
 from tests.support.logs import LOGS
 
@@ -32,8 +36,8 @@ kage keygen
 sed '/^.hierarchy.shop.$/,$d' /root/cluster.toml >/etc/kagemusha/cluster.toml
 echo '# Virtual IP for `kage protect`: {VIRTUAL_ADDRESS}' >>/etc/kagemusha/cluster.toml
 scp -p /etc/kagemusha/cluster.key /etc/kagemusha/cluster.toml root@10.0.6.4:/etc/kagemusha/
-echo 'host all all 10.0.0.0/16 scram-sha-256' >>/etc/postgresql/15/main/pg_hba.conf
 """
+ALLOW_CLIENTS = "echo 'host all all 10.0.0.0/16 scram-sha-256' >>/etc/postgresql/15/main/pg_hba.conf"
 TAG_TABLES = """
 import sys, botocore.session
 key, value, *tables = sys.argv[1:]
@@ -42,36 +46,68 @@ ec2.create_tags(Resources=tables, Tags=[dict(Key=key, Value=value)])
 """
 # The move runs `sync` after each of its stages. This wrapper kills the command when CONDITION holds.
 KILLING_SYNC = '#!/bin/sh\n/bin/sync "$@"\nif CONDITION; then kill -KILL $PPID; fi\n'
+# Starting a process is so slow in a guest that the default checks of a whole application would saturate it.
+KAGE_FOR_GUESTS = """#!/opt/kagemusha/bin/python -I
+from agent.cli.guided.protect import tables
+from agent.cli.main import main
+render, slow = tables.resource_table, {"check_interval": "60s", "timeouts": {"quick_check": "120s"}}
+tables.resource_table = lambda name, tag, comment, keys: render(
+    name, tag, comment, keys if keys["kit"] == "mirror" else keys | slow
+)
+raise SystemExit(main())
+"""
+TUTORIAL = (PROJECT / "docs/tutorials/application.md").read_text()
+FOR_MARIADB = {
+    r"runuser -u postgres .*": "mariadb -e 'CREATE DATABASE groupware; "
+    "GRANT ALL ON groupware.* TO groupware@localhost IDENTIFIED VIA unix_socket'",
+    "psql -XAtqc": "mariadb groupware -Ne",
+    r"postgresql(?=\.service| cleanup)": "mariadb",
+}
+LIST_FILES = """
+find /etc /usr/local /opt -type f -exec md5sum {} + -o -type l -printf '%l  %p\\n'
+find /var/lib /var/lib/postgresql/15 /mnt -maxdepth 1 -printf '%u:%m  %p\\n' 2>/dev/null || true
+"""
+# Debian never deletes a system user, and dpkg refreshes the linker's cache.
+PACKAGE_TRACES = ("/etc/passwd*", "/etc/group*", "/etc/*shadow*", "/etc/ld.so.cache")
+
+
+class MariadbInstances(Instances):
+    """Instances that have Debian's MariaDB instead of PostgreSQL."""
+
+    ROOT = debian.MARIADB
 
 
 @pytest.fixture
 def shop(request: pytest.FixtureRequest) -> Iterator[PostgresqlExample]:
-    """Provide a cluster without hierarchies, whose route tables are tagged as by `kage aws setup`."""
+    """Provide two hosts, whose route tables are tagged as by `kage aws setup`."""
     (package,) = build_cache.current().glob("*.deb")
     try:
-        lab = Instances(DISK_MB, {f"/root/{package.name}": package})
+        lab = getattr(request, "param", Instances)(DISK_MB, {f"/root/{package.name}": package})
     except image.LabUnavailableError as exc:
         pytest.skip(str(exc))
     with lab:
-        shop, both = PostgresqlExample(lab), tuple(lab.guests)
+        shop = PostgresqlExample(lab)
         request.node.stash[LOGS] = shop.log_tails
         variables = [f"{name}={value}" for name, value in environment("db-01").items()]
         tagging = (sys.executable, "-c", TAG_TABLES, *route_table_tag("shop"), *lab.world.route_tables)
         lab.vpc.run("env", *variables, *tagging)
-        shop.run_steps(
-            Step(both, INSTALL),
-            Step(("db-01",), CONFIGURE),
-            Step(both, "systemctl enable --now kagemusha"),
-            Step(("db-01",), "until kage nodes --json | grep -q alive; do sleep 2; done"),
-        )
         yield shop
+
+
+def form_cluster(shop: PostgresqlExample) -> None:
+    both = tuple(shop.lab.guests)
+    shop.run_steps(
+        Step(both, INSTALL), Step(("db-01",), CONFIGURE), Step(both, "systemctl enable --now kagemusha")
+    )
 
 
 def run(shop: PostgresqlExample, step: Step, code: int = 0) -> str:
     """Run a step with the lab's disks, answer its question with yes, and return its output."""
     command = step.text.strip().replace("/dev/disk/by-id/DISK1", DISK).replace("/dev/disk/by-id/DISK2", DISK)
+    command = command.replace("/dev/nvme1n1", "/dev/vda")
     (node,) = step.nodes
-    script = f"echo y | {command} 2>&1 && echo 0 || echo $?"
+    shop.lab.guests[node].write("/root/kage", KAGE_FOR_GUESTS, 0o755)
+    script = f"echo y | /root/{command} 2>&1 && echo 0 || echo $?"
     for _attempt in range(MAX_ATTEMPTS):
         output = shop.lab.guests[node].shell(script, 3 * WAIT_TIMEOUT_S)
         text, _, actual = output.strip().rpartition("\n")
@@ -90,34 +126,83 @@ def run_and_kill(shop: PostgresqlExample, step: Step, condition: str) -> None:
     guest.shell("rm /usr/local/bin/sync; /bin/sync")
 
 
-@pytest.mark.lab
-def test_readme_moves_database_to_a_mirror_that_switches_over(shop: PostgresqlExample) -> None:
-    _, prepare, protect, switch_over = steps((EXAMPLE / "README.md").read_text())
-    shop.query("db-01", f"{SETUP}; INSERT INTO kept VALUES (-1)")
-    run(shop, prepare)
-    assert RESULT in run(shop, protect)
-    rows = shop.start_rows()
-    # Naming the node skips the readiness check, which can time out while the client saturates the guest.
-    run(shop, Step(switch_over.nodes, f"{switch_over.text.strip()} --node db-02"))
-    rows.wait_more(20, WAIT_TIMEOUT_S)
-    rows.stop()
-    assert shop.missing(rows, "db-02") == []
-    assert shop.query("db-02", "SELECT number FROM kept WHERE number < 0").split() == ["-1"]
+def request(shop: PostgresqlExample, command: str) -> list[str]:
+    """Wait until the URL of a curl command answers a client, and return the command's response."""
+    _, *arguments, url = command.split()
+    options = ("--silent", "--noproxy", "*", "--interface", CLIENTS[0], "--connect-timeout", "10")
+    curl = partial(shop.lab.vpc.run, "curl", *options, url, timeout_s=WAIT_TIMEOUT_S)
+    wait_until(lambda: curl(check=False), WAIT_TIMEOUT_S, "it answers", POLL_INTERVAL_S)
+    return curl(*arguments).split()
+
+
+def list_files(guest: Guest) -> set[str]:
+    return set(guest.shell(LIST_FILES, WAIT_TIMEOUT_S).splitlines())
+
+
+@pytest.mark.parametrize(
+    "shop",
+    [
+        pytest.param(Instances, id="postgresql", marks=pytest.mark.lab),
+        pytest.param(MariadbInstances, id="mariadb"),
+    ],
+    indirect=True,
+)
+def test_tutorial_keeps_every_upload_from_protect_to_purge(shop: PostgresqlExample) -> None:
+    # The guests reach no repository. Their image has the packages, and the file of the one to reinstall.
+    page = re.sub(r"apt-get install --yes mdadm.*", "systemctl start postgresql.service", TUTORIAL)
+    lab, page = shop.lab, page.replace("--reinstall postgresql-15", "--reinstall /root/upgrade/*.deb")
+    for pattern, replacement in FOR_MARIADB.items() if isinstance(lab, MariadbInstances) else ():
+        page = re.sub(pattern, replacement, page)
+    accounts, application, first, protect, second, upgrade, third, unprotect, purge = steps(page)
+    shop.run_steps(accounts, application)
+    before = {node: list_files(guest) for node, guest in lab.guests.items()}
+    form_cluster(shop)
+    shop.run_steps(first)
+    assert RESULT.replace("postgresql", "groupware") in run(shop, protect)
+    assert f'"{DISK}"' in lab.guests["db-02"].read("/etc/kagemusha/cluster.toml")
+    assert request(shop, second.text) == ["first", "second"]
+
+    print(*shop.run_steps(upgrade), flush=True)
+    assert request(shop, f"curl http://{VIRTUAL_ADDRESS}:8000/") == ["first", "second"]
+    assert shop.hierarchy("db-01").owner == "db-01"
+    shop.wait_in_sync("db-01")
+    lab.guests["db-01"].run("sync", "--file-system", "/", timeout_s=WAIT_TIMEOUT_S)
+    lab.power_cut("db-01")
+    shop.wait_in_service("db-02")
+    assert request(shop, third.text) == ["first", "second", "third"]
+    lab.start("db-01", timeout_s=WAIT_TIMEOUT_S)
+    shop.wait_in_sync("db-02")
+
+    print(*shop.run_steps(unprotect, purge, Step(tuple(lab.guests), "sync")), flush=True)
+    for node in lab.guests:
+        lab.power_cut(node)
+    lab.start(timeout_s=WAIT_TIMEOUT_S)
+    assert request(shop, "curl http://10.0.6.4:8000/") == ["first", "second", "third"]
+    lab.guests["db-02"].run("systemctl", "is-active", "cleanup.timer")
+    lab.guests["db-01"].shell("! systemctl is-active groupware cleanup.timer mariadb postgresql@15-main")
+    listed = [*PACKAGE_TRACES, *re.findall(r"`(/[^`]*)`", page.partition("These traces remain")[2])]
+    changed = {
+        (node, line.rpartition("  ")[2])
+        for node, guest in lab.guests.items()
+        for line in list_files(guest) ^ before[node]
+    }
+    print(*sorted(changed), sep="\n")
+    assert {
+        (node, path) for node, path in changed if not any(fnmatch(path, glob) for glob in listed)
+    } == set()
 
 
 def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: PostgresqlExample) -> None:
-    install, prepare, protect, switch_over = steps((EXAMPLE / "README.md").read_text())
+    install, protect, switch_over = steps((EXAMPLE / "README.md").read_text())
     active, standby = shop.lab.guests.values()
-    shop.run_steps(install)
+    form_cluster(shop)
+    shop.run_steps(install, Step(("db-01",), ALLOW_CLIENTS))
     shop.query("db-01", f"{SETUP}; INSERT INTO kept VALUES (-1)")
     assert "is not replicated" in run(shop, Step(("db-01",), "kage protect postgresql"), 1)
-    assert "on db-02, run `sudo kage protect postgresql --standby`" in run(shop, protect, 1)
-    run(shop, prepare)
 
     # The agents accept a filesystem that leaves room for a conversion, so only the command refuses this one.
     standby.run("mkfs.ext4", "-q", DISK, "100M")
-    # The refusal names the filesystem only if db-02 has already tried to serve the disk.
-    assert re.search(f"db-02: {DISK} (holds ext4|is not blank)", run(shop, protect, 1))
+    assert f"db-02: {DISK} holds ext4" in run(shop, protect, 1)
     assert "[hierarchy" not in active.read("/etc/kagemusha/cluster.toml")
     standby.shell(
         f"e2fsck -fn {DISK}; wipefs --all {DISK}; dd if=/dev/zero of={DISK} bs=1M count=1 conv=fsync"
@@ -128,7 +213,7 @@ def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: 
     active.run("systemctl", "start", "postgresql@15-main", timeout_s=WAIT_TIMEOUT_S)
     shop.query("db-01", "INSERT INTO kept VALUES (-2)")
 
-    # The host loses power directly after the commit point, and the mirror fails over.
+    # The host loses power just after the copy has become authoritative, and the mirror fails over.
     shop.wait_in_sync("db-01")
     run_and_kill(shop, protect, f"[ ! -e {ORIGINAL}/global/pg_control ]")
     shop.lab.power_cut("db-01")
@@ -139,6 +224,11 @@ def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: 
 
     assert RESULT in run(shop, protect)
     assert "Nothing needs to be changed." in run(shop, protect)
-    active.run("test", "-s", f"{ORIGINAL}/global/pg_control.moved")
-    run(shop, switch_over)
+    active.run("test", "-s", f"{ORIGINAL}.before-kagemusha/global/pg_control")
+    rows = shop.start_rows()
+    # Naming the node skips the readiness check, which can time out while the client saturates the guest.
+    run(shop, Step(switch_over.nodes, f"{switch_over.text.strip()} --node db-02"))
+    rows.wait_more(20, WAIT_TIMEOUT_S)
+    rows.stop()
+    assert shop.missing(rows, "db-02") == []
     assert shop.query("db-02", "SELECT number FROM kept WHERE number < 0 ORDER BY 1").split() == ["-2", "-1"]
