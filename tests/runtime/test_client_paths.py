@@ -8,6 +8,7 @@ from ipaddress import ip_address
 
 import pytest
 
+from agent.api.analysis.health import Evidence, with_health
 from agent.api.analysis.service_state import INTERRUPTED, SERVING, service_state
 from agent.config.toml.host_port import HostPort
 from agent.core.messages import BringInService, TakeOutOfService
@@ -131,6 +132,20 @@ async def test_third_node_reports_failure_only_if_its_own_path_has_worked(
             await until(lambda: saved.exists() and ('"c"' in saved.read_text()) == has_route)
             has_route = False
         await until_paths(a, a="ok", c=expected)
+
+
+@on_loop
+async def test_failing_path_is_not_healthy_before_its_failure_is_confirmed(tmp_path, monkeypatch):
+    monkeypatch.setattr(monitor, "CONFIRMATIONS", 1_000_000)
+    async with health_server() as local:
+        text, saved = web_config(tmp_path, settings=health_check(local)), tmp_path / "a/state" / verified.FILE
+        async with listening_at_vip(local.port), running_node(tmp_path / "a", ME, text):
+            await until(saved.exists)
+        async with running_node(tmp_path / "a", ME, text) as a:
+            reports = make_backend(a.agent).reports
+            await until(lambda: any(path.why for path in reports.status().hierarchies[0].client_paths))
+            assert with_health(reports.status(), Evidence()).health.services[NAME] == "unknown"
+            assert not texts(a.agent, "client-path-failed")
 
 
 @needs(RAW_SOCKETS)

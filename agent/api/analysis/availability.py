@@ -349,7 +349,7 @@ def _with_client_paths(
     for node, node_runs in runs.items():
         for run in node_runs:
             probes = (event for event in run.events if event.kind in _PATH_EVENTS)
-            steps += [(event.time, event) for event in probes if event.time <= (run.until or event.time)]
+            steps += [(_onset(event), event) for event in probes if event.time <= (run.until or event.time)]
             steps += [(run.until, node)] if run.until is not None else []
     current, failures = None, list[EventView]()
     for time, step in sorted(steps, key=itemgetter(0)):
@@ -366,6 +366,11 @@ def _with_client_paths(
             yield _Span(time, FAILURE, failures[-1].text, current.node)
         else:
             yield current._replace(since=time)
+
+
+def _onset(event: EventView) -> float:
+    """Return the time of the first probe that had the result which an event reports."""
+    return event.time - float(str((event.phrase or {}).get("seconds", 0)))
 
 
 def _client_path(event: EventView) -> tuple[object, ...]:

@@ -72,6 +72,7 @@ def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
         *stall_problems(status, evidence.mirrors),
         *_pool_problems(status, evidence.pools),
         *on_standbys,
+        *_client_path_problems(status),
         *_readiness_problems(status),
         *_policy_problems(status),
         *_node_problems(status),
@@ -225,6 +226,20 @@ def _standby_problems(hierarchy: HierarchyView) -> Iterator[Problem]:
                     service=hierarchy.name,
                     command=f"kage status {hierarchy.name}",
                 )
+
+
+def _client_path_problems(status: StatusReport) -> Iterator[Problem]:
+    """Yield a problem for each address whose first probes have failed, but too few to confirm an outage."""
+    for hierarchy in status.hierarchies:
+        for path in hierarchy.client_paths:
+            if path.state == "pending" and path.why:
+                values: Values = {
+                    "tag": path.tag,
+                    "node": path.node,
+                    "address": path.address,
+                    "why": path.why,
+                }
+                yield Problem(id="client-path-pending", values=values, state=UNKNOWN, service=hierarchy.name)
 
 
 def _readiness_problems(status: StatusReport) -> Iterator[Problem]:

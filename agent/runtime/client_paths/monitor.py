@@ -258,6 +258,7 @@ class ClientPathMonitor:
         # The resource's own health check must find a failure of the application first.
         confirmations = max(CONFIRMATIONS, settings.fall + 2 if settings else 0)
         interval_s = max(INTERVAL_S, settings.interval_ms / 1_000 if settings else 0)
+        failing_since = clock.boottime_ms()
         while True:
             async with self._start_lock:  # The event loop serves heartbeats between any two probes.
                 await asyncio.sleep(0)
@@ -267,6 +268,10 @@ class ClientPathMonitor:
                 self._record(path, OK, check)
                 await asyncio.sleep(interval_s)
                 continue
+            failing_since = failing_since if failures else started_at
+            is_pending = path not in self._results or self._results[path].result == PENDING
+            if is_pending and path.key in self._verified.keys:
+                self._record(path, PENDING, check)
             await asyncio.sleep(max(RETRY_S - (clock.boottime_ms() - started_at) / 1_000, 0))
             if not self._has_heard(path.owner, since=started_at):
                 continue
@@ -274,16 +279,19 @@ class ClientPathMonitor:
             if path.key not in self._verified.keys:
                 self._record(path, UNVERIFIED, check)
                 await asyncio.sleep(UNVERIFIED_INTERVAL_S if failures >= INITIAL_CONFIRMATIONS else 0)
-            elif failures >= (
-                INITIAL_CONFIRMATIONS if path.key.remote and path not in self._results else confirmations
-            ):
-                self._record(path, FAILED if check.health is Health.FAILED else UNKNOWN, check)
+            elif failures >= (INITIAL_CONFIRMATIONS if path.key.remote and is_pending else confirmations):
+                self._record(
+                    path,
+                    FAILED if check.health is Health.FAILED else UNKNOWN,
+                    check,
+                    clock.boottime_ms() - failing_since,
+                )
 
     def _has_heard(self, node: NodeId, *, since: Instant) -> bool:
         peer = self._node.state.peers.get(node)
         return peer is None or any(path.heard_at >= since for path in peer.paths.values())
 
-    def _record(self, path: _Path, result: str, check: Check) -> None:
+    def _record(self, path: _Path, result: str, check: Check, failing_ms: int = 0) -> None:
         """Store a changed result, and raise or end the alarm."""
         report = path.report(result, shorten_reason(self._redact(check.why)))
         if self._results.get(path) == report:
@@ -300,7 +308,13 @@ class ClientPathMonitor:
             )
         elif result == FAILED:
             text = message(
-                "client-path-failed", tag=tag, address=address, node=node, owner=path.owner, why=report.why
+                "client-path-failed",
+                tag=tag,
+                address=address,
+                node=node,
+                owner=path.owner,
+                why=report.why,
+                seconds=round(failing_ms / 1_000),
             )
             conditions.set(Kind.CLIENT_PATH_FAILED, path.subject, text, hierarchy=path.hierarchy, tag=tag)
         if result == UNKNOWN:

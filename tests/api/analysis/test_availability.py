@@ -301,3 +301,12 @@ def test_failed_client_path_is_an_outage_until_no_node_sees_it(end: EventView) -
         end,
     )
     assert spans(view) == [(100, 140, "failure")]
+
+
+def test_outage_of_client_path_starts_at_first_failed_probe() -> None:
+    view = compute_availability(
+        *RUNNING,
+        make_event(A, 110, "client-path-failed", tag="web", phrase={"seconds": 10}),
+        make_event(A, 120, "client-path-ok", tag="web"),
+    )
+    assert spans(view) == [(100, 20, "failure")]

@@ -9,7 +9,15 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.analysis.health import Evidence, further_advice, problem_sentence, with_health
-from agent.api.reports import ArbiterView, HealthReport, RefusedView, ResourceOnNode, StatusReport, TaskView
+from agent.api.reports import (
+    ArbiterView,
+    ClientPathView,
+    HealthReport,
+    RefusedView,
+    ResourceOnNode,
+    StatusReport,
+    TaskView,
+)
 from agent.api.reports.balancers import PoolDetails, PoolMemberView, PoolReport
 from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
 from agent.core.conditions import Condition
@@ -86,6 +94,20 @@ CASES = {
     "all is well": Case(status(), "healthy"),
     "configuration note": Case(replace(status(warnings=["no quorum"]), notes=["no quorum"]), "healthy"),
     "status warning": Case(status(warnings=["no watchdog"]), "degraded", ("warning",)),
+    "address has not answered yet": Case(
+        status(
+            replace(
+                hierarchy(),
+                client_paths=[
+                    ClientPathView(
+                        tag="cyde_5_0", address="10.1.0.10:80", node="db-01", state="pending", why="refused"
+                    )
+                ],
+            )
+        ),
+        "unknown",
+        ("client-path-pending",),
+    ),
     "rejected file": Case(
         replace(status(), keys_refused=RefusedView(source="key", since_time=0, why="empty")),
         "degraded",
