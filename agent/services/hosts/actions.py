@@ -74,6 +74,9 @@ def _inspect(request: Inspect, state_dir: Path) -> HostReport:
 
 def _prepare_mirror(request: PrepareMirror, state_dir: Path) -> None:
     record, point = load_record(state_dir, request.hierarchy), mirror_setup.mount_point(request.hierarchy)
+    # The hierarchy is new. Reverting to the record of a deleted one would start the units on outdated data.
+    record.units, record.originals = {}, {}
+    save_record(state_dir, request.hierarchy, record)
     changed = mirror_setup.configure_mdadm() if mirror_setup.needs_mdadm_change() else []
     if not point.is_dir():
         directories.make_mount_point(point)

@@ -11,16 +11,19 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided.protect import migration, tree_copy, trial, writers
+from agent.cli.guided.protect import migration, preflight, tables, tree_copy, trial, writers
 from agent.cli.guided.protect.application import Application, Directory, Unit
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.migration import Journal, Migration, load_journal
+from agent.cli.guided.protect.procedure import Procedure
 from agent.cli.guided.steps import StepError
-from agent.services.hosts import directories, system
-from agent.services.hosts.messages import UnitState
+from agent.services.hosts import directories, mirror_setup, system
+from agent.services.hosts.messages import HostRecord, HostReport, PrepareMirror, UnitState
+from agent.services.hosts.record import save_record
 from recovery_kits.systemd import guard
 
 NAMES = ("db", "uploads")
@@ -194,3 +197,60 @@ def test_writer_outside_the_units_is_refused_and_a_reader_is_not(tmp_path: Path)
         writers.require_none([str(tmp_path)], ["app.service"])
     with (tmp_path / "file").open():
         writers.require_none([str(tmp_path)])
+
+
+def leave_former_record(host: Host) -> None:
+    """Leave what a deleted hierarchy of the same name leaves: its record, and an outdated original."""
+    (outdated := host.folder / "db.before-kagemusha").mkdir()
+    record = HostRecord(
+        units={"app.service": UnitState(running=True)}, originals={f"{host.folder}/db": str(outdated)}
+    )
+    save_record(host.options.state_dir, "app", record)
+
+
+def describe_application(folder: Path, *, running: bool) -> Application:
+    unit = Unit(name="app.service", tag="app", depends_on=[], state=UnitState(running=running), guarded=True)
+    moved = Directory(path=f"{folder}/db", copy=f"{folder}/mirror/db", tag="db")
+    return Application(name="app", units=[unit], directories=[moved])
+
+
+def test_rollback_does_not_put_back_the_original_of_a_deleted_hierarchy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = Host(tmp_path, monkeypatch)
+    leave_former_record(host)
+    host.calls_left, host.fault = 1, StepError("injected")
+    host.protect()
+    assert (tmp_path / "db/log").stat().st_size == host.writes
+
+
+def test_rollback_does_not_start_a_standby_as_it_was_before_a_deleted_hierarchy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host, application = Host(tmp_path, monkeypatch), describe_application(tmp_path, running=True)
+    host.is_up, host.is_guarded = False, True
+    leave_former_record(host)
+    monkeypatch.setattr(mirror_setup, "needs_mdadm_change", lambda: False)
+    monkeypatch.setattr(mirror_setup, "mount_point", lambda _: tmp_path / "mirror")
+    host.change_host(host.me, PrepareMirror(hierarchy="app"))
+    host.change_host(host.me, application.prepare_request())
+    host.change_host(host.me, application.revert_request())
+    assert (host.is_up, host.is_guarded) == (False, True)
+
+
+def test_data_is_not_taken_from_an_idle_node_while_another_runs_the_service(tmp_path: Path) -> None:
+    cluster = Mock(me="db-01")
+    cluster.change_host.return_value = HostReport(units={"app.service": UnitState(running=True)})
+    preflight.inspect_host(cluster, describe_application(tmp_path, running=True), "db-02")
+    with pytest.raises(StepError, match="runs on db-02 and not on db-01"):
+        preflight.inspect_host(cluster, describe_application(tmp_path, running=False), "db-02")
+
+
+def test_unconfirmed_commit_warns_about_the_next_boot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = Host(tmp_path, monkeypatch)
+    host.protect()
+    monkeypatch.setattr(tables, "command_line", lambda _: "kage protect app")
+    lines = Procedure._roll_back(Mock(_cluster=host, _name="app", _is_committed=True))
+    assert "may not start at boot" in lines[0]

@@ -9,15 +9,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from agent.api.errors import Unreachable
 from agent.cli.guided.protect import tables
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect import data, records
 from agent.cli.guided.unprotect.inventory import Inventory
 from agent.cli.guided.unprotect.records import Directory, Handover, Receipt
+from agent.cli.guided.unprotect.withdrawal import Withdrawal
 from agent.config.load import parse
 from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.registry import kits
@@ -67,6 +70,7 @@ def contents(path: str) -> dict[str, str]:
 @pytest.mark.parametrize("has_other_files", [False, True])
 def test_inventory_covers_every_file_on_the_mirror(tmp_path: Path, *, has_other_files: bool) -> None:
     (tmp_path / "var/app").mkdir(parents=True)
+    (tmp_path / ".kagemusha-partial").mkdir()  # `kage protect` leaves its staging directory.
     if has_other_files:
         (tmp_path / "var/notes").touch()
     bind = {"kit": "filesystem", "type": "none", "options": "bind", "depends_on": ["disk"]}
@@ -165,3 +169,16 @@ def test_data_that_would_fill_the_disk_is_refused(
     Path(directory.source, "large").write_bytes(b"x" * 600_000)
     with pytest.raises(StepError, match="are free"):
         data.require_room([directory], [])
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_lost_response_to_the_deletion_starts_the_service_or_reports_its_stop(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], *, is_deleted: bool
+) -> None:
+    cluster, inventory, start, text = Mock(me="a"), Mock(), Mock(), CLUSTER + hierarchy("app", unit=UNIT)
+    inventory.name, cluster.view().owner, cluster.change.side_effect = "app", "a", Unreachable("no response")
+    cluster.client.config().text = records.without_hierarchy(text, RECEIPT) if is_deleted else text
+    monkeypatch.setattr(Withdrawal, "_stop_without_units", Mock())
+    with suppress(Unreachable):
+        Withdrawal(cluster, inventory, Handover(receipt=RECEIPT)).run(start)
+    assert (start.called, "kage unprotect app" in capsys.readouterr().err) == (is_deleted, not is_deleted)

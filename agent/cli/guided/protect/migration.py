@@ -38,6 +38,7 @@ from agent.system.atomic_file import replace_file
 from recovery_kits.systemd import guard
 
 MAX_SHARE_OF_FREE_SPACE = 0.9  # Copying data back must not fill the disk.
+STAGING_DIRECTORY = ".kagemusha-partial"  # On the mirror. It never has the only copy of a file.
 
 
 class Journal(msgspec.Struct, frozen=True, kw_only=True):
@@ -122,7 +123,8 @@ class Migration:
             for directory in application.directories:
                 with suppress(OSError):  # The next attempt reports a copy that has kept its name.
                     Path(directory.copy).rename(self._staging(directory))
-        self._cluster.change_host(self._cluster.me, application.revert_request())
+                    Path(directory.copy).parent.rmdir()  # This succeeds only after the last copy.
+        self._cluster.change_host(self._cluster.me, replace(application.revert_request(), directories=[]))
         journal_path(self._cluster, application.name).unlink(missing_ok=True)
         return copied_back
 
@@ -204,7 +206,7 @@ class Migration:
 
     def _staging(self, directory: Directory) -> Path:
         """Return the place of an incomplete copy, in a directory that only root can enter."""
-        return self._root / ".partial" / directory.tag
+        return self._root / STAGING_DIRECTORY / directory.tag
 
     def _save(self, *, is_copied: bool) -> None:
         journal = replace(self.journal, is_copied=is_copied)

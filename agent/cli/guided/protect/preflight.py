@@ -22,6 +22,14 @@ def inspect_host(cluster: Cluster, application: Application, node: str) -> HostR
                 f"{node}: {unit.tag}: the unit {unit.name} does not exist, or is masked or invalid",
                 "install the application on every node, and run the same command again",
             )
+    services = [unit for unit in application.units if unit.name.endswith(".service")]
+    running = [unit.name for unit in services if report.units[unit.name].running]
+    is_elsewhere = node != cluster.me and running and not any(unit.state.running for unit in services)
+    if application.directories and is_elsewhere:
+        raise StepError(
+            f"{running[0]} runs on {node} and not on {cluster.me}, whose data may be outdated",
+            f"run this command on {node}; if {cluster.me} has the current data, stop the unit on {node}",
+        )
     return report
 
 

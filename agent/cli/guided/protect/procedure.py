@@ -251,6 +251,8 @@ class Procedure:
         """Undo what can be undone safely, and return sentences that describe the resulting state."""
         cluster, migration, name = self._cluster, self._migration, self._name
         resume = f"To resume, run: {tables.command_line(cluster.options)}"
+        if self._is_committed and journal_path(cluster, name).exists():  # The commit was not confirmed.
+            return [f"The data is on the mirror. Until you resume, {name} may not start at boot.", resume]
         if self._is_committed or (
             self._application.standalone_server and database.is_move_committed(cluster, name)
         ):

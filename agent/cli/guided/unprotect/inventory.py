@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from agent.cli.guided.protect.migration import STAGING_DIRECTORY
 from agent.cli.guided.protect.tree_copy import scan
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect import moved_database
@@ -104,10 +105,10 @@ class Inventory:
         sources = [Path(directory.source) for directory in directories]
         for point in self.volumes.values():
             moved = [str(source.relative_to(point)) for source in sources if source.is_relative_to(point)]
-            skip = [Path(name) for name in (PROBE_FILE, *moved)]
+            skip = [Path(name) for name in (PROBE_FILE, STAGING_DIRECTORY, *moved)]
             parents = {parent for path in skip for parent in path.parents}
             if not moved or ("." not in moved and not scan(point, skip).keys() <= parents):
-                yield Directory(source=str(point), target=str(point), skip=(PROBE_FILE, *moved))
+                yield Directory(source=str(point), target=str(point), skip=tuple(map(str, skip)))
 
     def _find_obstacles(self) -> Iterator[str]:
         used = {self.select("filesystem")[tag].device for tag in self.volumes}

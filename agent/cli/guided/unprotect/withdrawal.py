@@ -66,10 +66,19 @@ class Withdrawal:
             except RejectedError:
                 self._roll_back(restart=was_running)
                 raise
-            except StepError:  # A change that is active here is committed, even if another node lags.
-                if records.read_receipts(self._client.config().text).get(self._name) != receipt:
+            except (ApiError, StepError):
+                if not self._is_deleted():
+                    hint = f"run `kage unprotect {self._name}` again on {self._cluster.me}"
+                    print_error(f"{self._name} is out of service, and does not start at boot", hint)
                     raise
             start_locally()
+
+    def _is_deleted(self) -> bool:
+        """Return whether the deletion is known to be active here, even if another node lags."""
+        try:
+            return records.read_receipts(self._client.config().text).get(self._name) == self._handover.receipt
+        except ApiError:
+            return False
 
     def _stop_with_copy(self) -> None:
         cluster, applications = self._cluster, self._inventory.applications
