@@ -55,6 +55,11 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
         """Return the severity with which the incident opens."""
         return Severity.ALARM if self.topic is Topic.OUTAGE else Severity.WARNING
 
+    @property
+    def is_about_client_path(self) -> bool:
+        """Return whether the cause is a probe of the client's path, which restarts and moves nothing."""
+        return self.why.get("id") in ("incident-no-answer", "incident-cannot-probe")
+
     def incident_id(self, cluster: str) -> str:
         """Return the ID that all messages about this incident share."""
         return f"{cluster}/{self.service}/{self.topic.name.lower()}/{self.number}"

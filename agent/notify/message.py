@@ -168,6 +168,8 @@ def build_message(
     )
     if (announcement := read_announcement(notice)) is None:
         return built
+    if announcement.is_about_client_path:
+        built = replace(built, did=catalogue.render(message("incident-no-action")))
     return replace(
         built,
         happened=catalogue.render(

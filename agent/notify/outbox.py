@@ -6,7 +6,8 @@ Invariants:
 - The position is saved after each delivery, so a restart may repeat a notice but never skips one.
 - The backlog is bounded by the size of the notice log. Notices that leave the log undelivered are replaced by
   one message that reports the gap.
-- A failed delivery is retried indefinitely with exponential backoff, and delays no other destination.
+- A failed delivery is retried indefinitely with exponential backoff, and delays no other destination. A new
+  alarm or incident ends the current delay.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import logging
 import random
 import time
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from typing import Protocol
 
 from agent.core.effects import Kind, Notice, Severity
@@ -28,6 +29,7 @@ from agent.notify.takeover import as_failover
 from agent.system.conditions import Conditions
 
 MAX_RETRY_DELAY_S = 300.0
+URGENT_RETRY_S = 2.0  # New alarms and incidents cause at most one retry in this time.
 REPORT_FAILURE_AFTER_S = (
     60.0  # After a destination has failed for this long, a notice is emitted for the others.
 )
@@ -102,10 +104,21 @@ class Outbox:
             await self._wake.wait()
 
     async def _retry_until_success(self, work: Callable[[], Awaitable[bool]]) -> None:
-        failures = 0
+        failures, known_id = 0, self._source.last_id
         while not await work():
             failures += 1
-            await asyncio.sleep(retry_delay_s(failures))
+            remaining_s = retry_delay_s(failures)
+            while remaining_s > 0:
+                await asyncio.sleep(min(remaining_s, URGENT_RETRY_S))
+                remaining_s = 0 if self._has_urgent_after(known_id) else remaining_s - URGENT_RETRY_S
+                known_id = self._source.last_id
+
+    def _has_urgent_after(self, known_id: int) -> bool:
+        """Return whether the log has an alarm or an incident for this destination after `known_id`."""
+        return self._source.last_id > known_id and any(
+            pending is not None and (pending.severity == Severity.ALARM.value or pending.incident_id)
+            for _, pending in self._messages_after(tuple(self._source.all()), known_id)
+        )
 
     async def _load_position(self) -> bool:
         """Load the saved delivery position. Return False if it cannot be read and the call should be retried.
@@ -153,20 +166,24 @@ class Outbox:
         this.
         """
         entries = tuple(self._source.all())
-        first = bisect_right(entries, self._processed_id, key=lambda item: item.id)
         if self._unknown_before:
             text = message("notices-unknown", before=self._unknown_before)
             yield (
                 self._processed_id,
                 dropped_message(self._node, self._cluster, self._processed_id, text, language=self._language),
             )
-        elif first == 0 and entries and entries[0].id > self._processed_id + 1:
+        elif entries and entries[0].id > self._processed_id + 1:
             last = entries[0].id - 1
             text = message(
                 "notices-dropped", count=last - self._processed_id, first=self._processed_id + 1, last=last
             )
             yield last, dropped_message(self._node, self._cluster, last, text, language=self._language)
-        for index in range(first, len(entries)):
+        yield from self._messages_after(entries, self._processed_id)
+
+    def _messages_after(
+        self, entries: Sequence[NoticeLogEntry], last_id: int
+    ) -> Iterator[tuple[int, NoticeMessage | None]]:
+        for index in range(bisect_right(entries, last_id, key=lambda item: item.id), len(entries)):
             earlier = (entries[before].notice for before in reversed(range(index)))
             yield entries[index].id, self._select(entries[index], earlier)
 

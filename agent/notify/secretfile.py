@@ -24,9 +24,9 @@ def read_secret(path: Path) -> str:
         # O_NONBLOCK keeps the thread from hanging if the path is a named pipe.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
-        raise NotSentError(
-            f"cannot open {path}: {error.strerror}", "write the secret to this file and set its mode to 0400"
-        ) from error
+        needs_root = isinstance(error, PermissionError) and os.geteuid() != 0
+        hint = "use sudo" if needs_root else "write the secret to this file and set its mode to 0400"
+        raise NotSentError(f"cannot open {path}: {error.strerror}", hint) from error
     try:
         _check(path, os.fstat(descriptor))
         line = first_line(os.read(descriptor, 4 * MAX_SECRET_BYTES))

@@ -56,7 +56,7 @@ class WebhookDestination:
                 else f"the webhook receiver sent no valid HTTP response ({type(error).__name__})"
             )
             # Do not chain the original error, because it may quote the URL, which can contain a secret.
-            raise NotSentError(f"{self._parameters.place}: {reason}") from None
+            raise NotSentError(f"the webhook request failed: {reason}") from None
         if not 200 <= status < 300:
             phrase = HTTPStatus(status).phrase if status in set(HTTPStatus) else "unknown"
             hint = (
@@ -64,7 +64,7 @@ class WebhookDestination:
                 if 300 <= status < 400
                 else _HINTS_BY_STATUS.get(status, "")
             )
-            raise NotSentError(f"{self._parameters.place} returned HTTP {status} ({phrase})", hint)
+            raise NotSentError(f"the webhook receiver returned HTTP {status} ({phrase})", hint)
 
     def _post(self, transport: AbortableConnection, body: bytes) -> int:
         """Post `body` and return the HTTP status code. This method blocks and runs in a worker thread."""

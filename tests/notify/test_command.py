@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from pathlib import Path
 
 import pytest
 
 from agent.cli.main import main
+from agent.config.redaction import redact
 from agent.notify.validation import findings
 from tests.notify.destinations import HOOK, script
 from tests.notify.servers import web_server
@@ -95,3 +97,31 @@ def test_kage_check_reports_destination_findings(tmp_path: Path, capsys: pytest.
     assert (
         "finding: notify tell: /nowhere/tell does not exist or is not executable" in capsys.readouterr().out
     )
+
+
+def test_masking_leaves_webhook_error_intact(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with web_server() as web:
+        path = write_config(tmp_path, more=HOOK.format(name="hook", port=web.port, limit="5s"))
+    assert kage(path, "notify", "test", "--node", "a") == 1
+    output = capsys.readouterr().out
+    assert redact(output, read_config(path).secrets) == output
+
+
+@pytest.mark.parametrize("denied", ["configuration", "secret"])
+def test_notify_test_suggests_sudo_for_unreadable_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, denied: str
+) -> None:
+    missing, real_open = tmp_path / "denied", os.open
+
+    def deny(path: Path, flags: int, mode: int = 0o777) -> int:
+        if path == missing:
+            raise PermissionError(13, "Permission denied")
+        return real_open(path, flags, mode)
+
+    with web_server() as web, monkeypatch.context() as patch:
+        hook = HOOK.format(name="hook", port=web.port, limit="5s") + f'secret_file = "{missing}"\n'
+        path = write_config(tmp_path, more=hook) if denied == "secret" else missing
+        patch.setattr(os, "open", deny)
+        patch.setattr(os, "geteuid", lambda: 1_000)
+        assert kage(path, "notify", "test", "--node", "a") != 0
+    assert "use sudo" in "".join(capsys.readouterr())

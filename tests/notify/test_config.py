@@ -4,10 +4,13 @@ permissions.
 
 from __future__ import annotations
 
+import re
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 
+from agent.cli.guided.conventions import NewCluster, render_config
 from agent.config.diff import InService, plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse
@@ -160,3 +163,15 @@ def test_manual_documents_every_destination_kind() -> None:
     page = (Path(__file__).parents[2] / "docs" / "how-to" / "notifications.md").read_text()
     for kind in ("sns", "ses", "smtp", "webhook", "script", "cloudwatch"):
         assert f'kind = "{kind}"' in page
+
+
+def test_misspelled_notice_kind_gets_suggestion_instead_of_list() -> None:
+    error = config_error(ALL_DESTINATIONS.replace("peer-lost", "incidents"))
+    assert error.endswith('unknown value "incidents"; did you mean "incident"?')
+
+
+def test_example_destination_of_new_cluster_receives_only_incidents() -> None:
+    nodes = {"a": ip_address("10.0.0.1"), "b": ip_address("10.0.0.2")}
+    text = render_config(NewCluster(name="shop", nodes=nodes))
+    (pager,) = parse(re.sub(r"(?m)^# (?=\[|\w+ = )", "", text), SOURCE, KITS).notify
+    assert pager.table.notices == (Kind.INCIDENT,)

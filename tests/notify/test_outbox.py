@@ -394,3 +394,23 @@ def test_retry_delay_grows_to_maximum_with_jitter() -> None:
     assert 0.5 <= retry_delay_s(1) <= 1.0
     assert 150 <= retry_delay_s(10_000) <= 300
     assert len({retry_delay_s(12) for _ in range(10)}) > 1
+
+
+@on_loop
+async def test_burst_of_alarms_ends_backoff_with_one_retry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "retry_delay_s", lambda _tries: 300.0)
+    monkeypatch.setattr(module, "URGENT_RETRY_S", 0.01)
+    destination = ScriptedDestination(fails=lambda _message: True)
+    async with agent_run(tmp_path, destination) as ops:
+        ops.add("1")
+        await until(lambda: destination.attempts == 1)
+        ops.add("2", "3")
+        await until(lambda: destination.attempts == 2)
+        ops.add("4", severity=Severity.WARNING)
+        await asyncio.sleep(0.1)
+        assert destination.attempts == 2
+        destination.fails = lambda _message: False
+        ops.add("5")
+        await until(lambda: destination.texts == list("12345"))

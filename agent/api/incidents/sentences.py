@@ -26,7 +26,7 @@ def describe_resolution(
         return message("incident-standby-back", name=name, nodes=nodes, duration=duration, why=why)
     if is_flapping:
         return message("incident-stable", name=name, nodes=nodes, duration=duration, why=why)
-    if opening.owner and opening.owner not in nodes:
+    if opening.owner and opening.owner not in nodes and not opening.is_about_client_path:
         return message(
             "incident-failed-over", name=name, owner=opening.owner, nodes=nodes, duration=duration, why=why
         )

@@ -23,7 +23,7 @@ from agent.api.incidents.ledger import Incident, Ledger, find_resolution, first_
 from agent.api.incidents.observations import OVERRUN_S, REMOVED, Observation, State, observe_unprobed
 from agent.api.incidents.recent_events import Failure, RecentEvents
 from agent.api.reports import StatusReport
-from agent.core.phrases import message
+from agent.core.phrases import Phrase, message
 from agent.notify.incident import Announcement, Subject, Topic, read_announcement
 from agent.storage.notice_log import LoggedNotice
 
@@ -47,6 +47,7 @@ class _Episode:
     is_planned: bool = False
     failure: Failure | None = None
     failed_at: float = 0.0
+    last_failure: Failure | None = None
 
 
 @dataclass
@@ -133,7 +134,7 @@ class IncidentTracker:
         if event.time > max(self._start_time, self._status.time - RECENT_S, *resolved):
             watch = self._watches[subject]
             episode = watch.episode = watch.episode or _Episode(failure.since, self._now)
-            watch.changed_at = self._now
+            watch.changed_at, episode.last_failure = self._now, failure
             if episode.failure is None:
                 episode.failure, episode.failed_at = failure, self._now
                 episode.since = min(episode.since, failure.since)
@@ -230,26 +231,52 @@ class IncidentTracker:
             owner=owner,
             is_certain=is_certain,
             why=why,
-            what=sentences.describe_opening(subject, why, is_certain=is_certain),
+            what=self._describe_opening(subject, why, self._status.time, is_certain=is_certain),
         )
+
+    def _is_flapping(self, subject: Subject, opened_time: float) -> bool:
+        times = self._ledger.resolution_times(subject)
+        return sum(opened_time - time < FLAP_WINDOW_S for time in times) >= FLAP_COUNT
+
+    def _describe_opening(self, subject: Subject, why: Phrase, time: float, *, is_certain: bool) -> Phrase:
+        what = sentences.describe_opening(subject, why, is_certain=is_certain)
+        if not self._is_flapping(subject, time):
+            return what
+        return message("incident-flapping", what=what, duration=sentences.describe_duration(FLAP_SETTLE_S))
+
+    def _with_latest_cause(self, opening: Announcement, watch: _Watch) -> Announcement:
+        """Return an opening to repeat, which also names a failure that has happened since it was made."""
+        status, subject = self._status, opening.subject
+        owner = next((view.owner for view in status.hierarchies if view.name == subject.service), None)
+        if any(node.name == owner and node.standing == "lost" for node in status.nodes):
+            latest = message("incident-node-lost", node=str(owner))
+        elif watch.episode is not None and watch.episode.last_failure is not None:
+            latest = watch.episode.last_failure.why
+        else:
+            return opening
+        if subject.topic is Topic.STANDBY or latest in (opening.why, opening.why.get("why")):
+            return opening
+        why = message("incident-later-cause", why=latest, earlier=Phrase(opening.why))
+        what = self._describe_opening(subject, why, opening.time_ms / 1_000, is_certain=opening.is_certain)
+        return replace(opening, why=why, what=what)
 
     def _follow_up(self, incident: Incident, watch: _Watch) -> Announcement | None:
         """Return the resolution or the repetition of an open incident, if either is due."""
         opening = incident.get(self._me) or first_announcement(incident)
         if self._must_repeat(incident):
-            return opening
+            return self._with_latest_cause(opening, watch)
         if watch.seen.state not in _WELL:
             return None
-        times = self._ledger.resolution_times(opening.subject)
-        is_flapping = sum(opening.time_ms / 1_000 - time < FLAP_WINDOW_S for time in times) >= FLAP_COUNT
+        is_flapping = self._is_flapping(opening.subject, opening.time_ms / 1_000)
         due_at = watch.changed_at + (
             FLAP_SETTLE_S if is_flapping and watch.seen.state is State.OK else SETTLE_S
         )
         is_orphan = incident.keys().isdisjoint(self._reporters)
         if not (self._now >= due_at if self._me in incident else is_orphan and self._is_my_turn(due_at)):
             return None
-        if not opening.is_certain and watch.episode is not None and watch.episode.failure is not None:
-            opening = replace(opening, is_certain=True, why=watch.episode.failure.why)
+        failure = watch.episode.failure if watch.episode is not None else None
+        if failure is not None and (not opening.is_certain or opening.is_about_client_path):
+            opening = replace(opening, is_certain=True, why=failure.why)
         length_s = max(0.0, self._status.time - (self._now - watch.changed_at) - opening.since_ms / 1_000)
         what = sentences.describe_resolution(opening, watch.seen, length_s, is_flapping=is_flapping)
         return replace(opening, resolved=True, length_ms=round(length_s * 1_000), what=what)

@@ -126,7 +126,9 @@ def _check_options(status: StatusReport, body: MaintenanceBody) -> None:
             "use --move to move its services to other nodes"
         )
         raise HttpError(400, f"the stop option applies only to hierarchies, but {body.name} is a node", hint)
-    if body.move and not is_node:
+    # `_maintenance_records` rejects an unknown name, and suggests a similar one.
+    is_service = body.name is None or body.name in status.pools or find_hierarchy(status, body.name)
+    if body.move and is_service and not is_node:
         hint = "to move a hierarchy, run: kage switchover NAME --node NODE"
         raise HttpError(400, "the move option applies only to the maintenance of a node", hint)
 

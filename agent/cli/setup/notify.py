@@ -11,6 +11,7 @@ from contextlib import closing
 
 from agent.api.reports import NotifyTestView
 from agent.cli import exits
+from agent.cli.common.config_file import load_error_hint
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.load import load
@@ -21,7 +22,7 @@ from agent.notify.cloudwatch import CloudWatch
 from agent.notify.contract import NotSentError
 from agent.notify.factory import RegionalSessions, open_destination
 from agent.notify.message import sample_message
-from agent.system.text import one_line, shell_word
+from agent.system.text import one_line
 from recovery_kits.registry import kits
 
 SEND_TIMEOUT_S = 60.0  # The timeout for each destination.
@@ -32,7 +33,7 @@ def send_tests(options: Namespace) -> int:
     try:
         config = load(options.config, kits())
     except ConfigError as exc:
-        print_error(str(exc), f"kage check {shell_word(options.config)}")
+        print_error(str(exc), load_error_hint(options.config, "kage notify test --config FILE"))
         return exits.USAGE
     chosen = [setup for setup in config.notify if options.name in (None, setup.name)]
     if not chosen:

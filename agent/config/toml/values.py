@@ -50,6 +50,7 @@ _TYPE_NAMES: dict[Any, tuple[str, str]] = {  # Name and example of each type, fo
     IPv6Network: ("an IPv6 network", '"fd00::/64"'),
 }
 _IP_TYPES = (IPv4Address, IPv6Address, IPv4Interface, IPv6Interface, IPv4Network, IPv6Network)
+MAX_LISTED_CHOICES = 10  # With more choices, an error suggests a similar one instead of listing all.
 MANY_PROBLEMS = 50  # After this many errors, the search for similar resource tags is skipped.
 
 
@@ -255,6 +256,10 @@ def _mismatch_message(hint: Any, value: Any) -> str:
     (first, *_), _ = unwrap(hint)
     if first is Duration and type(value) is int and value >= 0:
         return f'the duration {value} has no unit. Use a string such as "{value}ms" or "{value}s".'
+    if isinstance(first, EnumMeta) and len(first) > MAX_LISTED_CHOICES and isinstance(value, str):
+        members: list[Enum] = list(first)
+        if suggestion := did_you_mean(value, (str(member.value) for member in members)):
+            return f"unknown value {show(value)}{suggestion}"
     if first in (IPv4Network, IPv6Network) and isinstance(value, str):
         try:
             network = IPv4Interface(value) if "." in value else IPv6Interface(value)

@@ -187,6 +187,7 @@ def test_peer_finishes_incident_whose_opener_died_before_delivery(pager: Pager, 
         cluster["a"].power_off()
         await asyncio.sleep(20)
         assert pager.states == ["outage/1 open", "outage/1 resolved"]
+        assert "app is down (a stopped responding; earlier, app-db failed on a" in pager.lines[0]
         if returns:
             pager.cut_off.clear()
             cluster["a"].boot()
@@ -251,6 +252,7 @@ def test_flapping_service_keeps_its_third_incident_open(
     run(scenario, cluster_toml() + "max_recoveries = 10\n")
     assert pager.states == [f"outage/{number} {state}" for number in "123" for state in ("open", "resolved")]
     assert "after failing repeatedly" in pager.lines[-1]
+    assert ["stays open" in line for line in pager.lines[::2]] == [False, False, True]
 
 
 @pytest.mark.parametrize(
@@ -416,7 +418,7 @@ def test_failed_client_path_is_outage_until_it_answers(pager: Pager, path_states
 
 @pytest.mark.parametrize(
     ("command", "outcome"),
-    [("maintenance on app", "an operator started maintenance"), ("maintenance on a --move", "from a to b")],
+    [("maintenance on app", "an operator started maintenance"), ("maintenance on a --move", "is back on b")],
 )
 def test_operator_can_end_incident_of_client_path(
     pager: Pager, path_states: list[str], command: str, outcome: str
@@ -429,6 +431,7 @@ def test_operator_can_end_incident_of_client_path(
     run(scenario)
     assert pager.states == ["outage/1 open", "outage/1 resolved"]
     assert outcome in pager.lines[1]
+    assert "restarts and moves nothing" in pager.messages[0].did
 
 
 def test_client_path_that_cannot_be_probed_is_no_certain_outage(pager: Pager, path_states: list[str]) -> None:

@@ -105,6 +105,7 @@ def test_maintenance_off_succeeds_and_names_unreachable_node(
         (("off", "groupware", "--all"), 2, "specify either a node, a hierarchy or --all"),
         (("on", "grupware"), 1, 'hierarchy or resource is named "grupware"; did you mean "groupware"?'),
         (("on", "db-022"), 1, 'no node, hierarchy or resource is named "db-022"; did you mean "db-02"?'),
+        (("on", "db-022", "--move"), 1, 'is named "db-022"; did you mean "db-02"?'),
         (("on", "db-01", "--stop"), 1, "only to hierarchies, but db-01 is a node"),
         (("on", "groupware", "--move"), 1, "applies only to the maintenance of a node"),
         (("on", "groupware", "--for", "9000h"), 1, "between 0 and one year"),
