@@ -41,6 +41,7 @@ from recovery_kits.registry import kits
 
 Table = dict[str, Any]
 JOIN_TIMEOUT_S = 20.0  # After `kage join`, the agents may need this long to reach each other and the arbiter.
+ADOPTION_TIMEOUT_S = 300.0  # A new resource is probed and then restored, and may report no progress.
 _AWS_HINT = "if you have skipped `kage aws setup`, run it on your workstation"
 _SOURCE = "the new configuration"
 _TRIAL = "protect-trial"
@@ -225,7 +226,7 @@ class Cluster:
     def await_goal(self, name: str, goal: Goal) -> None:
         """Wait until a hierarchy reaches a goal. Raise StepError if it cannot."""
         # On a busy host, the agent has priority over the starting service, so frequent polls delay it.
-        waiter = Waiter(backs_off=True, shows_progress=not self.options.json)
+        waiter = Waiter(idle_s=ADOPTION_TIMEOUT_S, backs_off=True, shows_progress=not self.options.json)
         result = await_hierarchy(waiter, self.client, name, goal)
         if not result.reached:
             hint = "`kage events` shows what happened; fix the cause, and run the same command again"
