@@ -263,3 +263,14 @@ def test_postgresql_configuration_stops_referring_to_the_old_directories(tmp_pat
     lines = [line.partition("#")[0].strip() for line in (copy / "postgresql.conf").read_text().splitlines()]
     assert list(filter(None, lines)) == [*kept, "listen_addresses = '*'"]
     assert set(map(str, contents(copy))) == {"conf.d", "conf.d/tuning.conf", "pg_hba.conf", "postgresql.conf"}
+
+
+def test_private_copy_is_closed_until_it_is_complete(tmp_path):
+    source, target, modes = tmp_path / "source", tmp_path / "target", set()
+    (source / "uploads").mkdir(parents=True)
+    source.chmod(0o777)
+    copy = TreeCopy(source, target, lambda _: modes.add(target.stat().st_mode & 0o777), private=True)
+    copy.copy_live()
+    copy.copy_idle()
+    assert modes == {0o700}
+    assert target.stat().st_mode == source.stat().st_mode

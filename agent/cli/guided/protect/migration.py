@@ -197,7 +197,7 @@ class Migration:
         if total_bytes(copy) > MAX_SHARE_OF_FREE_SPACE * shutil.disk_usage(path.parent).free:
             raise StepError(f"{copy} has the newest data, for which {path.parent} has no room")
         newer = Path(f"{path}.kagemusha-partial")
-        TreeCopy(copy, newer, lambda _: None).copy_idle()
+        TreeCopy(copy, newer, lambda _: None, private=True).copy_idle()
         _flush(newer)
         if original.exists():
             directories.rename(original, directories.unused_name(path))

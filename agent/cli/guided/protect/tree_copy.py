@@ -81,8 +81,17 @@ class TreeCopy:
     """Makes `target` equal to `source`. `on_progress` receives the share of a pass that is complete."""
 
     def __init__(
-        self, source: Path, target: Path, on_progress: Callable[[float], None], *, skip: Collection[Path] = ()
+        self,
+        source: Path,
+        target: Path,
+        on_progress: Callable[[float], None],
+        *,
+        skip: Collection[Path] = (),
+        private: bool = False,
     ) -> None:
+        # A private copy is closed to its owner until it is complete. That user could otherwise redirect
+        # this process's writes with a symbolic link.
+        self._private = private
         self._skip = skip  # The relative paths that are not copied, and may change at any time.
         self._source, self._target, self._on_progress = source, target, on_progress
         self._copied = dict[Path, tuple[Entry, Entry]]()
@@ -105,12 +114,17 @@ class TreeCopy:
         for name in (name for name, entry in entries.items() if stat.S_ISDIR(entry.mode)):
             times = (self._source / name).lstat()
             os.utime(self._target / name, ns=(times.st_atime_ns, times.st_mtime_ns))
+        if self._private:
+            self._copy_entry(Path(), entries[Path()])
         if self._scan_source() != entries:
             raise OSError(f"{self._source} was modified while it was being copied")
 
     def _prune(self, entries: dict[Path, Entry]) -> dict[Path, Entry]:
         """Delete the outdated entries of the target, and return the remaining ones."""
         self._target.mkdir(mode=0o700, exist_ok=True)
+        if self._private:
+            os.chown(self._target, os.geteuid(), -1, follow_symlinks=False)
+            self._target.chmod(0o700)
         present = scan(self._target)
         for name, entry in reversed(list(present.items())):
             if not stat.S_ISDIR(entry.mode):
@@ -141,7 +155,7 @@ class TreeCopy:
             try:
                 if links[entry] and not stat.S_ISDIR(entry.mode):
                     os.link(self._target / links[entry][0], self._target / name, follow_symlinks=False)
-                else:
+                elif name != Path() or not self._private:
                     self._copy_entry(name, entry)
                 links[entry].append(name)
             except FileNotFoundError:

@@ -75,6 +75,7 @@ class StagedCopy:
                 staging_path(directory),
                 lambda share: on_progress(f"copying {directory.target} ({share:.0%})"),
                 skip=[Path(name) for name in directory.skip],
+                private=True,
             )
 
         self._copies = {directory: prepare(directory) for directory in directories}
