@@ -49,6 +49,7 @@ from recovery_kits.systemd.validation import unit_requirements
 START_GRACE_S = 1.0  # How long a starting server may have no process before it counts as exited.
 RETRY_INTERVAL_S = 0.5  # The delay between attempts of the check query.
 PROGRESS_INTERVAL_S = 1.0  # The interval between measurements of a server's progress.
+QUERY_PAUSE_FACTOR, MAX_QUERY_PAUSE_S = 5, 5.0  # The pause after a query of systemd, relative and at most.
 MIN_PROGRESS = 4  # The CPU milliseconds plus I/O bytes that count as progress. An idle server does less.
 SHUTDOWN_SHARE = 0.75  # The share of `timeouts.remove` for a clean shutdown. A forced stop needs the rest.
 UNITS = Path("/etc/systemd/system")  # The directory in which `systemctl enable` creates its links.
@@ -461,10 +462,16 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, Generic[Inst
         # A server that was started by hand beneath the mount point would keep the port.
         await replace(self.server, hidden=True).kill()
         await self._unit.request_start()
+        queried_at_s = time.monotonic()
         while (status := await self._unit.status()).has_job and not status.has_crashed:
+            # Each query starts a process, which must not take a small host's CPU from crash recovery.
+            await asyncio.sleep(
+                min(QUERY_PAUSE_FACTOR * (time.monotonic() - queried_at_s), MAX_QUERY_PAUSE_S)
+            )
             if await self.server.is_running() and (progress := await self._recovery_progress()):
                 self.tools.progress(progress)
             await self.server.pause()
+            queried_at_s = time.monotonic()
         self._unit.note_start()
         return await self._wait_until_ready(installed)
 
