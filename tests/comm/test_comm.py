@@ -26,6 +26,7 @@ from agent.core.messages import (
     Message,
     Recover,
     Reply,
+    Restart,
     TrustReplica,
 )
 from tests.comm.harness import (
@@ -151,6 +152,7 @@ async def test_all_command_types_arrive_in_order_among_three_nodes() -> None:
             ),
         ),
         Forward(request=RequestId("r7"), command=Maintain(word=Maintenance(hierarchy=garoon, until_ms=9))),
+        Forward(request=RequestId("r8"), command=Restart(hierarchy=garoon)),
         Reply(request=RequestId("r1"), accepted=False, text="拒否: no node is eligible"),
     ]
     commands = {type(each.command) for each in messages if isinstance(each, Forward)}
