@@ -336,7 +336,8 @@ class Console:
         if query := request.scope["query_string"].decode("ascii"):
             target = f"{target}?{query}"
         response = await self._forward(request.method, target, body, user=token.user, bearer=admin_token)
-        if token.role != "guest" or not response.body:
+        is_about_request = response.status_code in {400, 404}  # Such an error quotes no script.
+        if token.role != "guest" or not response.body or is_about_request:
             return response
         try:
             report = await asyncio.to_thread(filter_report, bytes(response.body))
