@@ -43,6 +43,7 @@ from agent.cli.common.polling import Observation, Waiter
 from agent.cli.common.standby import choose_standby
 from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, OutageProbe
 from agent.cli.operate.plan import plan_page
+from agent.cli.operate.port_probe import PortProbe
 from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import confirm_by_typing, print_error, print_json
@@ -73,7 +74,7 @@ def drill(options: Namespace) -> int:
         print_error(f"{'skipped' if options.skip_in_maintenance else 'cannot start'} the drill: {conflict}")
         return exits.OK if options.skip_in_maintenance else exits.REFUSED
     plan = client.plan(request)
-    probe = OutageProbe(options.client) if options.client is not None else None
+    probe = PortProbe(options.client) if options.client is not None else None
     if reason := _refusal_reason(plan, probe, force=options.force):
         print_error(f"cannot start the drill: {reason}", "`kage plan` shows what would happen")
         return exits.REFUSED

@@ -1,4 +1,4 @@
-"""Measures the outage that clients see during a drill, by probing a TCP port repeatedly."""
+"""Measures the outage that clients see during a drill, by opening TCP connections repeatedly."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import time
 from itertools import pairwise
 from threading import Event, Thread
 
-from agent.cli.common.ports import require_open_port
 from agent.config.toml.host_port import HostPort
 
 PROBE_INTERVAL_S, CONNECT_TIMEOUT_S = 0.02, 0.1
@@ -23,12 +22,12 @@ class OutageProbe:
         self._thread = Thread(target=self._run, name="client", daemon=True)
 
     def can_connect(self) -> bool:
-        """Return whether the service's port answers within `CONNECT_TIMEOUT_S`."""
+        """Return whether a TCP connection to the service succeeds within `CONNECT_TIMEOUT_S`."""
         try:
-            found = socket.getaddrinfo(*self._address, type=socket.SOCK_STREAM)
+            socket.create_connection(self._address, CONNECT_TIMEOUT_S).close()
         except OSError:
             return False
-        return any(_answers(str(entry[4][0]), self._address[1]) for entry in found)
+        return True
 
     def wait_until_reachable(self, timeout_s: float) -> None:
         """Block until the service accepts a connection or `timeout_s` has passed."""
@@ -56,11 +55,3 @@ class OutageProbe:
             attempted_at = time.monotonic()
             if self.can_connect():
                 self._success_times.append(attempted_at)
-
-
-def _answers(host: str, port: int) -> bool:
-    try:
-        require_open_port(host, port, CONNECT_TIMEOUT_S)
-    except OSError:
-        return False
-    return True

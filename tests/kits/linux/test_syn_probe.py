@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from agent.cli.operate.outage_probe import OutageProbe
+from agent.cli.operate.port_probe import PortProbe
 from agent.config.toml.host_port import HostPort
 from recovery_kits.linux.syn_probe import probe_port
 from tests.support.capabilities import RAW_SOCKETS, needs
@@ -37,5 +37,5 @@ async def test_port_that_is_open_only_at_another_address_is_refused():
 
 def test_drill_client_does_not_reach_server():
     with socket.create_server(("127.0.0.1", 0)) as server:
-        assert OutageProbe(HostPort("localhost", server.getsockname()[1])).can_connect()
+        assert PortProbe(HostPort("localhost", server.getsockname()[1])).can_connect()
         assert_no_connection(server)
