@@ -26,8 +26,7 @@ from tests.support.waiting import ends_when_cancelled, on_loop, until
 def replicated(monkeypatch: pytest.MonkeyPatch) -> None:
     """Mark the generic kit as replicated, and let it start without an in-sync replica."""
     monkeypatch.setattr(GenericKit, "replicated", True)
-    for asker in ("fitness", "reconcile"):
-        monkeypatch.setattr(f"agent.core.{asker}.out_of_sync_reason", lambda _parts, _name: "")
+    monkeypatch.setattr("agent.core.policy.eligibility.replica_defect", lambda _context, _name: None)
 
 
 def resource(agent: Agent) -> Resource:
