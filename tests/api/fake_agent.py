@@ -48,6 +48,7 @@ from agent.runtime.result import Rejection, Result, Status
 from agent.services.approvals import Task
 from agent.services.config_files.messages import FileReport
 from agent.services.explain import Explanation
+from agent.services.hosts.messages import HostReport
 from agent.services.inspection import Activity, KitSample
 from agent.system.condition_view import ConditionView
 from tests.api.example_reports import move_plan, status
@@ -111,7 +112,7 @@ class FakeAgent:
             inspector=_Inspector(self),
             drills=_Drills(self),
             config_files=_ConfigFiles(),
-            hosts=None,
+            hosts=_Hosts(),
             sign_outs=_SignOuts(),
             **dict.fromkeys(
                 ("announcements", "collision_detector", "health", "planner", "topology")
@@ -303,6 +304,13 @@ class _Conditions:
 
     async def collect(self) -> tuple[list[ConditionView], list[str]]:
         return list(self._agent.peer_conditions), []
+
+
+class _Hosts:
+    """A host service that rejects every request."""
+
+    async def submit(self, node, _request):
+        return HostReport(error=f"{node} is not a voting node")
 
 
 class _ConfigFiles:

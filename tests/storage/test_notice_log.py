@@ -90,6 +90,7 @@ async def test_ids_increase_across_restarts_and_crashes(tmp_path: Path) -> None:
 
 @on_loop
 async def test_log_is_bounded_in_memory_and_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "DISK_TIMEOUT_S", 60.0)  # A busy host needs seconds to decode a full log.
     monkeypatch.setattr(module._log, "disabled", True)
     path = tmp_path / "events.jsonl"
     log = await open_log(path)

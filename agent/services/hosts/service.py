@@ -38,7 +38,7 @@ class HostService:
             is_inspection = isinstance(request, Inspect)
             return replace(report, outdated=await self._find_outdated()) if is_inspection else report
         if node not in self._context.peers:
-            return HostReport(error=f"{node} is not a voting node", hint="`kage nodes` lists the nodes")
+            return HostReport(error=f"{node} is not a voting node", hint="`kage node list` lists the nodes")
         try:
             return await self._context.rpc.call(node, HOST, request)
         except PeerUnavailableError as error:
