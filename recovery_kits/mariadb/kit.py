@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar
 
+from agent.system.text import shell_word
 from recovery_kits.contract import (
     Check,
     CommandFailed,
@@ -190,7 +191,7 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
         if self._work_done - before < MIN_PROGRESS:
             return ""
         if self._unit:  # The server logs to the journal.
-            return f"the server is busy; for details, run `journalctl -u {self._unit.name}`"
+            return f"the server is busy; for details, run `journalctl -u {shell_word(self._unit.name)}`"
         return (await self.server.log_tail()).rpartition("; ")[2]
 
     async def _config_findings(self, installed: MariadbInstallation) -> list[Finding]:

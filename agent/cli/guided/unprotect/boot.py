@@ -12,6 +12,7 @@ from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
 from agent.services.hosts.removal import ADDRESS_UNIT_HEADER, STARTED_BY, flush_units, show
 from agent.system.atomic_file import replace_file
+from agent.system.text import shell_word
 from recovery_kits.systemd import guard
 
 
@@ -52,7 +53,7 @@ def start(units: Sequence[str]) -> Iterator[str]:
             yield error.text
         else:
             if not host.is_running(unit) and show(unit, "Type") != ["oneshot"]:
-                yield f"{unit} is not running; see `systemctl status {unit}`"
+                yield f"{unit} is not running; see `systemctl status {shell_word(unit)}`"
 
 
 def enable(units: Sequence[str]) -> Iterator[str]:
@@ -65,4 +66,5 @@ def enable(units: Sequence[str]) -> Iterator[str]:
     flush_units()
     for unit in units:
         if not system.unit_state(unit).enabled and not show(unit, STARTED_BY):
-            yield f"nothing starts {unit} at boot; run `systemctl add-wants multi-user.target {unit}`"
+            command = f"systemctl add-wants multi-user.target {shell_word(unit)}"
+            yield f"nothing starts {unit} at boot; run `{command}`"
