@@ -77,7 +77,8 @@ def describe_downtime(paths: Sequence[str], *, is_copied: bool) -> str:
         f"Copies {data_bytes / 1e6:,.0f} MB while the service is online, and keeps the original.\n"
         "Downtime: the service then stops, and the files that have changed meanwhile are copied again.\n"
         f"Expect about {RESTART_S} s, or {longest_s:,.0f} s if every file has changed "
-        f"(at {ASSUMED_BYTES_PER_S / 1e6:.0f} MB/s). All clients are disconnected."
+        f"(at {ASSUMED_BYTES_PER_S / 1e6:.0f} MB/s). All clients are disconnected.\n"
+        "A service that stops or starts slowly, or a busy host, can add minutes."
     )
 
 
