@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, Literal, Self
+from typing import Final, Literal
 
+from agent.core.declared_enum import DeclaredEnum
 from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, RequestId, Tag
 from agent.core.messages import ArbiterRecord, Definition, Maintenance, Message, Register, Report, VoteRecord
@@ -234,22 +235,23 @@ class Derived:
 MOMENTARY: Final = None  # the course of an event that is over when it is logged
 
 
-class Kind(Enum):
+class Kind(DeclaredEnum):
     """The type of a notice. The same values appear in `kage events`, in metrics and in the manual.
 
     Each member declares its value, the protocol version that introduced it, and its course.
     """
 
-    value: str
-    since: int
-    course: Lasting | Derived | None
+    @property
+    def since(self) -> int:
+        """Return the protocol version that introduced the kind."""
+        version: int = self.declaration[0]
+        return version
 
-    def __new__(cls, value: str, *declaration: Any) -> Self:
-        """Create a member whose value is only the first item of its declaration."""
-        member = object.__new__(cls)
-        member._value_ = value
-        member.since, member.course = declaration
-        return member
+    @property
+    def course(self) -> Lasting | Derived | None:
+        """Return the declaration of whether and how the kind lasts."""
+        course: Lasting | Derived | None = self.declaration[1]
+        return course
 
     @property
     def lasting(self) -> Lasting:

@@ -41,7 +41,7 @@ SETUP = """
 from pathlib import Path
 from mypyc.build import mypycify
 from setuptools import setup
-core = sorted(map(str, Path("agent/core").rglob("*.py")))
+core = sorted(str(path) for path in Path("agent/core").rglob("*.py") if path.stem != "declared_enum")
 world = [str(path) for path in Path("tests/simulated").glob("*.py") if path.stem != "violation"]
 world += ["tests/simulation/random_script.py"]  # A subclass of a compiled class must be compiled too.
 world += ["tests/simulation/fast_builtins.py"]
