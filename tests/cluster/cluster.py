@@ -9,7 +9,9 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
-from agent.api.reports import EventView, NodeView
+from msgspec.structs import replace
+
+from agent.api.reports import EventView, HierarchyView, NodeView
 from tests.aws_server import Call
 from tests.machines.client import Client
 from tests.machines.lab import EXAMPLE, HIERARCHY, NODES, ClusterLab
@@ -275,6 +277,15 @@ class Cluster(ClusterLab):
         self.wait_connected()
         self.wait_voted(owner)
         self.wait_until(lambda: all(map(is_known, NODES)), TIMEOUT_S, f"both know that {owner} runs it")
+
+    def placement(self, seen_by: str) -> HierarchyView:
+        """Return the hierarchy's status without its lease and readiness, which change by themselves."""
+        view = self.hierarchy(seen_by)
+        nodes = {
+            name: replace(node, readiness="", shortfalls=[], shortfall_phrases=[])
+            for name, node in view.nodes.items()
+        }
+        return replace(view, authority=None, verdict=None, nodes=nodes)
 
     def wait_down(self, node: str, seen_by: str | None = None) -> None:
         """Wait until all resources on `node` are known to be out of service."""

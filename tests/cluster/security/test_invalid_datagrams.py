@@ -6,9 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from agent.api.reports import HierarchyView
 from tests.cluster.cluster import LONG_DEAD_AFTER, Cluster, now_ms
 from tests.machines.lab import NODES
 
@@ -25,7 +23,7 @@ def test_flood_of_invalid_datagrams_from_peer_address_has_no_effect(cluster: Clu
     cluster.vpc.run(sys.executable, str(here / "capture.py"), str(recording), str(PORT), "20")
 
     before, pid = cluster.status("db-01"), cluster.agents["db-01"].pid()
-    hierarchy, mark = _without_times(cluster), now_ms()
+    hierarchy, mark = cluster.placement("db-01"), now_ms()
     flood = (sys.executable, str(here.parent / "comm/flood.py"), "10", str(recording), str(PORT), *ADDRESSES)
     sent = int(cluster.machines["db-02"].run(*flood, timeout_s=30))
     assert sent > 10_000
@@ -37,12 +35,8 @@ def test_flood_of_invalid_datagrams_from_peer_address_has_no_effect(cluster: Clu
     }
     assert min(more.get(reason, 0) for reason in ("length", "magic", "replay", "seal")) > 100, more
     assert cluster.agents["db-01"].pid() == pid
-    assert _without_times(cluster) == hierarchy
+    assert cluster.placement("db-01") == hierarchy
     lost = ("peer-lost", "path-down", "ownership-sought", "ownership-lost", "resource-failed")
     assert not [event for node in NODES for event in cluster.events_since(mark, node, *lost)]
     assert after.counters.heartbeats_heard - before.counters.heartbeats_heard > 100, "of 200 in 10 s"
     cluster.wait_connected()
-
-
-def _without_times(cluster: Cluster) -> HierarchyView:
-    return replace(cluster.hierarchy("db-01"), authority=None)  # The remaining lease time changes constantly.

@@ -111,7 +111,7 @@ def stable_status(cluster: Cluster) -> HierarchyView:
 
     These are the remaining lease time, and the term, which advances past that of the foreign vote.
     """
-    return replace(cluster.hierarchy("db-01"), authority=None, term=0)
+    return replace(cluster.placement("db-01"), term=0)
 
 
 def dropped(cluster: Cluster) -> int:
