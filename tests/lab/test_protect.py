@@ -144,7 +144,7 @@ def list_files(guest: Guest) -> set[str]:
 @pytest.mark.parametrize(
     "shop",
     [
-        pytest.param(Instances, id="postgresql", marks=pytest.mark.lab),
+        pytest.param(Instances, id="postgresql"),
         pytest.param(MariadbInstances, id="mariadb"),
     ],
     indirect=True,
