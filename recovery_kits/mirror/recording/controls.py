@@ -144,14 +144,14 @@ class MdControls:
             self.write("bitmap_set_bits", ranges)
         self.write("resync_start", "none")  # The in-sync legs are identical.
 
-    def unseat(self, device: str) -> None:
+    def make_spare(self, device: str) -> None:
         """Turn a working leg of a frozen array into a spare."""
         self.require_working(device)
         self.write(f"dev-{device}/state", "faulty")
         self.write(f"dev-{device}/slot", "none")
         self.write(f"dev-{device}/state", "re-add")
 
-    def seat(self, device: str, slot: int, recovered_bytes: int) -> None:
+    def assign_slot(self, device: str, slot: int, recovered_bytes: int) -> None:
         """Turn a spare into a recovering leg whose bitmap resync will start at `recovered_bytes`."""
         self.write(f"dev-{device}/recovery_start", recovered_bytes // SECTOR)
         self.write(f"dev-{device}/state", "insync")  # Assigning the slot turns this into "use the bitmap".

@@ -162,9 +162,9 @@ class Copier:
         with self._holder.held():
             self._require_permission()
             record.enter(Phase.FINISHING)
-            md.unseat(subject.device)
+            md.make_spare(subject.device)
             hold.confirm(md)
-            md.seat(subject.device, subject.slot, subject.size_bytes)
+            md.assign_slot(subject.device, subject.slot, subject.size_bytes)
             if not md.are_writes_held():  # The spare may have missed writes, which a thaw would now skip.
                 md.write(f"dev-{subject.device}/state", "faulty")
         record.enter(Phase.COMPLETE)

@@ -134,8 +134,8 @@ class Recorder:
             with self._holder.held():
                 if subject.legs == _TWO_LEGS:
                     self._step_back()
-                md.unseat(subject.device)
-                md.seat(subject.device, subject.slot, 0)
+                md.make_spare(subject.device)
+                md.assign_slot(subject.device, subject.slot, 0)
                 md.write("raid_disks", subject.legs + 1)
                 md.mark_needed(self._record.chunks())
             md.allow_clean()
