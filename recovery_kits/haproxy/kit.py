@@ -212,7 +212,8 @@ class HaproxyKit(Kit[HaproxyParameters], ServesClients, DrainsClients):
     async def quick_check(self) -> Check:
         """Check that HAProxy responds on its admin socket and listens on all configured ports.
 
-        An HAProxy that does not respond has failed, even if the agent's check timeout is longer.
+        An HAProxy that does not respond has failed, even if the agent's check timeout is longer. During
+        a reload, its state is unknown instead, because a new worker responds only once it has initialized.
         """
         if self.gateway.role == STANDBY:
             return Check.failed("HAProxy serves only as a gateway of another node")
@@ -223,6 +224,8 @@ class HaproxyKit(Kit[HaproxyParameters], ServesClients, DrainsClients):
             if not await self._is_running(timeout_s):
                 return Check.failed("HAProxy is not running")
         except OSError as error:
+            if isinstance(error, TimeoutError) and self._proxy.is_reloading:
+                return Check.unknown(f"HAProxy is still loading its configuration: {error}")
             health = Check.unknown if is_resource_exhaustion(error) else Check.failed
             return health(f"cannot query HAProxy on its admin socket: {error}")
         try:

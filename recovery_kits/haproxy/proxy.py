@@ -60,6 +60,7 @@ class Proxy:
         self._ports = frozenset(ports)
         self._sent_at_s = list[float]()  # When each command that has no response yet was sent, oldest first.
         self.last_worker: int | None = None  # The PID of the worker process that responded last.
+        self._reload_deadline_s = 0.0
 
     def update_lock(self) -> asyncio.Lock:
         """Return the lock that serializes the updates of this HAProxy instance."""
@@ -69,6 +70,11 @@ class Proxy:
     def waiting_s(self) -> float:
         """Return for how long the oldest unanswered command has been waiting, or 0 if there is none."""
         return time.monotonic() - self._sent_at_s[0] if self._sent_at_s else 0.0
+
+    @property
+    def is_reloading(self) -> bool:
+        """Return whether a reload has begun, and has neither finished nor timed out."""
+        return time.monotonic() < self._reload_deadline_s
 
     async def running_fingerprint(self) -> str | None:
         """Return the fingerprint of HAProxy's running configuration, or None if HAProxy is not running."""
@@ -152,7 +158,10 @@ class Proxy:
         master = _master_of(old_worker)
         await asyncio.to_thread(self._write_config, content, state)
         await _wait_during_reload(master, lambda: asyncio.to_thread(self._signal_reload, master))
+        # HAProxy continues the reload if this call is cancelled, so only success or a kill ends it early.
+        self._reload_deadline_s = time.monotonic() + _RELOAD_TIMEOUT_S
         await _wait_during_reload(master, lambda: self._is_replaced(old_worker, description))
+        self._reload_deadline_s = 0.0
 
     async def record(self, setup: ProxySetup) -> None:
         """Write the files of a setup that was applied through the Runtime API, so that they match HAProxy."""
@@ -162,6 +171,7 @@ class Proxy:
 
     async def kill(self) -> None:
         """Kill all processes of this HAProxy instance and wait until they exit. Raise OSError on failure."""
+        self._reload_deadline_s = 0.0
         await asyncio.to_thread(processes.kill_all, PROGRAM, self._is_own, _KILL_TIMEOUT_S, _worker_uids())
 
     async def has_processes(self) -> bool:

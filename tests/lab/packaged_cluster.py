@@ -83,8 +83,6 @@ kit = "haproxy"
 depends_on = ["app"]
 listen = ["{VIRTUAL_ADDRESS}:80"]
 pool = "app"
-# With tables for systemd's limit of open files, a worker starts so slowly in a guest that it counts as hung.
-raw = ["global: maxconn 100"]
 access_log = "errors"
 
 [hierarchy.shop.resource.ip-vip]

@@ -359,6 +359,28 @@ def test_frozen_haproxy_fails_its_check_and_is_replaced(
     assert http_get(balancer.at) == "app-01"
 
 
+@pytest.mark.parametrize(("timeout_s", "health"), [(60, Health.UNKNOWN), (0, Health.FAILED)])
+def test_silent_haproxy_fails_its_check_only_once_its_reload_has_timed_out(
+    balancer, members, monkeypatch, timeout_s, health
+):
+    worker, kit, signals = balancer.start(members[0].at), balancer.kit, []
+
+    def stall_instead_of_reloading(master):
+        os.kill(worker, signal.SIGSTOP)
+        signals.append(master)
+        return True
+
+    async def check_during_reload():
+        await kit.restore()
+        monkeypatch.setattr("recovery_kits.haproxy.kit.RESPONSE_TIMEOUT_S", 0.1)
+        monkeypatch.setattr("recovery_kits.haproxy.proxy._RELOAD_TIMEOUT_S", timeout_s)
+        monkeypatch.setattr(kit._proxy, "_signal_reload", stall_instead_of_reloading)
+        await run_until(kit._replace_worker(), lambda: signals and kit._proxy.waiting_s)
+        return await kit.quick_check()
+
+    assert asyncio.run(check_during_reload()).health is health
+
+
 def test_check_counts_the_time_for_which_polls_have_waited(
     balancer: Balancer, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
