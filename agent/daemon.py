@@ -431,7 +431,11 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
         jobs.append(restartable("balancer overrides", OverrideSync(agent.context, lambda: agent.kits).run))
         jobs.append(restartable("gateways", GatewayService(agent.context, lambda: agent.kits).run))
         account = AccountMonitor(
-            agent.context, agent.aws, lambda: agent.kits, recheck_readiness=agent.readiness.check_soon
+            agent.context,
+            agent.aws,
+            lambda: agent.kits,
+            recheck_readiness=agent.readiness.check_soon,
+            report_obstacles=agent.client_paths.set_obstacles,
         )
         jobs.append(restartable("account drift", account.run))
         jobs.append(restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run))

@@ -99,6 +99,7 @@ async def interface_findings(
                 "aws ec2 modify-network-interface-attribute "
                 f"--network-interface-id {interface} --no-source-dest-check",
                 access=True,
+                blocks_clients=True,
             )
         )
     if other_vpcs := sorted(set(vpcs) - {eni["VpcId"]}):

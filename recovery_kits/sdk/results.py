@@ -158,3 +158,4 @@ class Finding:
     # The file whose absence is the problem. `kage ready` reports each such file once for a resource.
     path: str = field(default="", compare=False)
     phrase: Phrase | None = field(default=None, compare=False)  # The agent's translatable form of `problem`.
+    blocks_clients: bool = False  # True if no client can reach the virtual address while it is on this node.

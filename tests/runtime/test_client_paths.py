@@ -180,3 +180,21 @@ def test_load_balancer_is_probed_only_where_it_listens():
 
     assert HaproxyKit.client_ports(Parameters, ip_address(VIP)) == [80, 443]
     assert HaproxyKit.client_ports(Parameters, ip_address("fd00::1")) == [81]
+
+
+@on_loop
+async def test_owner_reports_obstacle_in_account_only_while_no_standby_probes(tmp_path):
+    async with health_server() as local, listening_at_vip(local.port):
+        text = web_config(tmp_path, settings=health_check(local))
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await until_paths(a, a="ok")
+            a.agent.client_paths.set_obstacles({NAME: "eni-1 drops packets"})
+            await until_paths(a, a="failed")
+            assert state_seen_by(a) == INTERRUPTED
+            assert "eni-1 drops packets" in texts(a.agent, "client-path-failed")[0]
+            async with running_node(tmp_path / "b", PEER, text):
+                await until_paths(a, a="ok", b="ok")
+            await until_paths(a, a="failed")
+            a.agent.client_paths.set_obstacles({})
+            await until_paths(a, a="ok")
+            assert calls(tmp_path) == ["restore"]

@@ -29,6 +29,8 @@ from tests.systemd.test_guided_setup import CONFIG
 
 RESTART_S = 10.0  # A restart has no plan. This is the time that `kage protect` announces for one.
 ARBITER_DETECTION_S = 35.0  # The manual says that a plan can miss an arbiter outage of the last 30 s.
+# Without a standby, an account check (45 s) and the probes after it (20 s) take longer than a takeover may.
+DRIFT_MARGIN_S = 15.0
 ROLE_KEYS = "ASIA*"  # The temporary credentials of the nodes, but not those of the test.
 
 Operation = Callable[[Administrator, str], None]
@@ -373,6 +375,7 @@ def enable_source_check(admin: Administrator, node: str) -> None:
     modify(SourceDestCheck={"Value": True})
     admin.repairs.callback(modify, SourceDestCheck={"Value": False})
     admin.await_reaction()
+    wait_for(lambda: admin.client.is_served, DRIFT_MARGIN_S)
 
 
 OPERATIONS = WORK | DEFECTS | FAULTS

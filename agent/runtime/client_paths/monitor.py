@@ -85,6 +85,11 @@ class ClientPathMonitor:
         self._results = dict[_Path, ClientPathReport]()
         self._changed, self._start_lock = asyncio.Event(), asyncio.Lock()
         self._inputs: object = None
+        self._obstacles: Mapping[HierarchyId, str] = {}
+
+    def set_obstacles(self, obstacles: Mapping[HierarchyId, str]) -> None:
+        """Replace the known faults outside this host that keep the clients of each hierarchy from it."""
+        self._obstacles = obstacles
 
     def after_step(self, node_context: NodeContext) -> None:
         """Schedule an update if the configuration, a node's report or a peer's liveness has changed."""
@@ -179,11 +184,26 @@ class ClientPathMonitor:
             _path(spec, target, owner, owner) for target in self._targets(spec, owner) if target.tag in tags
         ]
         yield from local
-        standby = next((node for node in spec.nodes if node != owner and self._is_prober(node)), None)
-        if standby is not None and self._probes_remotely(spec):
+        if (standby := self._remote_prober(spec, owner)) is not None:
             for path in local:  # A failure on the owner needs no second alarm.
                 if (report := self._reported(path)) is None or report.result != FAILED:
                     yield _path(spec, path.target, owner, standby)
+
+    def _remote_prober(self, spec: Hierarchy, owner: NodeId) -> NodeId | None:
+        """Return the standby that must probe a hierarchy, or None if there is none."""
+        nodes = spec.nodes if self._probes_remotely(spec) else ()
+        return next((node for node in nodes if node != owner and self._is_prober(node)), None)
+
+    def _find_obstacle(self, path: _Path) -> str:
+        """Return a known fault that the owner's probe cannot see, because that probe never leaves the host.
+
+        Return "" while a standby probes the address, because its result is more recent.
+        """
+        specs = (spec for spec in self._node.state.cluster.hierarchies if spec.name == path.hierarchy)
+        obstacle = "" if path.key.remote else self._obstacles.get(path.hierarchy, "")
+        return (
+            obstacle if obstacle and not any(self._remote_prober(spec, path.owner) for spec in specs) else ""
+        )
 
     def _probes_remotely(self, spec: Hierarchy) -> bool:
         return spec.name not in self._context.config.client_probes
@@ -262,7 +282,8 @@ class ClientPathMonitor:
         while True:
             async with self._start_lock:  # The event loop serves heartbeats between any two probes.
                 await asyncio.sleep(0)
-            started_at, check = clock.boottime_ms(), await probe()
+            started_at, obstacle = clock.boottime_ms(), self._find_obstacle(path)
+            check = Check.failed(obstacle) if obstacle else await probe()
             if check.health is Health.OK:
                 failures = 0
                 self._record(path, OK, check)

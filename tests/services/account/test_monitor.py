@@ -22,9 +22,20 @@ def rechecked() -> list[str]:
 
 
 @pytest.fixture
-def monitor(node: Node, rechecked: list[str], monkeypatch: pytest.MonkeyPatch) -> AccountMonitor:
+def obstacles() -> list[dict[str, str]]:
+    return []
+
+
+@pytest.fixture
+def monitor(node: Node, rechecked: list[str], obstacles, monkeypatch: pytest.MonkeyPatch) -> AccountMonitor:
     monkeypatch.setattr(module, "BUDGET", NO_LIMIT)
-    return AccountMonitor(node.context, node.aws, lambda: node.kits, recheck_readiness=rechecked.append)
+    return AccountMonitor(
+        node.context,
+        node.aws,
+        lambda: node.kits,
+        recheck_readiness=rechecked.append,
+        report_obstacles=obstacles.append,
+    )
 
 
 def _set_source_dest_check(node: Node, *, enabled: bool) -> None:
@@ -78,6 +89,19 @@ def test_setting_that_several_resources_need_raises_one_alarm(
     assert [kind for kind, _ in node.events] == ["account-drift", "account-ok"]
     assert node.events[0][1].endswith(f"--network-interface-id {node.eni} --no-source-dest-check")
     assert rechecked == ["app10", "app11"] * 2
+
+
+def test_source_dest_check_is_obstacle_for_clients_but_lost_permission_is_not(node, monitor, obstacles):
+    node.configure(node.hierarchy(10))
+    _set_source_dest_check(node, enabled=True)
+    node.run(monitor.check())
+    assert "source/dest check is enabled" in obstacles[-1]["app10"]
+    _set_source_dest_check(node, enabled=False)
+    node.run(monitor.check())
+    node.server.control.set_faults(deny("ec2:ReplaceRoute"))
+    node.run(monitor.check())
+    assert node.context.conditions.active()
+    assert obstacles[-1] == {}
 
 
 @pytest.mark.parametrize(("fault", "alarms"), [(throttle(), 1), (deny("*"), 2)])
