@@ -17,6 +17,7 @@ import pytest
 
 from agent.api.analysis.mirror_warnings import mirror_warnings
 from tests.lab.disk import some
+from tests.lab.lab import DEFAULT_GUEST
 from tests.lab.mirror_lab import kill_server
 from tests.lab.mirrored_cluster import DISK_MB, OTHER, RESYNC_LIMIT, TAG, WAIT_TIMEOUT_S, MirroredCluster
 from tests.machines.machine import CommandFailedError
@@ -135,7 +136,7 @@ def disk_state(cluster: MirroredCluster, seen_by: str, node: str) -> str:
 
 def test_xfs_survives_power_cut_during_resync_and_full_filesystem(built: None, settings: Settings) -> None:
     """This test runs first, before the shared cluster exists, because four emulated guests are too slow."""
-    with MirroredCluster(settings, "xfs") as cluster:
+    with MirroredCluster(settings, "xfs", kind=DEFAULT_GUEST) as cluster:
         cluster.set_up()
         cut_power_during_resync(cluster, 50)
         fill_and_discard(cluster)

@@ -6,6 +6,7 @@ pattern, only `*` is special. The last slice matches every test, so a new test c
 
 from __future__ import annotations
 
+import os
 from fnmatch import fnmatchcase
 
 from tests.lab.batches import batch_name, batches
@@ -17,7 +18,7 @@ ENVIRONMENT = {
     **dict.fromkeys(("KAGE_EDITS", "KAGE_SERVERS", "KAGE_BALANCER", "KAGE_PAGES"), "all"),
     "KAGE_CHANGES": "50",
     "KAGE_REQUESTS_S": "150",
-    "KAGE_GUESTS": "emulated",
+    "KAGE_GUESTS": os.environ.get("KAGE_GUESTS", "emulated"),
     "KAGE_KILLS": str(KILLS),
     "KAGE_TARGET_KILLS": "20",
 }
