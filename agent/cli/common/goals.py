@@ -126,7 +126,14 @@ def wait(
 
 def _describe_delay(hierarchy: HierarchyView, seen_from: str) -> str:
     """Describe a hierarchy's state, what it is waiting for, and the steps that an operator can take."""
-    *sentences, last = f"{verdict_sentence(hierarchy)}.", *recommended_steps(hierarchy, seen_from)
+    on_owner = ((resource.tag, resource.nodes.get(hierarchy.owner or "")) for resource in hierarchy.resources)
+    causes = [
+        f"The state of {tag} is unknown: {state.why}"
+        for tag, state in on_owner
+        if state is not None and state.state == "unknown" and state.why
+    ]
+    steps = recommended_steps(hierarchy, seen_from)
+    *sentences, last = f"{verdict_sentence(hierarchy)}.", *causes[:1], *steps
     # A step may end with a command. The last one gets no full stop, so that it can be copied.
     return " ".join([*(f"{sentence.removesuffix('.')}." for sentence in sentences), last])
 

@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
+from agent.api.analysis.verdict import with_verdicts
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, HierarchyView, ResourceOnNode, WaitView
 from agent.cli.common import polling
-from agent.cli.common.goals import Goal, in_service_on, out_of_service, recovered
+from agent.cli.common.goals import Goal, in_service_on, observe, out_of_service, recovered
 from agent.cli.common.moves import MoveWatcher, moved_to
 from agent.cli.common.polling import Observation
 from agent.core.ids import HierarchyId, NodeId, Tag
@@ -386,3 +387,10 @@ def test_out_of_service_with_tag_says_on_terminal_that_whole_hierarchy_stops(
         assert kage("out-of-service", name, "--no-wait") == 0
     assert ("this stops the whole hierarchy groupware" in capsys.readouterr().err) == is_noted
     assert agent.commands == [TakeOutOfService(hierarchy=GROUPWARE)]
+
+
+def test_progress_names_why_a_restore_has_no_result() -> None:
+    throttled = {"cyde_5_0": ResourceOnNode(state="unknown", why="RequestLimitExceeded")}
+    report = with_verdicts(status(hierarchy(phases=("starting", "stopped"), tree=resources(throttled))))
+    progress = observe(report, GROUPWARE, in_service_on(None)).progress
+    assert "The state of cyde_5_0 is unknown: RequestLimitExceeded" in progress
