@@ -39,6 +39,7 @@ class Administrator:
     dead_after_s: float
     owner: str = NODES[0]  # The owner when the step began.
     is_racing: bool = False  # A fault strikes during the work, and may undo the effect of any command.
+    is_undisturbed: bool = False  # The step has one operation, so nothing excuses the failure of `kage`.
     repairs: ExitStack = field(default_factory=ExitStack, init=False)  # These end the step's faults.
     # The commands to run after the repairs, each after its node.
     pending: list[tuple[str, str]] = field(default_factory=list, init=False)
@@ -48,11 +49,12 @@ class Administrator:
         """Return the node that was the standby when the step began."""
         return next(node for node in NODES if node != self.owner)
 
-    def run(self, node: str, text: str) -> Command:
+    def run(self, node: str, text: str, *, may_fail: bool = False) -> Command:
         """Run and record a shell command."""
         start, (code, output) = self.history.now(), self.hosts.run(node, text)
         text = text.replace(self.hosts.guided_kage, "kage")
-        return self.history.add(Command(start, self.history.now(), node, text, code, output))
+        must_succeed = self.is_undisturbed and text.startswith("kage ") and not may_fail
+        return self.history.add(Command(start, self.history.now(), node, text, code, output, must_succeed))
 
     def complete(self, node: str, text: str) -> Command:
         """Run a command, and repeat it after the repairs if it fails."""

@@ -79,7 +79,11 @@ def check_health(history: History, limits: Limits) -> Iterator[Violation]:
     """Require that no node reports a healthy service once an outage has lasted for the detection time."""
     for outage in history.outages():
         for status in history.select(Status, outage.start + limits.detection_s):
-            if status.health == "healthy" and status.owner and status.end < outage.end - limits.request_s:
+            if (
+                status.health == "healthy"
+                and not status.is_stopped
+                and status.end < outage.end - limits.request_s
+            ):
                 text = f"{status.node} reports healthy {status.start - outage.start:.0f} s into an outage"
                 yield Violation(status.end, "health", text)
                 break
@@ -98,6 +102,8 @@ def check_promises(history: History, _limits: Limits) -> Iterator[Violation]:
     for command in history.select(Command):
         if "Traceback (most recent call last)" in command.output:
             yield Violation(command.end, "command", f"`{command.text}` printed a traceback")
+        elif command.must_succeed and command.code:
+            yield Violation(command.end, "command", f"`{command.text}` failed in a healthy cluster")
 
 
 def _allowed_downtime_s(history: History, period: Event, limits: Limits) -> float:
@@ -128,16 +134,25 @@ def check_recovery(history: History, _limits: Limits) -> Iterator[Violation]:
             yield Violation(period.end, "recovery", "the cluster has not become healthy with a standby")
 
 
+def _is_notified(history: History, outage: Event, limits: Limits) -> bool:
+    """Return whether an incident was open at the end of an outage, or was opened soon afterwards."""
+    at = outage.end - limits.request_s
+    notices = [*history.open_incidents(at), *history.select(Notice, at, outage.end + limits.notice_s)]
+    notices += [notice for notice in history.select(Notice, outage.start, at) if not notice.incident]
+    return any(notice.is_outage and not notice.is_resolved for notice in notices)
+
+
 def check_notifications(history: History, limits: Limits) -> Iterator[Violation]:
     """Require a notice of each outage that no announcement explains, and the resolution of each incident."""
     for period in history.select(Round):
-        explained_s = max(_allowed_downtime_s(history, period, limits), limits.margin_s)
+        explained_s = _allowed_downtime_s(history, period, limits)
         for outage in [] if period.is_planned else history.outages(period.start, period.end):
-            notices = history.select(Notice, period.start, outage.end + limits.notice_s)
-            notices += history.open_incidents(period.start)
-            is_notified = any(notice.is_outage and not notice.is_resolved for notice in notices)
-            if (length_s := outage.end - outage.start) > explained_s and not is_notified:
+            length_s = outage.end - outage.start
+            if length_s <= limits.margin_s or _is_notified(history, outage, limits):
+                continue
+            if length_s > explained_s:
                 yield Violation(outage.end, "notification", f"an outage of {length_s:.0f} s was not notified")
+            explained_s = 0.0  # The step's planned work explains only one outage.
         for recovery in history.select(Recovery, period.start, period.end):
             for notice in history.open_incidents(period.end):
                 if period.end - recovery.end >= limits.notice_s + FLAPPING_S * notice.is_flapping:

@@ -50,6 +50,7 @@ class Status(Event):
     owner: str = ""
     has_standby: bool = False
     in_maintenance: bool = False
+    is_stopped: bool = False  # An operator has stopped the service.
     summary: str = ""
     advice: tuple[tuple[str, str], ...] = ()  # The recommended commands, each after its node.
 
@@ -67,6 +68,7 @@ class Command(Event):
     text: str
     code: int
     output: str = ""
+    must_succeed: bool = False
 
 
 @dataclass(frozen=True)

@@ -82,6 +82,7 @@ def read_status(hosts: Hosts, history: History, node: str) -> Status:
         owner,
         has_standby=any(view["eligible"] for name, view in service["nodes"].items() if name != owner),
         in_maintenance=service["maintenance"] is not None,
+        is_stopped=service["held"],
         summary="; ".join(" ".join(map(str, [item["id"], *item["values"].values()])) for item in messages),
         advice=tuple(sorted(commands)),
     )

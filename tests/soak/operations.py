@@ -32,6 +32,11 @@ ARBITER_DETECTION_S = 35.0  # The manual says that a plan can miss an arbiter ou
 # Without a standby, an account check (45 s) and the probes after it (20 s) take longer than a takeover may.
 DRIFT_MARGIN_S = 15.0
 ROLE_KEYS = "ASIA*"  # The temporary credentials of the nodes, but not those of the test.
+SHUTDOWN_MARK = "/root/shut-down"
+MARK_SHUTDOWN = (  # This unit stops after the agent.
+    f"rm -f {SHUTDOWN_MARK}; systemd-run --remain-after-exit --property Before=kagemusha.service "
+    f"--property 'ExecStop=/bin/dd if=/dev/null of={SHUTDOWN_MARK} conv=fsync' true"
+)
 
 Operation = Callable[[Administrator, str], None]
 WORK: dict[str, Operation] = {}  # Planned work.
@@ -49,17 +54,10 @@ work, defect, fault = (partial(_register, table) for table in (WORK, DEFECTS, FA
 
 @work
 def inspect(admin: Administrator, node: str) -> None:
-    for arguments in (
-        "status",
-        "events",
-        "logs",
-        "console",
-        f"explain {SERVICE}",
-        "ready",
-        "report",
-        "doctor",
-    ):
+    for arguments in ("status", "events", "logs", f"explain {SERVICE}", "ready", "report"):
         admin.run(node, f"kage {arguments}")
+    for arguments in ("console", "doctor"):  # The cluster has no console, and is no production system.
+        admin.run(node, f"kage {arguments}", may_fail=True)
 
 
 @work
@@ -124,14 +122,17 @@ def _edit_webhook(admin: Administrator, node: str) -> str:
 def apply_config(admin: Administrator, node: str) -> None:
     change = _edit_webhook(admin, node)
     command = admin.run(node, "kage config apply /root/new.toml")
-    admin.expect(command, "the file has changed", lambda: not admin.run(node, f"grep {change} {CONFIG}").code)
+    hosts, find = NODES if admin.is_undisturbed else [node], f"grep {change} {CONFIG}"
+    admin.expect(
+        command, "the file has changed", lambda: not any(admin.run(host, find).code for host in hosts)
+    )
 
 
 @work
 def interrupt_apply_config(admin: Administrator, node: str) -> None:
     written = f"grep -q {_edit_webhook(admin, node)} {CONFIG}"
     wait = f"while kill -0 $! && ! {written}; do sleep 0.05; done"
-    admin.run(node, f"kage config apply /root/new.toml & {wait}; kill -KILL $!")
+    admin.run(node, f"kage config apply /root/new.toml & {wait}; kill -KILL $!", may_fail=True)
 
 
 def _restart_outside_cluster(admin: Administrator, node: str, command: str) -> None:
@@ -186,8 +187,11 @@ def restart_both_agents(admin: Administrator, node: str) -> None:
 def _reboot(admin: Administrator, node: str) -> None:
     admin.announce_lost_replica()
     admin.power.expected.add(node)
-    admin.run(node, "systemctl --no-block reboot")
+    admin.run(node, MARK_SHUTDOWN)
+    command = admin.run(node, "systemctl --no-block reboot")
     wait_for(lambda: node not in admin.power.expected - admin.power.disconnected, TIMEOUT_S)
+    # A reset during the shutdown looks like the reboot, but loses the end of the shutdown.
+    admin.expect(command, "the shutdown was orderly", lambda: not admin.run(node, f"rm {SHUTDOWN_MARK}").code)
 
 
 @work

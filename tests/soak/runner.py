@@ -141,7 +141,7 @@ class Runner:
 
     def _act(self, step: Step) -> None:
         concurrent = [action for action in step if action.name not in DEFECTS]
-        admin = replace(self._admin, is_racing=len(concurrent) > 1)
+        admin = replace(self._admin, is_racing=len(concurrent) > 1, is_undisturbed=len(step) == 1)
 
         def perform(action: Action) -> None:
             time.sleep(action.delay_s)

@@ -34,6 +34,7 @@ PLAN, RECOVERY = Announcement(1, 1, 30, "the plan"), Recovery(65, 75)
 OPENED = Notice(20, 20, "down", is_outage=True, incident="1")
 RESOLVED = replace(OPENED, start=66, end=66, is_resolved=True)
 FLAPPING, RECOVERED = replace(OPENED, is_flapping=True), [RECOVERY, READ, HEALTHY]
+OWNERLESS, REFUSED = Status(52, 53, "b", "healthy"), Command(1, 2, "a", "kage switchover", 1)
 FIRST_PROCESS: list[Event] = [Sighting(0, 1, "a", "x"), Sighting(8, 9, "a", "x")]
 
 # Each case has the violated check, the common events, the correct event and the wrong one.
@@ -41,6 +42,10 @@ CASES: dict[str, tuple[str, list[Event], Event | None, Event | None]] = {
     "lost write": ("durability", [], READ, replace(READ, numbers=READ.numbers - {9})),
     "two instances": ("exclusion", FIRST_PROCESS, Sighting(7, 10, "b", "y"), Sighting(4, 5, "b", "y")),
     "false health": ("health", [], replace(HEALTHY, start=20, end=21), replace(HEALTHY, start=52, end=53)),
+    "healthy without owner": ("health", [], replace(OWNERLESS, is_stopped=True), OWNERLESS),
+    "refusal": ("command", [], REFUSED, replace(REFUSED, must_succeed=True)),
+    "early resolution": ("notification", [FAULTY, OPENED], RESOLVED, replace(RESOLVED, start=31, end=31)),
+    "second outage": ("notification", [FAULTY, PLAN], None, Write(70, 80, 70, "")),
     "no takeover": ("takeover", [], Promise(9, 69, "takeover", "", "b"), Promise(9, 50, "takeover", "", "b")),
     "wrong node": ("command", [], Promise(1, 4, "command", "", "a"), Promise(1, 4, "command", "", "b")),
     "not stopped": ("command", [], Promise(10, 13, "command", "", ""), Promise(9, 12, "command", "", "")),

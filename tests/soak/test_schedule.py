@@ -10,7 +10,7 @@ import pytest
 from tests.packaging import build_cache
 from tests.soak import schedule
 from tests.soak.checkers import Limits
-from tests.soak.history import Notice, Write
+from tests.soak.history import Notice, Promise, Sighting, Write
 from tests.soak.hosts import Containers
 from tests.soak.operations import OPERATIONS
 from tests.soak.runner import Runner, Settings
@@ -46,4 +46,6 @@ def test_interrupted_restart_and_power_cut_violate_nothing(tmp_path: Path) -> No
     assert runner.violations == []
     servers = groupby(write.node for write in runner.history.select(Write) if write.node)
     assert [node for node, _ in servers] == ["db-01", "db-02"]
+    assert {sighting.node for sighting in runner.history.select(Sighting)} == {"db-01", "db-02"}
+    assert [promise.check for promise in runner.history.select(Promise)] == ["takeover"]
     assert any(notice.is_outage for notice in runner.history.select(Notice))
