@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
-from ipaddress import ip_address
+from dataclasses import replace
+from ipaddress import ip_address, ip_network
 
 import pytest
 
@@ -13,7 +14,7 @@ from agent.api.analysis.service_state import INTERRUPTED, SERVING, service_state
 from agent.config.toml.host_port import HostPort
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.runtime.client_paths import monitor, verified
-from recovery_kits.contract import Check, ServesClients
+from recovery_kits.contract import Check, Finding, ServesClients
 from recovery_kits.generic import GenericKit
 from recovery_kits.haproxy.kit import HaproxyKit
 from tests.runtime.test_health_checks import calls, health_check, texts, web_config
@@ -188,13 +189,14 @@ async def test_owner_reports_obstacle_in_account_only_while_no_standby_probes(tm
         text = web_config(tmp_path, settings=health_check(local))
         async with running_node(tmp_path / "a", ME, text) as a:
             await until_paths(a, a="ok")
-            a.agent.client_paths.set_obstacles({NAME: "eni-1 drops packets"})
+            obstacle = Finding("eni-1 drops packets", "", unreachable=ip_network(VIP))
+            a.agent.client_paths.set_obstacles([obstacle])
             await until_paths(a, a="failed")
             assert state_seen_by(a) == INTERRUPTED
             assert "eni-1 drops packets" in texts(a.agent, "client-path-failed")[0]
             async with running_node(tmp_path / "b", PEER, text):
                 await until_paths(a, a="ok", b="ok")
             await until_paths(a, a="failed")
-            a.agent.client_paths.set_obstacles({})
+            a.agent.client_paths.set_obstacles([replace(obstacle, unreachable=ip_network("127.92.9.8"))])
             await until_paths(a, a="ok")
             assert calls(tmp_path) == ["restore"]

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from ipaddress import ip_address
 from typing import Any, NamedTuple
 
 from agent.config.toml.host_port import HostPort
@@ -35,7 +36,7 @@ from agent.runtime.client_paths.probes import build_probe
 from agent.runtime.client_paths.targets import Target, find_targets
 from agent.runtime.client_paths.verified import PathKey, VerifiedPaths
 from agent.runtime.context import ServiceContext
-from recovery_kits.contract import Check, Kit, ServesClients
+from recovery_kits.contract import Check, Finding, Kit, ServesClients
 
 OK, FAILED, UNKNOWN, UNVERIFIED, PENDING = "ok", "failed", "unknown", "unverified", "pending"
 INTERVAL_S, RETRY_S, UNVERIFIED_INTERVAL_S = 10.0, 2.0, 60.0
@@ -85,10 +86,10 @@ class ClientPathMonitor:
         self._results = dict[_Path, ClientPathReport]()
         self._changed, self._start_lock = asyncio.Event(), asyncio.Lock()
         self._inputs: object = None
-        self._obstacles: Mapping[HierarchyId, str] = {}
+        self._obstacles: Sequence[Finding] = ()
 
-    def set_obstacles(self, obstacles: Mapping[HierarchyId, str]) -> None:
-        """Replace the known faults outside this host that keep the clients of each hierarchy from it."""
+    def set_obstacles(self, obstacles: Sequence[Finding]) -> None:
+        """Replace the known faults outside this host that make virtual addresses on it unreachable."""
         self._obstacles = obstacles
 
     def after_step(self, node_context: NodeContext) -> None:
@@ -200,10 +201,14 @@ class ClientPathMonitor:
         Return "" while a standby probes the address, because its result is more recent.
         """
         specs = (spec for spec in self._node.state.cluster.hierarchies if spec.name == path.hierarchy)
-        obstacle = "" if path.key.remote else self._obstacles.get(path.hierarchy, "")
-        return (
-            obstacle if obstacle and not any(self._remote_prober(spec, path.owner) for spec in specs) else ""
-        )
+        if (
+            not self._obstacles
+            or path.key.remote
+            or any(self._remote_prober(spec, path.owner) for spec in specs)
+        ):
+            return ""
+        address = ip_address(path.target.endpoint.host)
+        return next((found.problem for found in self._obstacles if address in (found.unreachable or ())), "")
 
     def _probes_remotely(self, spec: Hierarchy) -> bool:
         return spec.name not in self._context.config.client_probes

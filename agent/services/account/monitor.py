@@ -48,14 +48,14 @@ class AccountMonitor:
         get_kits: Callable[[], Mapping[Tag, Kit[Any]]],
         *,
         recheck_readiness: Callable[[HierarchyId], None],
-        report_obstacles: Callable[[Mapping[HierarchyId, str]], None],
+        report_obstacles: Callable[[Sequence[Finding]], None],
     ) -> None:
         self._context, self._aws, self._get_kits = context, aws, get_kits
         self._recheck_readiness, self._bucket = recheck_readiness, TokenBucket(BUDGET)
         self._report_obstacles = report_obstacles
         # The problems of each resource and of the security groups. The remedy identifies a problem, because
         # AWS words a denial differently each time.
-        self._problems = dict[str, dict[str, Finding]]()
+        self._problems = dict[str, dict[str, str]]()
         self._reported = dict[str, str]()  # The problem of each active condition, by its subject.
         self._groups_due_s, self._groups_error = 0.0, ""
 
@@ -83,6 +83,7 @@ class AccountMonitor:
         if sources and time.monotonic() >= self._groups_due_s:
             await self._check_security_groups(aws)
         self._publish()
+        obstacles = list[Finding]()  # Unlike a condition, an obstacle needs evidence from the latest round.
         for tag, (hierarchy, kit) in audited.items():
             await asyncio.sleep(0)  # An audit does not yield if all its responses are shared.
             active = set(self._context.cluster.resources_in_service())
@@ -93,14 +94,16 @@ class AccountMonitor:
                 for finding in findings
                 if not finding.note and not provider_of(config.cluster, kits, tag, finding, active=active)
             ]
+            obstacles += [finding for finding in findings if finding.unreachable]
             if self._get_kits().get(tag) is kit and self._record(tag, findings):
                 self._recheck_readiness(hierarchy)
                 self._publish()
+        self._report_obstacles(obstacles)
 
     def _record(self, tag: Tag, findings: Sequence[Finding]) -> bool:
         """Store the findings of a resource, and return whether its set of problems has changed."""
         before = self._problems.get(tag, {})
-        found = {finding.remedy: finding for finding in findings if finding.certain}
+        found = {finding.remedy: finding.problem for finding in findings if finding.certain}
         is_complete = POLICY_REMEDY not in found and all(finding.certain for finding in findings)
         self._problems[tag] = found if is_complete else before | found
         return self._problems[tag].keys() != before.keys()
@@ -122,22 +125,10 @@ class AccountMonitor:
         remedy = "; ".join(verdict.remedy for verdict in blocked[:MAX_LISTED])
         if len(blocked) > MAX_LISTED:
             problem += f"; `kage doctor` lists {len(blocked) - MAX_LISTED} more"
-        self._problems[SECURITY_GROUPS] = {remedy: Finding(problem, remedy)} if blocked else {}
-        self._groups_error = ""
-
-    def _find_obstacles(self) -> dict[HierarchyId, str]:
-        """Return the problem that keeps a hierarchy's clients from this node, for each one that has any."""
-        return {
-            spec.name: finding.problem
-            for spec in self._context.config.cluster.hierarchies
-            for resource in spec.resources
-            for finding in self._problems.get(resource.tag, {}).values()
-            if finding.blocks_clients
-        }
+        self._problems[SECURITY_GROUPS], self._groups_error = {remedy: problem} if blocked else {}, ""
 
     def _publish(self) -> None:
-        """Keep one condition for each remedy, however many resources need it, and report the obstacles."""
-        self._report_obstacles(self._find_obstacles())
+        """Keep one condition for each remedy, however many resources need it."""
         conditions, node, sources = self._context.conditions, self._context.me, dict[str, list[str]]()
         for source, problems in self._problems.items():
             for remedy in problems:
@@ -145,7 +136,7 @@ class AccountMonitor:
         previous, self._reported = self._reported, {}
         for remedy, names in sources.items():
             subject = SECURITY_GROUPS if SECURITY_GROUPS in names else f"{zlib.crc32(remedy.encode()):08x}"
-            problem = self._reported[subject] = self._problems[names[0]][remedy].problem
+            problem = self._reported[subject] = self._problems[names[0]][remedy]
             what = ", ".join(names[:MAX_LISTED]) + ", …" * (len(names) > MAX_LISTED)
             text = message("account-drift", what=what, node=node, why=problem, remedy=remedy)
             conditions.set(Kind.ACCOUNT_DRIFT, subject, text)

@@ -22,7 +22,7 @@ def rechecked() -> list[str]:
 
 
 @pytest.fixture
-def obstacles() -> list[dict[str, str]]:
+def obstacles():
     return []
 
 
@@ -91,17 +91,18 @@ def test_setting_that_several_resources_need_raises_one_alarm(
     assert rechecked == ["app10", "app11"] * 2
 
 
-def test_source_dest_check_is_obstacle_for_clients_but_lost_permission_is_not(node, monitor, obstacles):
+def test_source_dest_check_is_obstacle_only_while_latest_round_has_found_it(node, monitor, obstacles):
     node.configure(node.hierarchy(10))
     _set_source_dest_check(node, enabled=True)
     node.run(monitor.check())
-    assert "source/dest check is enabled" in obstacles[-1]["app10"]
+    assert [found.unreachable for found in obstacles[-1]] == [
+        kit.parameters.destination for kit in node.kits.values()
+    ]
     _set_source_dest_check(node, enabled=False)
-    node.run(monitor.check())
     node.server.control.set_faults(deny("ec2:ReplaceRoute"))
     node.run(monitor.check())
     assert node.context.conditions.active()
-    assert obstacles[-1] == {}
+    assert obstacles[-1] == []
 
 
 @pytest.mark.parametrize(("fault", "alarms"), [(throttle(), 1), (deny("*"), 2)])
