@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +10,7 @@ from uuid import UUID
 from recovery_kits.contract import Tools
 from recovery_kits.mirror.holders import mapped_device
 from recovery_kits.mirror.md.array import array_uuid
+from recovery_kits.mirror.md.sysfs import kernel_name
 from recovery_kits.mirror.parameters import MirrorParameters
 
 
@@ -69,13 +69,13 @@ class MirrorSpec:
 
         This is the device-mapper device if the disk is converted and mapped, and otherwise the disk itself.
         """
-        mapping = mapped_device(self.mapping_name, on=Path(os.path.realpath(self.disk)).name)
+        mapping = mapped_device(self.mapping_name, on=kernel_name(self.disk))
         return self.disk if mapping is None else f"/dev/{mapping}"
 
     @property
     def disk_name(self) -> str:
         """Return the local leg's kernel name, such as "nvme1n1". Links can change, so it is not cached."""
-        return Path(os.path.realpath(self.leg)).name
+        return kernel_name(self.leg)
 
     @property
     def device(self) -> str:

@@ -89,7 +89,11 @@ def node(guest: Guest) -> Iterator[Node]:
 # Makes the local disk a device-mapper device, into which a test can inject errors.
 USE_MAPPED_DISK: tuple[Call, ...] = (
     ("shell", f"{NO_UDEV}; echo 0 {SECTORS} linear /dev/loop1 0 | dmsetup create leg"),
-    ("on", "/dev/mapper/leg"),
+    (
+        "shell",
+        "cp --archive /dev/dm-0 /dev/leg",
+    ),  # Without udev, /dev/mapper has such nodes instead of links.
+    ("on", "/dev/leg"),
 )
 
 

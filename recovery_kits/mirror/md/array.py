@@ -65,6 +65,7 @@ from recovery_kits.mirror.md.sysfs import (
     device_sector_bytes,
     device_size_bytes,
     find,
+    kernel_name,
     read_state,
     read_traffic,
 )
@@ -194,7 +195,7 @@ class Array:
             await self.refuse_discards()
             await self.require_stable_writes()
             await self._mdadm("--readwrite", f"/dev/{state.name}")
-        await self._write(f"dev-{_kernel_name(self.disk)}/state", "-writemostly")
+        await self._write(f"dev-{kernel_name(self.disk)}/state", "-writemostly")
 
     async def refuse_discards(self) -> None:
         """Disable discard (TRIM) requests on the array.
@@ -599,7 +600,7 @@ class Array:
             await self.thaw()
 
     def _read(self) -> ArrayState | None:
-        block = find(self.uuid, _kernel_name(self.disk), self._sys_block)
+        block = find(self.uuid, kernel_name(self.disk), self._sys_block)
         return None if block is None else read_state(block)
 
     def _running(self) -> ArrayState:
@@ -608,7 +609,7 @@ class Array:
         return state
 
     def _md_directory(self) -> Path:
-        if (block := find(self.uuid, _kernel_name(self.disk), self._sys_block)) is None:
+        if (block := find(self.uuid, kernel_name(self.disk), self._sys_block)) is None:
             raise self._error("the array is not running")
         return block / "md"
 
@@ -646,11 +647,6 @@ def _bitmap_options(size_bytes: int, chunk_bytes: int) -> tuple[str, ...]:
 def _chunks_from(offset_bytes: int, state: ArrayState) -> Chunks:
     """Return all bitmap chunks from the one that contains `offset_bytes` to the end of the array."""
     return Chunks(((offset_bytes // state.chunk_bytes, (state.size_bytes - 1) // state.chunk_bytes),))
-
-
-def _kernel_name(device: str) -> str:
-    """Return the kernel name of a block device, such as "nvme1n1", after resolving symbolic links."""
-    return Path(os.path.realpath(device)).name
 
 
 def _write(attribute: Path, value: str) -> None:

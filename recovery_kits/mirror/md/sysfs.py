@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID
@@ -178,6 +179,15 @@ def device_sector_bytes(device: Path) -> int:
     block = _block_directory(device)
     disk = block.parent if (block / "partition").exists() else block
     return int(_read_attribute(disk / "queue/logical_block_size"))
+
+
+def kernel_name(device: str) -> str:
+    """Return the kernel's name of a block device, such as "dm-0", or its file name if it does not exist."""
+    path = Path(os.path.realpath(device))
+    with suppress(OSError):
+        if path.is_block_device() and (directory := _block_directory(path)).exists():
+            return directory.name
+    return path.name
 
 
 def _block_directory(device: Path) -> Path:
