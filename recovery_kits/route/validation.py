@@ -99,9 +99,9 @@ async def interface_findings(
                 "aws ec2 modify-network-interface-attribute "
                 f"--network-interface-id {interface} --no-source-dest-check",
                 access=True,
-                unreachable=None
+                unreachable=""
                 if isinstance(parameters.destination, PrefixListId)
-                else parameters.destination,
+                else str(parameters.destination),
             )
         )
     if other_vpcs := sorted(set(vpcs) - {eni["VpcId"]}):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Network
 from itertools import takewhile
 from typing import Literal, get_args
 
@@ -159,5 +158,5 @@ class Finding:
     # The file whose absence is the problem. `kage ready` reports each such file once for a resource.
     path: str = field(default="", compare=False)
     phrase: Phrase | None = field(default=None, compare=False)  # The agent's translatable form of `problem`.
-    # The virtual addresses that no client can reach while they are on this node.
-    unreachable: IPv4Network | IPv6Network | None = None
+    # The virtual addresses, in CIDR notation, that no client can reach while they are on this node.
+    unreachable: str = ""

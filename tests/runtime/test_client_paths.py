@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address
 
 import pytest
 
@@ -189,7 +189,7 @@ async def test_owner_reports_obstacle_in_account_only_while_no_standby_probes(tm
         text = web_config(tmp_path, settings=health_check(local))
         async with running_node(tmp_path / "a", ME, text) as a:
             await until_paths(a, a="ok")
-            obstacle = Finding("eni-1 drops packets", "", unreachable=ip_network(VIP))
+            obstacle = Finding("eni-1 drops packets", "", unreachable=f"{VIP}/32")
             a.agent.client_paths.set_obstacles([obstacle])
             await until_paths(a, a="failed")
             assert state_seen_by(a) == INTERRUPTED
@@ -197,6 +197,6 @@ async def test_owner_reports_obstacle_in_account_only_while_no_standby_probes(tm
             async with running_node(tmp_path / "b", PEER, text):
                 await until_paths(a, a="ok", b="ok")
             await until_paths(a, a="failed")
-            a.agent.client_paths.set_obstacles([replace(obstacle, unreachable=ip_network("127.92.9.8"))])
+            a.agent.client_paths.set_obstacles([replace(obstacle, unreachable="127.92.9.8/32")])
             await until_paths(a, a="ok")
             assert calls(tmp_path) == ["restore"]

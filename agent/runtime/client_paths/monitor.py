@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
 from agent.config.toml.host_port import HostPort
@@ -208,7 +208,9 @@ class ClientPathMonitor:
         ):
             return ""
         address = ip_address(path.target.endpoint.host)
-        return next((found.problem for found in self._obstacles if address in (found.unreachable or ())), "")
+        return next(
+            (found.problem for found in self._obstacles if address in ip_network(found.unreachable)), ""
+        )
 
     def _probes_remotely(self, spec: Hierarchy) -> bool:
         return spec.name not in self._context.config.client_probes

@@ -96,7 +96,7 @@ def test_source_dest_check_is_obstacle_only_while_latest_round_has_found_it(node
     _set_source_dest_check(node, enabled=True)
     node.run(monitor.check())
     assert [found.unreachable for found in obstacles[-1]] == [
-        kit.parameters.destination for kit in node.kits.values()
+        str(kit.parameters.destination) for kit in node.kits.values()
     ]
     _set_source_dest_check(node, enabled=False)
     node.server.control.set_faults(deny("ec2:ReplaceRoute"))
