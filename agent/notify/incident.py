@@ -60,6 +60,11 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether the cause is a probe of the client's path, which restarts and moves nothing."""
         return self.why.get("id") in ("incident-no-answer", "incident-cannot-probe")
 
+    @property
+    def is_about_node(self) -> bool:
+        """Return whether the cause is the failure of a whole node."""
+        return self.why.get("id") in ("incident-node-lost", "incident-node-restarted")
+
     def incident_id(self, cluster: str) -> str:
         """Return the ID that all messages about this incident share."""
         return f"{cluster}/{self.service}/{self.topic.name.lower()}/{self.number}"

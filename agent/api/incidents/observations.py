@@ -93,6 +93,16 @@ def observe_unprobed(status: StatusReport, opening: Announcement) -> Observation
     return _PENDING if is_away and not answers_standby else None
 
 
+def is_kept_down(status: StatusReport, subject: Subject) -> bool:
+    """Return whether maintenance keeps a hierarchy from starting, although no operator has stopped it."""
+    hierarchy = find_hierarchy(status, subject.service)
+    if subject.topic is not Topic.OUTAGE or hierarchy is None or hierarchy.maintenance is None:
+        return False
+    owner = hierarchy.nodes.get(hierarchy.owner or "")
+    is_started = owner is not None and owner.phase == "running"
+    return not (is_started or hierarchy.held or hierarchy.maintenance.stops)
+
+
 def describe_failure(tag: str, node: str, why: str) -> Phrase:
     """Return the cause of an incident in which a resource has failed."""
     failure = message("incident-resource-failed", tag=tag, node=node)

@@ -78,6 +78,10 @@ class RecentEvents:
             self.moving.discard(hierarchy.name)
         return failure
 
+    def has_crashed_with(self, name: str) -> bool:
+        """Return whether this host went down unexpectedly with a hierarchy, which no incident reports yet."""
+        return name in self.inherited and not (self._same_boot or self.has_rebooted)
+
     def is_drill(self, node: str, hierarchy: HierarchyView, time: float) -> bool:
         """Return whether a drill explains a failure of `hierarchy` on `node` at the Unix time `time`."""
         drill = self._drills.get(node)

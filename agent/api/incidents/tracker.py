@@ -20,7 +20,15 @@ from msgspec.structs import replace
 from agent.api.analysis.verdict import REACHABLE
 from agent.api.incidents import sentences
 from agent.api.incidents.ledger import Incident, Ledger, find_resolution, first_announcement
-from agent.api.incidents.observations import OVERRUN_S, REMOVED, Observation, State, observe_unprobed
+from agent.api.incidents.observations import (
+    FAILURE_GRACE_S,
+    OVERRUN_S,
+    REMOVED,
+    Observation,
+    State,
+    is_kept_down,
+    observe_unprobed,
+)
 from agent.api.incidents.recent_events import Failure, RecentEvents
 from agent.api.reports import StatusReport
 from agent.core.phrases import Phrase, message
@@ -143,6 +151,8 @@ class IncidentTracker:
         for incident in self._ledger.find(subject):
             if seen.state is State.OK and find_resolution(incident) is None:
                 seen = observe_unprobed(self._status, first_announcement(incident)) or seen
+        if seen.state is State.OFF and is_kept_down(self._status, subject):
+            seen = self._observe_crash(subject) or seen
         if seen.state in _WELL:
             watch.has_served = seen.state is State.OK
         if seen.state in (*_WELL, State.PENDING):
@@ -157,6 +167,16 @@ class IncidentTracker:
         if (seen.state, seen.grace_s) != (watch.seen.state, watch.seen.grace_s):
             watch.changed_at = self._now
         watch.seen = seen
+
+    def _observe_crash(self, subject: Subject) -> Observation | None:
+        """Return the state of a hierarchy in maintenance that a node's failure has stopped, or else None."""
+        unresolved = (item for item in self._ledger.find(subject) if find_resolution(item) is None)
+        if any(first_announcement(incident).is_about_node for incident in unresolved):
+            return Observation(State.PENDING)
+        if not self._events.has_crashed_with(subject.service):
+            return None
+        why = message("incident-node-restarted", node=self._me)
+        return Observation(State.FAILED, why, [self._me], FAILURE_GRACE_S)
 
     def _begin_episode(self, subject: Subject, watch: _Watch, seen: Observation) -> _Episode:
         status = self._status

@@ -457,3 +457,28 @@ def test_client_path_that_cannot_be_probed_is_no_certain_outage(pager: Pager, pa
 
     run(scenario)
     assert pager.lines == ["outage/1 open: app may be down (b cannot test 10.0.0.9:80)"]
+
+
+@pytest.mark.parametrize("off_s", [1, 60])
+def test_owner_that_crashes_in_maintenance_is_outage_until_service_returns(pager: Pager, off_s: int) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await kage(cluster, "maintenance on app")
+        await asyncio.sleep(5)
+        cluster["a"].power_off()
+        await asyncio.sleep(off_s)
+        cluster["a"].boot()
+        await asyncio.sleep(QUIET_S)
+        assert pager.states == ["outage/1 open"]
+        await kage(cluster, "maintenance off app")
+
+    run(scenario)
+    assert pager.states == ["outage/1 open", "outage/1 resolved"]
+
+
+def test_orderly_reboot_in_maintenance_pages_nobody(pager: Pager) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await kage(cluster, "maintenance on app")
+        await cluster["a"].reboot(down_s=20)
+
+    run(scenario)
+    assert pager.lines == []
