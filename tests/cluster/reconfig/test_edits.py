@@ -35,6 +35,7 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
 ONE, OTHER = NODES
 # Each restart order is a sequence of groups. The agents in one group restart together.
+NEVER_STOPS = "saving the file never stops a resource"
 RESTARTS = (((ONE,),), ((OTHER,),), ((ONE,), (OTHER,)), ((OTHER,), (ONE,)), (NODES,))
 HIERARCHY_TABLE = f"hierarchy.{HIERARCHY}"
 NEW = f'\n[{RESOURCE}.new]\nkit = "generic"\nid = "new"\ndepends_on = ["route-vip"]\n'
@@ -149,8 +150,14 @@ class Service:
     def wait_rejected(self, reason: str, *nodes: str) -> None:
         """Wait until each of `nodes` reports that it rejected its file for the given reason."""
         for node in nodes:
+            # While a restarted owner is probing, the standby does not know yet which dependents are running.
+            reasons = (reason, NEVER_STOPS) if node != ONE and "would also stop" in reason else (reason,)
             self._cluster.wait_until(
-                lambda node=node: reason in self._rejection_reason(node), TIMEOUT_S, f"{node}: {reason}"
+                lambda node=node, reasons=reasons: any(
+                    text in self._rejection_reason(node) for text in reasons
+                ),
+                TIMEOUT_S,
+                f"{node}: {reason}",
             )
 
     def wait_drift_reported(self) -> None:
