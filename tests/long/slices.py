@@ -36,6 +36,10 @@ def _lab(*modules: str) -> tuple[str, ...]:
     return tuple(f"lab/test_{module}.py" for module in modules)
 
 
+def _recording_states(*states: str) -> tuple[str, ...]:
+    return tuple(f"lab/test_mirror_recording.py::test_faults_in_each_state*[{state}-" for state in states)
+
+
 def _slice_per_batch(name: str, module: str) -> dict[str, tuple[str, ...]]:
     return {
         f"{name}-{number}": (f"lab/test_{module}.py::*[{batch_name(batch)}]",)
@@ -45,10 +49,14 @@ def _slice_per_batch(name: str, module: str) -> dict[str, tuple[str, ...]]:
 
 SLICES: dict[str, tuple[str, ...]] = {
     "edits": ("cluster/reconfig/test_edits.py",),
+    "changes": ("cluster/reconfig/",),
+    "forwarding": ("cluster/services/test_forwarding.py", "cluster/services/test_self_balancing.py"),
     "clusters": ("cluster/",),
     "console-fuzzing": ("console/test_request_fuzzing.py",),
     "console": ("console/",),
     "kits": ("kits/",),
+    "protect": ("systemd/test_protect", "systemd/test_unprotect.py"),
+    "systemd": ("systemd/",),
     "terraform": ("terraform/",),
     **_slice_per_batch("writer-cuts", "concurrent_writers"),
     **_slice_per_batch("cluster-cuts", "mirrored_cluster"),
@@ -67,6 +75,11 @@ SLICES: dict[str, tuple[str, ...]] = {
     "mirror": _lab("mirror"),
     "mirror-transport": _lab("encrypted", "mirror_async", "replication_path", "concurrent_writers"),
     "mirror-disks": _lab("mirror_disks", "mirror_convert"),
+    "recording-start": _recording_states("starting"),
+    "recording-switch": _recording_states("recording", "switching"),
+    "recording-end": _recording_states("copying", "finishing", "complete"),
+    "recording-other": _lab("mirror_recording"),
+    "mirror-handover": _lab("mirror_handover"),
     "mirror-other": _lab("mirror_*"),
     "lab-other": ("lab/",),
     "other": ("",),

@@ -34,8 +34,8 @@ from tests.support.logs import LOGS
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
 ONE, OTHER = NODES
-# Each restart order is a sequence of groups. The agents in one group restart together.
 NEVER_STOPS = "saving the file never stops a resource"
+# Each restart order is a sequence of groups. The agents in one group restart together.
 RESTARTS = (((ONE,),), ((OTHER,),), ((ONE,), (OTHER,)), ((OTHER,), (ONE,)), (NODES,))
 HIERARCHY_TABLE = f"hierarchy.{HIERARCHY}"
 NEW = f'\n[{RESOURCE}.new]\nkit = "generic"\nid = "new"\ndepends_on = ["route-vip"]\n'
