@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab import image, pair
+from tests.lab.guest import Guest
 from tests.lab.lab import DEFAULT_GUEST, VmLab
 from tests.lab.mirror_lab import MirrorLab
 from tests.lab.mirrored_cluster import MirroredCluster
@@ -60,12 +61,20 @@ def settings() -> Settings:
 
 
 @pytest.fixture(scope="module")
-def cluster(built: None, settings: Settings, request: pytest.FixtureRequest) -> Iterator[MirroredCluster]:
+def guest_kind() -> type[Guest]:
+    """Provide the kind of guest for the `cluster` fixture. A test module may override this fixture."""
+    return DEFAULT_GUEST
+
+
+@pytest.fixture(scope="module")
+def cluster(
+    built: None, settings: Settings, guest_kind: type[Guest], request: pytest.FixtureRequest
+) -> Iterator[MirroredCluster]:
     """Provide the reference cluster in service on a mirror with both replicas in sync.
 
     All tests of a module share the cluster, so each must leave it in that state.
     """
-    with MirroredCluster(settings, kind=DEFAULT_GUEST) as cluster:
+    with MirroredCluster(settings, kind=guest_kind) as cluster:
         request.node.stash[LOGS] = cluster.log_tails
         cluster.set_up()
         yield cluster

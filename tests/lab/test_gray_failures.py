@@ -29,6 +29,12 @@ def settings() -> Settings:
     return {f"{RESOURCE}.{TAG}.slow_after": "80ms"}
 
 
+@pytest.fixture(scope="module")
+def guest_kind() -> type[Guest]:
+    """Use emulation, because User-Mode Linux hangs instead of exiting when the owner resets itself."""
+    return Guest
+
+
 def slow_down(cluster: MirroredCluster, node: str) -> None:
     """Delay every request to the node's mirror disk by SLOW_S."""
     cluster.machines[node].data.slow_s = SLOW_S
