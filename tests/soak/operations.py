@@ -28,6 +28,7 @@ from tests.systemd.test_guarded_units import DATABASE
 from tests.systemd.test_guided_setup import CONFIG
 
 RESTART_S = 10.0  # A restart has no plan. This is the time that `kage protect` announces for one.
+UNIT_STOP_TIMEOUT_S = 90.0  # systemd's default.
 ARBITER_DETECTION_S = 35.0  # The manual says that a plan can miss an arbiter outage of the last 30 s.
 # Without a standby, an account check (45 s) and the probes after it (20 s) take longer than a takeover may.
 DRIFT_MARGIN_S = 15.0
@@ -346,7 +347,10 @@ def kill_application(admin: Administrator, _node: str) -> None:
 
 @fault
 def freeze_application(admin: Administrator, _node: str) -> None:
-    _break(admin, admin.owner, f"systemctl kill --signal=STOP {SERVICE}")
+    script = f"systemctl kill --signal=STOP {SERVICE}; systemctl show --property ActiveState {SERVICE}"
+    if "deactivating" in admin.run(admin.owner, script).output:  # A slow stop is still planned work.
+        admin.announce(UNIT_STOP_TIMEOUT_S, "the unit")
+    admin.await_reaction()
 
 
 @fault
