@@ -101,10 +101,14 @@ def is_served(cluster: Cluster, row: Row) -> bool:
 
 
 def is_healthy(cluster: Cluster, row: Row) -> bool:
-    """Return whether `kage status` shows the row's service as healthy."""
-    output = cluster.boxes["db-01"].run("kage", "status", "--json", check=False)
-    state: str = json.loads(output)["health"]["services"][row.name]
-    return state == "healthy"
+    """Return whether `kage status` shows the row's service as healthy, apart from its standby.
+
+    The standby is not ready for a database or a container, because only db-01 has the data or the image.
+    """
+    status = json.loads(cluster.boxes["db-01"].run("kage", "status", "--json", check=False))
+    (verdict,) = (view["verdict"] for view in status["hierarchies"] if view["name"] == row.name)
+    state, reasons = status["health"]["services"][row.name], [reason["id"] for reason in verdict["why"]]
+    return state == "healthy" or (state == "degraded" and reasons == ["unready"])
 
 
 @pytest.mark.cluster
