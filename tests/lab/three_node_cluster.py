@@ -11,7 +11,7 @@ from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView
 from tests.lab.cluster import GuestClient
 from tests.lab.guest import BOOT_TIMEOUT_S
-from tests.lab.lab import ADDRESSES, VmLab
+from tests.lab.lab import ADDRESSES, DEFAULT_GUEST, VmLab
 from tests.lab.mirror_creation import create
 from tests.lab.writes import MOUNT
 from tests.machines.machine import WaitTimeoutError, wait_until
@@ -62,7 +62,7 @@ class ThreeNodeCluster(VmLab):
     """
 
     def __init__(self) -> None:
-        super().__init__(NODES, DISK_MB)
+        super().__init__(NODES, DISK_MB, kind=DEFAULT_GUEST)
         self._key = secrets.token_hex(32) + "\n"
         self._toml = _TOML.format(nodes=list(NODES[:2]))
 
