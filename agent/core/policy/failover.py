@@ -135,11 +135,22 @@ def clear_failures(context: NodeContext, name: HierarchyId, at: Instant, reason:
     if all(failure.hierarchy != name for failure in context.state.failures):
         return []
     context.state.failures[:] = [failure for failure in context.state.failures if failure.hierarchy != name]
-    if context.machines[name].state.goal is Goal.DOWN:
-        for _, resource in context.machines[name].resources():
-            resource.failed_why = ""
+    reset_failed_resources(context, name)
     notice = notify(at, Kind.FAILURES_CLEARED, Severity.INFO, reason, hierarchy=name)
     return [context.authority.persist(), notice]
+
+
+def reset_failed_resources(context: NodeContext, name: HierarchyId) -> None:
+    """Stop reporting the resources of a stopped hierarchy as failed, unless a failure record bars this node.
+
+    A stop that interrupts a local recovery leaves no such record, so nothing else would end the state OSF.
+    """
+    machine = context.machines[name]
+    if machine.state.goal is Goal.DOWN and all(
+        failure.hierarchy != name for failure in context.state.failures
+    ):
+        for _, resource in machine.resources():
+            resource.failed_why = ""
 
 
 def retry_failed_resources(machine: HierarchyMachine) -> None:

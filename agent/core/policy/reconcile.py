@@ -107,6 +107,7 @@ def _reconcile_without_lease(
         return checks + _remove_leftovers(context, machine, at)
     if _may_run_unattended(context, name):
         return checks + context.authority.acquire(name, at)  # Reacquire it without changing its resources.
+    failover.reset_failed_resources(context, name)
     return _reconcile_without_authority(context, machine, at)
 
 

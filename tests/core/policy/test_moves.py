@@ -7,8 +7,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.core.effects import Kind
-from agent.core.enums import Action, Switchback
+from agent.core.enums import Action, ResourceState, Switchback
 from agent.core.ids import NodeId
+from tests.core.queries import resource_state
 from tests.core.reference import (
     CHAIN,
     CYDE,
@@ -277,6 +278,16 @@ def test_recover_makes_failed_node_eligible_for_switchover() -> None:
     world.run(2_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [A]
+
+
+def test_switchover_that_interrupts_a_recovery_leaves_no_failed_resource_on_the_standby() -> None:
+    world = running()
+    world.break_resource(A, CYDE)
+    world.script.once(A, CYDE, Action.RECOVER, HANGS)
+    assert world.run_until(lambda: bool(action_order(world, A, Action.RECOVER)), within_ms=20_000)
+    world.command(A, bring_in_service(B))
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=20_000)
+    assert resource_state(world, A, CYDE) is ResourceState.OSU
 
 
 def test_recover_of_any_resource_retries_all_failed_resources() -> None:
