@@ -5,12 +5,15 @@ Their services and login shells find the AWS test server through systemd's defau
 
 from __future__ import annotations
 
+import subprocess
+from contextlib import suppress
 from ipaddress import IPv4Interface
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.aws_server import World
 from tests.lab import debian
+from tests.lab.channel import GuestUnresponsiveError
 from tests.lab.guest import Guest
 from tests.lab.lab import VmLab
 from tests.lab.qemu import Card
@@ -18,6 +21,7 @@ from tests.lab.uml import SoftdogGuest
 from tests.machines import cloud
 from tests.machines.network import Device, Network
 from tests.machines.reference import CLIENTS, KAGE, VIRTUAL_ADDRESS, environment
+from tests.support.logs import tails
 
 DISK = "/dev/disk/by-id/virtio-vhost_user_blk"
 
@@ -66,6 +70,14 @@ class Instances(VmLab):
         self._cards[node] = tuple(Card(card.device, card.tap, device.mac) for card, device in wires)
         self.guests[node] = self._guest(node)
         self._prepare_disks(self.guests[node])
+
+    def log_tails(self) -> str:
+        """Return the last lines of the lab's logs and of each guest's journal."""
+        sections = [tails(self.logs)]
+        for name, guest in self.guests.items():
+            with suppress(GuestUnresponsiveError, subprocess.TimeoutExpired):
+                sections += [f"--- {name}", guest.run("journalctl", "--lines", "150", check=False)]
+        return "\n".join(sections)
 
     def _create_network(self) -> Network:
         network = Network(self.vpc, (cloud.ADDRESS, *CLIENTS))

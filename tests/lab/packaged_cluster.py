@@ -24,7 +24,6 @@ from tests.lab.page import PageRunner, Step
 from tests.lab.postgresql_example import LONG_TIMEOUTS_DROP_IN, OTHER, POLL_INTERVAL_S, WAIT_TIMEOUT_S
 from tests.lab.posts import PostWriter
 from tests.lab.uml import SoftdogGuest
-from tests.machines.logs import tails
 from tests.machines.machine import wait_until
 from tests.machines.records import missing
 from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS, false_on_api_error
@@ -258,14 +257,6 @@ class PackagedCluster(Instances):
     def wait(self, condition: Callable[[], object], description: str) -> None:
         """Wait for a condition, which counts as false while an agent does not respond."""
         wait_until(false_on_api_error(condition), WAIT_TIMEOUT_S, description, POLL_INTERVAL_S)
-
-    def log_tails(self) -> str:
-        """Return the last lines of the lab's logs and of each guest's journal."""
-        sections = [tails(self.logs)]
-        for name, guest in self.guests.items():
-            with suppress(GuestUnresponsiveError, subprocess.TimeoutExpired):
-                sections += [f"--- {name}", guest.run("journalctl", "--lines", "150", check=False)]
-        return "\n".join(sections)
 
     def _are_connected(self) -> bool:
         peers = [peer for node in NODES for peer in self.api(node).status().nodes]

@@ -76,6 +76,7 @@ kit = "route"
 depends_on = ["ip-vip"]
 destination = "{VIRTUAL_ADDRESS}/32"
 device = "eth0"
+route_tables = ROUTE_TABLES
 [hierarchy.{HIERARCHY}.resource.ip-vip]
 kit = "ip"
 depends_on = ["recorder"]
@@ -108,8 +109,8 @@ class ReplacementCluster(Instances):
         with ThreadPoolExecutor() as pool:
             self.start(timeout_s=WAIT_TIMEOUT_S)
             list(pool.map(lambda node: self.shell(node, INSTALL), NODES))
-            tables = f"route_tables = {list(self.world.route_tables)}\n"
-            self.guests[first].write("/etc/kagemusha/cluster.toml", TOML + tables)
+            text = TOML.replace("ROUTE_TABLES", str(list(self.world.route_tables)))
+            self.guests[first].write("/etc/kagemusha/cluster.toml", text)
             self.shell(first, "kage keygen; scp -p /etc/kagemusha/cluster.* root@10.0.6.4:/etc/kagemusha/")
             list(pool.map(lambda node: self.shell(node, "systemctl enable --now kagemusha"), NODES))
         self.wait(lambda: self.sees_alive(first, second), f"{first} sees {second} as alive")

@@ -17,6 +17,7 @@ from tests.lab.replacement_cluster import HIERARCHY, INSTALL, TAG, WAIT_TIMEOUT_
 from tests.machines.client import now_s
 from tests.machines.records import RecordWriter
 from tests.packaging import build_cache
+from tests.support.logs import LOGS
 
 # The tests take a few minutes on an idle host.
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_000)]
@@ -32,7 +33,9 @@ SERVER = ("systemctl", "show", "--property", "InvocationID,ActiveState", "record
 
 
 @pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplacementCluster]:
+def shop(
+    tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+) -> Iterator[ReplacementCluster]:
     """Provide a cluster that is in service on db-01, with both replicas in sync."""
     (package,) = build_cache.current().glob("*.deb")
     (empty := tmp_path_factory.mktemp("files") / "empty").touch()
@@ -41,6 +44,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplacementCluste
     except image.LabUnavailableError as exc:
         pytest.skip(str(exc))
     with lab:
+        request.node.stash[LOGS] = lab.log_tails
         lab.set_up()
         yield lab
 
