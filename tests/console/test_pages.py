@@ -80,6 +80,7 @@ def sample_events() -> list[EventView]:
 
 
 @pytest.mark.parametrize(("theme", "language"), THEMES_AND_LANGUAGES)
+@pytest.mark.timeout(600 + 15 * len(CASES))  # The accessibility check takes seconds for each verdict.
 def test_every_verdict_and_screen_fits_viewport_and_is_accessible(
     node: Node, browser: Any, theme: str, language: str
 ) -> None:
