@@ -37,6 +37,7 @@ class Limits:
     takeover_s: float = 60.0
     recovery_s: float = 120.0
     notice_s: float = 45.0
+    restart_s: float = 10.0  # A restart has no plan. `kage protect` announces this time for one.
 
     def scaled(self, factor: float) -> Limits:
         """Return the limits for hosts that are slower by `factor`."""

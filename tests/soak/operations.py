@@ -27,7 +27,6 @@ from tests.soak.hosts import TIMEOUT_S
 from tests.systemd.test_guarded_units import DATABASE
 from tests.systemd.test_guided_setup import CONFIG
 
-RESTART_S = 10.0  # A restart has no plan. This is the time that `kage protect` announces for one.
 UNIT_STOP_TIMEOUT_S = 90.0  # systemd's default.
 ARBITER_DETECTION_S = 35.0  # The manual says that a plan can miss an arbiter outage of the last 30 s.
 # Without a standby, an account check (45 s) and the probes after it (20 s) take longer than a takeover may.
@@ -75,7 +74,7 @@ def interrupt_switchover(admin: Administrator, node: str) -> None:
 
 @work
 def restart(admin: Administrator, node: str) -> None:
-    admin.announce(RESTART_S)
+    admin.announce(admin.limits.restart_s)
     before = admin.client.identify(admin.owner)
     command = admin.run(node, f"kage restart {SERVICE}")
     admin.expect(command, "the process is new", lambda: admin.client.identify(admin.owner) != before)
@@ -84,7 +83,7 @@ def restart(admin: Administrator, node: str) -> None:
 
 @work
 def interrupt_restart(admin: Administrator, node: str) -> None:
-    admin.announce(RESTART_S)
+    admin.announce(admin.limits.restart_s)
     admin.interrupt(node, f"kage restart {SERVICE}", "KILL")
 
 
@@ -137,7 +136,7 @@ def interrupt_apply_config(admin: Administrator, node: str) -> None:
 
 
 def _restart_outside_cluster(admin: Administrator, node: str, command: str) -> None:
-    admin.announce(RESTART_S if node == admin.owner else 0)
+    admin.announce(admin.limits.restart_s if node == admin.owner else 0)
     admin.run(node, command)
     time.sleep(admin.limits.request_s)  # An instance on the standby needs this time to respond.
 
@@ -217,11 +216,11 @@ def _reprotect(admin: Administrator, node: str, *, is_interrupted: bool) -> None
     def run(host: str, arguments: str) -> bool:
         text = f"{admin.hosts.guided_kage} {arguments}"
         if is_interrupted:
-            admin.announce(RESTART_S)
+            admin.announce(admin.limits.restart_s)
             admin.interrupt(host, text, "KILL")
         command = admin.complete(host, text)
         estimate = re.search(r"Expect about (\d+) s", command.output)
-        admin.announce(float(estimate[1]) if estimate else RESTART_S, "the plan")
+        admin.announce(float(estimate[1]) if estimate else admin.limits.restart_s, "the plan")
         admin.expect_server(command, admin.owner)
         return command.code == 0
 
