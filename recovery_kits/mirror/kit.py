@@ -335,7 +335,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     async def validate(self) -> list[Finding]:
         """Check the required programs, kernel modules, disk and port, and mdadm's auto-assembly setting."""
         chunk_kib = self.parameters.bitmap_chunk_kib
-        return await validation.findings(self._spec, self.tools, self._classify_disk, chunk_kib=chunk_kib)
+        # The configuration may not be active, so the agent would drop a report or apply it to another disk.
+        return await validation.findings(self._spec, self.tools, self._read_content, chunk_kib=chunk_kib)
 
     async def disk_format(self) -> DiskFormat | None:
         """Return the md features of the running array, which every replica shares."""
@@ -554,7 +555,12 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         return await DeviceReader(Path(self._spec.leg), self._disk_reader)(offset, length)
 
     async def _classify_disk(self) -> FoundDisk:
-        """Inspect the local disk, report its content to the agent, and return the result.
+        """Inspect the local disk, report its content to the agent, and return the result."""
+        self._replica.update_from_inspection(found := await self._read_content())
+        return found
+
+    async def _read_content(self) -> FoundDisk:
+        """Inspect the local disk, and return the result.
 
         A disk without a leg is classified as foreign if the previously used disk now has another kernel name.
         """
@@ -565,7 +571,6 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             await self._disk_identity.save(spec.disk)
         elif reason := await self._disk_identity.describe_mismatch(spec.disk, tags=False):
             found = FoundDisk(disk.DiskContent.FOREIGN, reason)
-        self._replica.update_from_inspection(found)
         self._found = found
         return found
 

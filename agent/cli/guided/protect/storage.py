@@ -264,6 +264,8 @@ def _inspected_disks(mirror: MirrorReport) -> dict[str, DiskDetails]:
         node: replica.details.disk
         for node, replica in mirror.nodes.items()
         if replica.details is not None and replica.details.disk.state
+        # The in-sync set of an earlier protection counts until the node's report of its disk arrives.
+        if not (replica.in_sync and replica.holds == "unknown")
     }
 
 
