@@ -353,3 +353,20 @@ async def test_failed_inspection_is_logged_and_withdraw_cancels_a_running_one(
     await mirror.withdraw()
     await asyncio.wait({inspection}, timeout=5)
     assert inspection.cancelled()
+
+
+@on_loop
+async def test_disk_is_reported_by_the_active_kit_and_not_by_its_validation(world, monkeypatch):
+    async def only_inspect_disk(_spec, _tools, classify_disk, **_):
+        await classify_disk()
+        return []
+
+    reports, blank = [], AsyncMock(return_value=FoundDisk(DiskContent.BLANK))
+    monkeypatch.setattr("recovery_kits.mirror.validation.findings", only_inspect_disk)
+    monkeypatch.setattr("recovery_kits.mirror.disk.inspect_disk", blank)
+    monkeypatch.setattr(world.kit.tools.replicas, "found", lambda holds, _: reports.append(holds.value))
+    kit = MirrorKit(world.kit.parameters, world.kit.tools)
+    await kit.validate()
+    assert reports == []
+    await kit._target.inspect()
+    assert reports == ["blank"]
