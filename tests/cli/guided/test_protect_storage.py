@@ -8,8 +8,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from agent.api.reports.mirrors import DiskDetails, MirrorDetails
+from agent.api.reports.mirrors import DiskDetails, MirrorDetails, MirrorOnNode
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.storage import Storage
 from agent.cli.guided.steps import StepError
@@ -27,7 +28,10 @@ class FakeCluster(Cluster):
         self.options = Namespace(mirror="/dev/b", erase_unrecognised=erase, json=False)
         self.me, self.nodes, self.text = "db-01", ["db-01", "db-02"], CONFIG
         disks = zip(self.nodes, (BLANK, standby_disk), strict=True)
-        nodes = {node: SimpleNamespace(details=MirrorDetails(disk=disk)) for node, disk in disks}
+        nodes = {
+            node: MirrorOnNode(standing="alive", in_sync=False, details=MirrorDetails(disk=disk))
+            for node, disk in disks
+        }
         client: Any = SimpleNamespace(mirror=lambda _tag: SimpleNamespace(nodes=nodes, in_sync=[]))
         self.client, self.outdated = client, []
 
@@ -79,3 +83,17 @@ def test_new_mirror_gets_fast_resync_unless_a_node_would_reject_the_key(outdated
     cluster = FakeCluster(BLANK, erase="")
     cluster.outdated = outdated
     assert ("fast_resync = true" in Storage(cluster, "db").tables) == (not outdated)
+
+
+def test_creation_waits_until_formerly_in_sync_node_has_reported_its_blank_disk(created):
+    cluster, reports = FakeCluster(BLANK, erase=""), ["blank", "unknown", "unknown"]
+    mirror = cluster.client.mirror("db-mirror")
+
+    def fetch(_tag):
+        if reports:
+            mirror.nodes["db-02"] = replace(mirror.nodes["db-02"], in_sync=True, holds=reports.pop())
+        return mirror
+
+    cluster.client.mirror = fetch
+    Storage(cluster, "db").step().apply()
+    assert (len(created), reports) == (1, [])
