@@ -65,6 +65,7 @@ class Link:
         self.node, self._spec, self._relays = node, spec, relays
         self._addresses = spec.peers.get(node, ())  # a former peer has none
         self._path_index = spec.preferred_path
+        self._repeats_address = False  # The last address worked, but the kernel did not take its socket.
         self._identifier = spec.identifier(node)
         self.index: int | None = None  # The index of the NBD device, or None if there is no device.
         self.dead = False  # the kernel has lost the connection
@@ -130,8 +131,9 @@ class Link:
         raise NbdError(self.node, "cannot replicate to the target node: no address is known for it")
 
     async def open_next_address(self, *, timeout_s: float) -> Session:
-        """Open an NBD session over the target's next address, because the current address has just failed."""
-        return await self._open((self._path_index + 1) % len(self._addresses), timeout_s)
+        """Open an NBD session over the target's next address, unless the last one is known to work."""
+        step = 0 if self._repeats_address else 1
+        return await self._open((self._path_index + step) % len(self._addresses), timeout_s)
 
     async def open_address(self, address: str, *, timeout_s: float) -> Session:
         """Open an NBD session over one of the target's addresses. Raises NbdError."""
@@ -175,14 +177,16 @@ class Link:
         Raises NbdError.
         """
         assert self.index is not None
-        self.dead = False  # This is cleared first, because the new connection may die immediately.
         with self._detach_socket(session) as sock:
+            # The flags are set first: the new connection may die immediately, and a concurrent poll must not
+            # blame it for the stall of the old one.
+            self.dead, self.events_complete = False, True
             try:
                 await devices.reconfigure(self.index, sock, identifier=self._identifier)
             except NbdError as error:
-                self.dead = error.errno != errno.EALREADY
+                self._repeats_address = error.errno == errno.EALREADY
+                self.dead, self.events_complete = self.dead or not self._repeats_address, False
                 raise
-        self.events_complete = True
         self._record_server(is_current=session.sector_bytes is not None)
 
     async def apply_timeouts(self, *, going_down: bool = False) -> None:
@@ -325,7 +329,7 @@ class Link:
                 self._current_marker.unlink()
 
     async def _open(self, path_index: int, timeout_s: float) -> Session:
-        self._path_index = path_index
+        self._path_index, self._repeats_address = path_index, False
         if not self._relays.requires_tls() and not self._has_used_tls:
             try:
                 return await self._negotiate(timeout_s, use_tls=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,9 @@ import pytest
 
 from recovery_kits.linux.sockets import connected
 from recovery_kits.mirror.nbd import devices
+from recovery_kits.mirror.nbd.io_stats import IoCounters
+from recovery_kits.mirror.nbd.protocol import NbdError
+from recovery_kits.mirror.replication.leg_health import LegHealth
 from recovery_kits.mirror.replication.link import Link
 from tests.kits.mirror.controller_harness import SPEC
 from tests.kits.mirror.nbd_servers import NbdSandbox
@@ -89,3 +93,42 @@ async def test_release_of_the_server_is_known_after_an_agent_restart_until_the_d
     assert restarted.has_current_server is current
     await restarted.disconnect()
     assert not restarted.has_current_server
+
+
+@on_loop
+async def test_poll_during_reconnect_of_adopted_device_does_not_mark_new_connection_dead(
+    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    link = Link(replace(SPEC, runtime=tmp_path), "db-02", place.relays())
+    link.index = 0
+    monkeypatch.setattr(link, "io_counters", lambda: IoCounters(1, 0))
+    health, times = LegHealth(SPEC, lambda: None), iter(range(0, SPEC.dead_after_ms, 100))
+
+    async def poll(*_args, **_kwargs):
+        health.update(next(times), link, in_sync=True, excluded=False)
+
+    while not link.dead:
+        await poll()
+    monkeypatch.setattr(devices, "reconfigure", poll)
+    await link.reconnect(MagicMock())
+    assert not link.dead
+
+
+@on_loop
+async def test_reconnect_that_was_too_early_for_the_kernel_is_retried_on_the_working_address(
+    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    failed, working = addresses = ("127.0.0.1", "127.0.0.2")
+    link = Link(replace(SPEC, runtime=tmp_path, peers={"db-02": addresses}), "db-02", place.relays())
+    link.index = 0
+    monkeypatch.setattr(link, "_negotiate", AsyncMock(return_value=MagicMock()))
+    too_early = NbdError("nbd0", "the old connection is alive", errno.EALREADY)
+    monkeypatch.setattr(devices, "reconfigure", AsyncMock(side_effect=[too_early, None]))
+    with pytest.raises(NbdError):
+        await link.reconnect(await link.open_next_address(timeout_s=1))
+    assert not link.events_complete
+
+    await link.reconnect(await link.open_next_address(timeout_s=1))
+    assert link.address == working
+    await link.open_next_address(timeout_s=1)
+    assert link.address == failed
