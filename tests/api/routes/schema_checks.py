@@ -39,6 +39,8 @@ def matches_schema(value: Any, schema: Any, document: Any) -> bool:
         )
     if "anyOf" in schema:
         return any(matches_schema(value, item, document) for item in schema["anyOf"])
+    if "enum" in schema:
+        return value in schema["enum"]
     match schema.get("type"):
         case "object":
             known, other = schema.get("properties", {}), schema.get("additionalProperties", {})
@@ -51,14 +53,5 @@ def matches_schema(value: Any, schema: Any, document: Any) -> bool:
             return isinstance(value, list) and all(
                 matches_schema(item, schema["items"], document) for item in value
             )
-        case "string":
-            return isinstance(value, str)
-        case "integer":
-            return isinstance(value, int)
-        case "number":
-            return isinstance(value, int | float)
-        case "boolean":
-            return isinstance(value, bool)
-        case "null":
-            return value is None
-    raise AssertionError(schema)
+    scalars = {"string": str, "integer": int, "number": int | float, "boolean": bool, "null": type(None)}
+    return isinstance(value, scalars[schema["type"]])
