@@ -106,7 +106,12 @@ class Removal:
             return
         self._leaving.append(item)
         if requests:
-            yield Change(f"removal of the {item.describe()}", requests, mark="~")
+            summary = f"removal of the {item.describe()}"
+            if isinstance(item, Policy) and item.others_in(item.read(self._account)["Statement"]):
+                summary = (
+                    f"removal of the recorded statements from the {item.describe()}, which keeps its others"
+                )
+            yield Change(summary, requests, mark="~")
 
     def _find_use(self, item: Item) -> str:
         if other := self._shared.get(item.identity):
