@@ -5,6 +5,7 @@ A container cannot have a mirror, which tests/lab/test_protect.py covers. The te
 
 from __future__ import annotations
 
+import re
 import shlex
 import sys
 from collections.abc import Iterator
@@ -115,6 +116,7 @@ def test_service_that_fails_on_the_mirror_returns_with_what_a_client_wrote_there
     drop_in.unlink()
     active.run("systemctl", "daemon-reload")
     assert "/var/lib/groupware had changed on the mirror, and was copied back" in output
+    assert "The service is not protected" in output
     assert uploads(active)[: len(expected) + 1] == [*expected, "late"]
 
 
@@ -155,3 +157,11 @@ def test_killed_unprotect_is_repeated_and_returns_the_application_with_its_data(
     assert {active.unit_property(unit, "ActiveState") for unit in UNITS.split()} == {"active"}
     assert {standby.unit_property(unit, "ActiveState") for unit in UNITS.split()} == {"inactive"}
     assert "kagemusha" not in shell(active, HOST_STATE)
+
+
+def test_second_protect_names_its_own_copy_of_the_original(cluster: Cluster) -> None:
+    active = cluster.boxes["db-01"]
+    active.run("find", "/mnt/disk/mirror", "-mindepth", "1", "-delete")
+    shell(active, "mkdir -p /var/lib/groupware.before-kagemusha; touch /var/lib/groupware/latest")
+    (original,) = re.findall(r"(/var/lib/groupware\S+) keeps the original", kage(cluster, code=0))
+    assert "latest" in active.run("ls", original).split()

@@ -233,7 +233,9 @@ class Cluster:
     def await_goal(self, name: str, goal: Goal) -> None:
         """Wait until a hierarchy reaches a goal. Raise StepError if it cannot."""
         # On a busy host, the agent has priority over the starting service, so frequent polls delay it.
-        waiter = Waiter(idle_s=ADOPTION_TIMEOUT_S, backs_off=True, shows_progress=not self.options.json)
+        waiter = Waiter(
+            idle_s=ADOPTION_TIMEOUT_S, backs_off=True, shows_progress=not self.options.json, interrupt_hint=""
+        )
         result = await_hierarchy(waiter, self.client, name, goal)
         if not result.reached:
             hint = "`kage events` shows what happened; fix the cause, and run the same command again"

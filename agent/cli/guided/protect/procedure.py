@@ -34,9 +34,10 @@ from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.terminal import ProgressLine, print_line
 from agent.config.edit import with_nodes
 from agent.services.hosts import system
-from agent.services.hosts.directories import ORIGINAL_SUFFIX
+from agent.services.hosts.directories import ORIGINAL_SUFFIX, unused_name
 from agent.services.hosts.messages import HostError, HostReport
 from agent.services.hosts.mirror_setup import mount_point
+from agent.services.hosts.record import load_record
 from agent.system.text import shell_word
 from recovery_kits.systemd import guard
 
@@ -285,9 +286,10 @@ class Procedure:
             except _FAILURES as error:
                 lines.append(f"Cannot restore {node}, so its own instance may stay stopped: {error}")
         if self._storage and cluster.has_only_storage(name):
-            lines.append(
-                f"The unused mirror is kept for the next attempt; `kage unprotect {name}` removes it."
-            )
+            lines += [
+                f"The service is not protected: in `kage status`, {name} is only its unused mirror.",
+                f"The mirror is kept for the next attempt; `kage unprotect {name}` removes it.",
+            ]
         return lines
 
     def _revert(self, node: str) -> None:
@@ -332,12 +334,15 @@ class Procedure:
             place = self._address.ip or "the server"
             yield f"clients cannot reach {place} until you set bind-address = * on every node."
 
+    @host.step_errors()
     def _closing_notes(self) -> list[str]:
         if server := self._application.standalone_server:
             return database.describe_move(self._name, server)
-        kept = [
-            f"{path}{ORIGINAL_SUFFIX} keeps the original, which is no longer updated." for path in self._data
-        ]
+        renamed = (
+            load_record(self._cluster.options.state_dir, self._name).originals if self._is_copied else {}
+        )
+        originals = [renamed.get(path) or unused_name(Path(path)) for path in self._data]
+        kept = [f"{original} keeps the original, which is no longer updated." for original in originals]
         return kept or [self._describe_data()]
 
     def _describe_data(self) -> str:
