@@ -142,7 +142,10 @@ def test_reboot_of_standby_fails_no_request_and_is_recorded(shop: PackagedCluste
 
 def test_downgrade_fails_no_request_and_keeps_replica_in_sync(shop: PackagedCluster, old: Path) -> None:
     with undisturbed(shop, "downgrade"):
+        plan = f"{documented('kage upgrade --plan')} {old.name}"
+        assert re.search(r"before downgrading: .*\.fast_resync", shop.run(shop.owner, plan))
         shop.configure(fast_resync=False)
+        assert "before downgrading" not in shop.run(shop.owner, plan)
         install(shop, "apt install --allow-downgrades ./FILE", old)
 
 

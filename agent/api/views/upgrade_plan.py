@@ -18,6 +18,8 @@ from agent.plan.outcome import HierarchyOutcome
 from agent.services.what_if import IncidentSimulator
 
 _VERSION = re.compile(r"kagemusha[_-](?P<version>.+?)-\d+\+py")  # Matches the file name of a package.
+# The builds of these releases have the version 0.1.devN+gCOMMIT.
+_RELEASES_BY_COMMIT = {"7f8967e": (0, 2, 0), "6b329d1": (0, 3, 0)}
 REACHABLE = {"self", "alive"}
 UNMONITORED_REMARK = (
     "While a node's agent is being upgraded, its services are not monitored and do not fail over."
@@ -30,11 +32,9 @@ def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
         node.name: [hierarchy.name for hierarchy in status.hierarchies if hierarchy.owner == node.name]
         for node in status.nodes
     }
-    rpm = package.endswith(".rpm")
-    path = package if "/" in package else f"./{package}"
-    commands = [f"{'dnf' if rpm else 'apt'} install {path}", "kage status"]
+    checks = ["kage status"]
     if any(resource.replicated for hierarchy in status.hierarchies for resource in hierarchy.resources):
-        commands.append("kage mirror status")
+        checks.append("kage mirror status")
     for node in sorted(status.nodes, key=lambda node: len(runs[node.name])):
         skip_reason = ""
         if node.standing not in REACHABLE:
@@ -45,9 +45,31 @@ def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
             node=node.name,
             version=node.version,
             runs=runs[node.name],
-            commands=[] if skip_reason else commands,
+            commands=[] if skip_reason else _commands(node, package, checks),
             why_not=skip_reason,
         )
+
+
+def package_release(package: str) -> tuple[int, ...]:
+    """Return the release in a package's file name, such as (0, 3, 0), or () if the name has none."""
+    match = _VERSION.search(package.rpartition("/")[2])
+    return _parse_release(match["version"]) if match else ()
+
+
+def _parse_release(version: str) -> tuple[int, ...]:
+    numbers = re.match(r"(\d{1,9})\.(\d{1,9})(?:\.(\d{1,9}))?", version)
+    release = tuple(map(int, numbers.groups("0"))) if numbers else ()
+    return _RELEASES_BY_COMMIT.get(version.partition("+g")[2][:7], release)
+
+
+def _commands(node: NodeView, package: str, checks: list[str]) -> list[str]:
+    path = package if "/" in package else f"./{package}"
+    release = package_release(package)
+    is_downgrade = bool(release) and release < _parse_release(node.version)
+    apt = "apt install --allow-downgrades" if is_downgrade else "apt install"
+    install = f"{'dnf install' if package.endswith('.rpm') else apt} {path}"
+    # An older agent may load a setting with which it cannot start a resource.
+    return [install, *checks, "kage ready"] if is_downgrade else [install, *checks]
 
 
 def _runs_version(node: NodeView, package: str) -> bool:

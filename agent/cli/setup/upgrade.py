@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import sys
+import tomllib
 from argparse import Namespace
 from pathlib import Path
 
 from agent.api.client import AgentClient
 from agent.api.reports import ConfigReport, StatusReport, UpgradeStep
 from agent.api.reports.balancers import BALANCERS
-from agent.api.views.upgrade_plan import upgrade_blockers, upgrade_steps
+from agent.api.views.upgrade_plan import package_release, upgrade_blockers, upgrade_steps
 from agent.cli import exits
 from agent.cli.common.proxy_warnings import find_proxy_warnings
 from agent.cli.common.upgrade_warnings import find_upgrade_warnings
 from agent.cli.ui.terminal import print_error, print_json
+from agent.config.additions import RELEASED_VERSIONS, find_additions
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.system.text import sanitize
@@ -24,7 +26,8 @@ def show_plan(options: Namespace) -> int:
     """Print the warnings to resolve first, and then each node's upgrade commands, without running them."""
     client = AgentClient(options.socket)
     status, active = client.status(), client.config()
-    warnings = _balancer_warnings(status, active, options.socket)
+    warnings = _downgrade_warnings(active, str(options.package))
+    warnings += _balancer_warnings(status, active, options.socket)
     steps = list(upgrade_steps(status, str(options.package)))
     if options.json:
         print_json(steps)
@@ -33,6 +36,24 @@ def show_plan(options: Namespace) -> int:
     else:
         sys.stdout.write(sanitize(_format_plan(steps, [*upgrade_blockers(status, active.notes), *warnings])))
     return exits.OK
+
+
+def _downgrade_warnings(active: ConfigReport, package: str) -> list[str]:
+    """Return a warning for each active setting that is newer than the release of `package`."""
+    version = RELEASED_VERSIONS.get(package_release(package)[:2])
+    if version is None:
+        return []
+    try:
+        additions = find_additions(tomllib.loads(active.text))
+    except tomllib.TOMLDecodeError:
+        return ["Run this command as root, to check whether the older release supports every setting."]
+    warnings = [
+        f"Resolve before downgrading: the older release does not support {setting}"
+        for setting, since in additions.items()
+        if since > version
+    ]
+    advice = "These settings can stop the agent or the service. See docs/how-to/upgrade.md."
+    return [*warnings, advice] if warnings else []
 
 
 def _balancer_warnings(status: StatusReport, active: ConfigReport, socket: Path) -> list[str]:

@@ -9,9 +9,12 @@ import json
 import pytest
 from msgspec import structs
 
+from agent.api.views.upgrade_plan import package_release
+from agent.config.additions import RELEASED_VERSIONS
 from tests.api.example_reports import hierarchy, peer, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
+from tests.released.checkout import VERSIONS
 
 DEB, RPM = "kagemusha_0.2.0~rc1-1+py3.11_amd64.deb", "/root/kagemusha-0.2.0-1+py3.11.x86_64.rpm"
 
@@ -61,6 +64,44 @@ def test_upgrade_plan_lists_only_transient_warnings_as_blockers(
     assert [each for each in lines if "Resolve before" in each] == [
         "# Resolve before upgrading: the arbiter is unavailable"
     ]
+
+
+NEW_SETTINGS = """
+[hierarchy.app]
+avoid = ["reports"]
+[hierarchy.app.resource.address]
+kit = "ip"
+device = "auto"
+"""
+
+
+@pytest.mark.parametrize(
+    ("version", "unsupported"),
+    [
+        ("0.1~~dev2013+g6b329d117", {'device = "auto"'}),
+        ("0.3.0", {'device = "auto"'}),
+        ("0.1~~dev900+g7f8967e2a", {'device = "auto"', "hierarchy.app.avoid"}),
+        ("0.10.0", set()),
+        ("renamed", set()),
+    ],
+)
+def test_plan_for_older_package_lists_unsupported_settings_and_checks_readiness(
+    kage, agent, capsys, monkeypatch, version, unsupported
+):
+    monkeypatch.setattr("tests.api.fake_agent.TEXT", NEW_SETTINGS)
+    nodes = [structs.replace(node, version="0.4.0") for node in status().nodes]
+    agent.statuses = [structs.replace(status(), nodes=nodes)]
+    package = f"./kagemusha_{version}-1+py3.11_amd64.deb"
+    assert kage("upgrade", "--plan", package) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert {line.partition("does not support ")[2] for line in lines} - {""} == unsupported
+    for command in (f"apt install --allow-downgrades {package}", "kage ready"):
+        assert lines.count(command) == (len(nodes) if unsupported else 0)
+
+
+@pytest.mark.parametrize("version", VERSIONS.values())
+def test_every_recorded_release_has_a_protocol_version(version):
+    assert package_release(f"kagemusha_{version}-1+py3.11_amd64.deb")[:2] in RELEASED_VERSIONS
 
 
 def test_upgrade_without_plan_option_exits_2(kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
