@@ -187,6 +187,9 @@ class Link:
                 self._repeats_address = error.errno == errno.EALREADY
                 self.dead, self.events_complete = self.dead or not self._repeats_address, False
                 raise
+            except asyncio.CancelledError:
+                self.events_complete = False  # The kernel may not have taken the socket.
+                raise
         self._record_server(is_current=session.sector_bytes is not None)
 
     async def apply_timeouts(self, *, going_down: bool = False) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import socket
 from dataclasses import replace
@@ -132,3 +133,15 @@ async def test_reconnect_that_was_too_early_for_the_kernel_is_retried_on_the_wor
     assert link.address == working
     await link.open_next_address(timeout_s=1)
     assert link.address == failed
+
+
+@on_loop
+async def test_cancelled_reconnect_leaves_the_connection_in_doubt(
+    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link = Link(SPEC, "db-02", place.relays())
+    link.index = 0
+    monkeypatch.setattr(devices, "reconfigure", AsyncMock(side_effect=asyncio.CancelledError))
+    with pytest.raises(asyncio.CancelledError):
+        await link.reconnect(MagicMock())
+    assert not link.events_complete
