@@ -19,7 +19,7 @@ from agent.services.what_if import IncidentSimulator
 
 _VERSION = re.compile(r"kagemusha[_-](?P<version>.+?)-\d+\+py")  # Matches the file name of a package.
 # The builds of these releases have the version 0.1.devN+gCOMMIT.
-_RELEASES_BY_COMMIT = {"7f8967e": (0, 2, 0), "6b329d1": (0, 3, 0)}
+_RELEASES_BY_COMMIT = {"cb45064": (0, 1, 0), "7f8967e": (0, 2, 0), "6b329d1": (0, 3, 0)}
 REACHABLE = {"self", "alive"}
 UNMONITORED_REMARK = (
     "While a node's agent is being upgraded, its services are not monitored and do not fail over."
@@ -57,9 +57,10 @@ def package_release(package: str) -> tuple[int, ...]:
 
 
 def _parse_release(version: str) -> tuple[int, ...]:
+    if re.match(r"0\.1[.~]+dev", version):
+        return _RELEASES_BY_COMMIT.get(version.partition("+g")[2][:7], ())
     numbers = re.match(r"(\d{1,9})\.(\d{1,9})(?:\.(\d{1,9}))?", version)
-    release = tuple(map(int, numbers.groups("0"))) if numbers else ()
-    return _RELEASES_BY_COMMIT.get(version.partition("+g")[2][:7], release)
+    return tuple(map(int, numbers.groups("0"))) if numbers else ()
 
 
 def _commands(node: NodeView, package: str, checks: list[str]) -> list[str]:
@@ -68,8 +69,8 @@ def _commands(node: NodeView, package: str, checks: list[str]) -> list[str]:
     is_downgrade = bool(release) and release < _parse_release(node.version)
     apt = "apt install --allow-downgrades" if is_downgrade else "apt install"
     install = f"{'dnf install' if package.endswith('.rpm') else apt} {path}"
-    # An older agent may load a setting with which it cannot start a resource.
-    return [install, *checks, "kage ready"] if is_downgrade else [install, *checks]
+    # An older agent may load a setting with which it cannot start a resource. 0.1.0 has no `kage ready`.
+    return [install, *checks, "kage ready"] if is_downgrade and release >= (0, 2) else [install, *checks]
 
 
 def _runs_version(node: NodeView, package: str) -> bool:

@@ -91,7 +91,7 @@ def _upgrade(commands: CommandGroup) -> None:
     parser = commands.add(
         "upgrade",
         "setup.upgrade:show_plan",
-        "print the commands for a rolling upgrade of the cluster, in the order to run them",
+        "print the commands for a rolling upgrade or downgrade, in the order to run them",
     )
     parser.add_argument(
         "--plan", action="store_true", required=True, help="print the commands without running them"

@@ -40,13 +40,13 @@ def show_plan(options: Namespace) -> int:
 
 def _downgrade_warnings(active: ConfigReport, package: str) -> list[str]:
     """Return a warning for each active setting that is newer than the release of `package`."""
-    version = RELEASED_VERSIONS.get(package_release(package)[:2])
+    if not (release := package_release(package)):
+        is_placeholder = "VERSION" in package
+        return [] if is_placeholder else ["To check a downgrade, give the package its original file name."]
+    version = RELEASED_VERSIONS.get(release[:2])
     if version is None:
         return []
-    try:
-        additions = find_additions(tomllib.loads(active.text))
-    except tomllib.TOMLDecodeError:
-        return ["Run this command as root, to check whether the older release supports every setting."]
+    additions = find_additions(tomllib.loads(active.text))
     warnings = [
         f"Resolve before downgrading: the older release does not support {setting}"
         for setting, since in additions.items()

@@ -224,7 +224,7 @@ def test_what_others_use_or_had_before_is_kept(account: NewAccount) -> None:
     assert tear_down(account, "--delete-routes", "--delete-endpoint", "--json") == 0, account.err
     kept = [item["summary"].split()[0] for item in json.loads(account.out.splitlines()[1])["kept"]]
     assert kept == ["SNS", "route", "instance", "IAM", "DynamoDB", "exemption"]
-    assert f"on the IAM role {POLICY['RoleName']}, which keeps its others" in account.out
+    assert "removal of only the recorded statements from the policy" in account.out
     after = snapshot(account)
     assert (account.statements(), votes(account), after["unchecked"]) == ([own], ["shop2/app"], [unchecked])
     assert (after["roles"]["kagemusha-shop"], len(after["associations"])) == (["app"], 2)

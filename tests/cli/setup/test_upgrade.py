@@ -95,6 +95,7 @@ def test_plan_for_older_package_lists_unsupported_settings_and_checks_readiness(
     assert kage("upgrade", "--plan", package) == 0
     lines = capsys.readouterr().out.splitlines()
     assert {line.partition("does not support ")[2] for line in lines} - {""} == unsupported
+    assert ("original file name" in lines[0]) == (version == "renamed")
     for command in (f"apt install --allow-downgrades {package}", "kage ready"):
         assert lines.count(command) == (len(nodes) if unsupported else 0)
 

@@ -108,9 +108,7 @@ class Removal:
         if requests:
             summary = f"removal of the {item.describe()}"
             if isinstance(item, Policy) and item.others_in(item.read(self._account)["Statement"]):
-                summary = (
-                    f"removal of the recorded statements from the {item.describe()}, which keeps its others"
-                )
+                summary = f"removal of only the recorded statements from the {item.describe()}"
             yield Change(summary, requests, mark="~")
 
     def _find_use(self, item: Item) -> str:

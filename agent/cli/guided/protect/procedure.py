@@ -192,7 +192,10 @@ class Procedure:
         running = [unit for unit, state in report.units.items() if state.running]
         lines = [f"Stops {', '.join(running)} on {node}."] if running else []
         lines += ["Keeps the units from starting there while it is a standby."]
-        lines += [f"Renames its own {path} to {path}{ORIGINAL_SUFFIX}." for path in self._application.paths]
+        lines += [
+            f"Renames its own {path} to {path}{ORIGINAL_SUFFIX}, plus a number if that exists."
+            for path in self._application.paths
+        ]
         return Step(f"{node} prepared", partial(self._prepare, node), mark="~", detail="\n".join(lines))
 
     def _unit_steps(self) -> Iterator[Step]:
