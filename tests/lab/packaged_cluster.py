@@ -82,6 +82,8 @@ kit = "haproxy"
 depends_on = ["app"]
 listen = ["{VIRTUAL_ADDRESS}:80"]
 pool = "app"
+# With tables for systemd's limit of open files, a worker starts so slowly in a guest that 0.3.0 gives up.
+raw = ["global: maxconn 100"]
 access_log = "errors"
 
 [hierarchy.shop.resource.ip-vip]
