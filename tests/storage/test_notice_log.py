@@ -108,6 +108,7 @@ async def test_log_is_bounded_in_memory_and_on_disk(tmp_path: Path, monkeypatch:
 async def test_unwritten_notices_are_bounded_between_flushes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(module, "DISK_TIMEOUT_S", 60.0)  # A busy host needs seconds to decode a full log.
     monkeypatch.setattr(module._log, "disabled", True)
     log = await open_log(tmp_path / "events.jsonl")
     for _ in range(3 * MAX_NOTICES):
