@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import types
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
@@ -21,7 +22,7 @@ def samples(hint: Any, name: str = "it") -> Iterator[Any]:  # noqa: C901, PLR091
         hint = hint.__supertype__
     origin, inner = get_origin(hint), get_args(hint)
     if origin is Annotated:
-        yield from samples(inner[0], name)
+        yield from samples(inner[0], _matching(name, inner[1:]))
     elif origin in {Union, types.UnionType}:
         for member in inner:
             if member is not type(None):
@@ -46,6 +47,13 @@ def samples(hint: Any, name: str = "it") -> Iterator[Any]:  # noqa: C901, PLR091
         yield {Any: name, str: name, int: 7, float: 0.5, bool: True, bytes: b"bytes", Path: Path("/path")}[
             hint
         ]
+
+
+def _matching(name: str, annotations: Sequence[Any]) -> str:
+    """Return `name`, or else a path or unit of that name, whichever the annotations' patterns accept."""
+    patterns = [item.pattern for item in annotations if isinstance(item, msgspec.Meta) and item.pattern]
+    candidates = (name, f"/{name}", f"{name}.service")
+    return next((text for text in candidates if all(re.search(pattern, text) for pattern in patterns)), name)
 
 
 def filled(kind: Any) -> Any:

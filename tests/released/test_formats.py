@@ -44,6 +44,7 @@ ADDED_FIELDS = {
     "pool-show": {"drain", "in_maintenance", "maintenance"},
     "takeover-needs": {"path", "phrase"},
 }
+COMPRESSED = {"files response", "file-manifest response"}
 
 
 def without_additions(topic: str, body: bytes) -> bytes:
@@ -110,7 +111,8 @@ def test_worker_poll_shares_the_topic_of_worker_reports(commit: str) -> None:
 def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
     for name, body in bodies(commit).items():
         if name in FORMATS and name != "state response":
-            assert losses(body, FORMATS[name]) == [], name
+            document = zlib.decompress(body) if name in COMPRESSED else body
+            assert losses(document, FORMATS[name]) == [], name
 
 
 def test_plan_snapshot_decodes_without_loss(commit: str) -> None:

@@ -110,14 +110,15 @@ def apply_change(cluster: Cluster, node: str, failure_timeout: str) -> None:
     assert {cluster.kage(peer, "config", "show")["text"] for peer in NODES} == {text}
 
 
-def check_new_key_is_rejected(cluster: Cluster) -> None:
-    """Check that db-02 rejects a key of 0.4.0, because db-01 could not load it."""
+def check_key_of_0_4_0(cluster: Cluster, release: str) -> None:
+    """Check that db-02 accepts a key of 0.4.0 only if db-01, which runs `release`, can load it."""
     check: Settings = {f"{RESOURCE}.cyde_5_0.health-check": {"port": 80, "start_timeout": "1min"}}
     api = cluster.api("db-02")
     response = api.apply_config(overlay(api.config().text, check), dry_run=True)
-    assert not response.accepted
-    assert "start_timeout" in response.text
-    assert "requires a newer agent than db-01" in response.text
+    assert response.accepted == (VERSIONS[release] not in {"0.2.0", "0.3.0"}), response.text
+    if not response.accepted:
+        assert "start_timeout" in response.text
+        assert "requires a newer agent than db-01" in response.text
 
 
 @pytest.mark.parametrize("dark", [ORIGINAL_SPELLINGS], indirect=True, ids=["original-spellings"])
@@ -145,7 +146,7 @@ def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, re
         response = dark.api("db-02").apply_config(respelled, dry_run=True)
         assert response.accepted == (VERSIONS[release] != "0.2.0"), response.text
         assert response.accepted or "requires a newer agent than db-01" in response.text
-        check_new_key_is_rejected(dark)
+        check_key_of_0_4_0(dark, release)
     assert "unreadable" not in dark.status("db-01").counters.dropped
     for to, asked_at in (("db-02", "db-02"), ("db-01", "db-01"), ("db-02", "db-01"), ("db-01", "db-02")):
         switch_over(dark, to, asked_at)

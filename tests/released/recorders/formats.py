@@ -14,6 +14,8 @@ from agent.api.reports import DrillReport
 from agent.arbiters.cluster_identity import Fingerprints
 from agent.arbiters.contract import Record
 from agent.cli.guided.aws.record import RecordedItem
+from agent.cli.guided.protect.engines import Server
+from agent.cli.guided.protect.migration import Journal
 from agent.cli.guided.unprotect.records import Handover
 from agent.comm import removal
 from agent.core.effects import DurableState
@@ -139,6 +141,8 @@ FORMATS: dict[str, Any] = {
     "host response": HostReport,
     "host record": HostRecord,
     "AWS set-up record": list[RecordedItem],
+    "protect journal": Journal,
+    "moved database": Server,
     "handover": Handover,
     "sign-outs request": sign_outs._Entries,
     "sign-outs response": sign_outs._Entries,

@@ -43,7 +43,8 @@ def methods() -> dict[str, Method[Any, Any]]:
 def encode_body(name: str) -> bytes:
     """Encode the body of a request or response as its sender does."""
     topic, part = name.split()
-    if getattr(methods().get(topic), part, None) is EMPTY:
+    codec = getattr(methods().get(topic), part, None)
+    if codec is EMPTY:
         return b""
     if name in (special := special_bodies()):
         return special[name]
@@ -52,7 +53,7 @@ def encode_body(name: str) -> bytes:
             f'Add the type of "{name}" to FORMATS in tests/released/recorders/formats.py. If the body is not '
             "JSON, add a sample to special_bodies() in rpc.py instead."
         )
-    return encode_sample(name)
+    return codec.encode(msgspec.json.decode(encode_sample(name), type=FORMATS[name]))
 
 
 @cache
