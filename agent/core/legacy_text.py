@@ -11,6 +11,14 @@ Invariants:
 from __future__ import annotations
 
 _WRONG_RESPONSES = ("the status is", "the body of the response does not contain the text")
+# A fragment of each finding that has had a code since 0.5.0.
+_FINDING_CODES = {
+    " (add the line AUTO -all to ": "auto-assembly",
+    " is not a directory (mkdir -p ": "missing-mount-point",
+    " is not a directory on this node (": "missing-source",
+    " contains files, which the mount ": "hidden-files",
+    " (systemctl disable ": "starts-at-boot",
+}
 
 
 def identify_warning(text: str, reporter: str) -> tuple[str, str, str]:
@@ -53,3 +61,18 @@ def change_notes(text: str, nodes: list[str]) -> list[str]:
 def pool_of_event(text: str) -> str:
     """Return the pool that a `pool-down` or `pool-up` event without a phrase is about."""
     return text.partition(" ")[0].rstrip(":")
+
+
+def identify_finding(line: str) -> tuple[str, str]:
+    """Return the tag and the code of a finding in a refusal of 0.4.0 or earlier, or "" for either."""
+    tag, is_finding, text = line.partition(": ")
+    if not is_finding or " " in tag:
+        return "", ""
+    text = text.partition(" (systemctl disable --now ")[0]  # This remedy is for another unit.
+    return tag, next((code for fragment, code in _FINDING_CODES.items() if fragment in text), "")
+
+
+def split_refusals(text: str, nodes: list[str]) -> list[tuple[str, str]]:
+    """Return each node and line of the refusals in the text of a rejected change of 0.4.0 or earlier."""
+    lines = (line.partition(": ") for line in text.splitlines())
+    return [(node, line) for prefix, _, line in lines for node in prefix.split(", ") if node in nodes]

@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+import msgspec
+
 from agent.config.errors import Problem
 from agent.config.model import AwsSetup, Config
 from agent.config.toml.positions import KeyPath, find_lines, show_key
@@ -33,6 +35,14 @@ ACTIONS_WITHOUT_DRY_RUN = frozenset(
 _log = logging.getLogger(__name__)
 
 
+class ResourceProblem(msgspec.Struct, frozen=True):
+    """A finding that makes a node reject a configuration. Nodes exchange it."""
+
+    text: str  # The tag, the problem and the remedy, for the operator.
+    tag: str
+    code: str  # See `Finding.code`.
+
+
 def with_location(config: Config, node: NodeId, tag: Tag, finding: Finding) -> Finding:
     """Prefix the problem of a resource's finding with the file and line of its `key`, if it has one."""
     if not finding.key:
@@ -48,7 +58,12 @@ def with_location(config: Config, node: NodeId, tag: Tag, finding: Finding) -> F
     return finding
 
 
-async def preflight_errors(
+async def preflight_errors(*arguments: Any, **options: Any) -> list[str]:
+    """Return only the messages of `preflight_problems`, which takes the same arguments."""
+    return [problem.text for problem in await preflight_problems(*arguments, **options)]
+
+
+async def preflight_problems(
     cluster: Cluster,
     kits: Mapping[Tag, Kit[Any]],
     tags: Collection[Tag],
@@ -56,8 +71,8 @@ async def preflight_errors(
     *,
     probes: Mapping[Tag, Probe] = NO_PROBES,
     locate: Callable[[Tag, Finding], Finding] = lambda _tag, finding: finding,
-) -> list[str]:
-    """Return one message for each problem that would keep the resources `tags` from working on this host.
+) -> list[ResourceProblem]:
+    """Return each problem that would keep the resources `tags` from working on this host.
 
     `active` lists the resources that are in service on this node. `locate` is a partial `with_location`.
     """
@@ -65,7 +80,10 @@ async def preflight_errors(
         *await blocking_findings(cluster, kits, tags, active, probes=probes),
         *await find_alias_conflicts(kits, tags),
     ]
-    return [f"{tag}: {locate(tag, finding).problem} ({finding.remedy})" for tag, finding in found]
+    return [
+        ResourceProblem(f"{tag}: {locate(tag, finding).problem} ({finding.remedy})", tag, finding.code)
+        for tag, finding in found
+    ]
 
 
 async def blocking_findings(

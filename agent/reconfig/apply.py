@@ -277,7 +277,8 @@ class ConfigCoordinator:
         if refusals := {node: check for node, check in checks.items() if not check.accepted}:
             await self._release(nodes, request)
             unchanged = "" if dry_run else message("apply-unchanged")
-            return ChangeResult(Status.REJECTED, join_lines(format_responses(refusals), unchanged))
+            text = join_lines(format_responses(refusals), unchanged)
+            return ChangeResult(Status.REJECTED, text, refusals=refusals)
         notes, warnings = (
             join_lines(arbiter_note, *_overwritten_edits(base, checks), self._cancellation_note(base)),
             checks[context.me].warnings,

@@ -14,6 +14,7 @@ from msgspec import UNSET, UnsetType
 from agent.comm.rpc import Method, json_of
 from agent.config.load import digest_of
 from agent.core.phrases import Phrase, message
+from agent.executor.preflight import ResourceProblem
 from agent.reconfig import protocol
 from agent.reconfig.history import PendingVersion, Version
 from agent.reconfig.protocol import Base, Lineage, Participation, State
@@ -58,6 +59,8 @@ class ConfigResponse(msgspec.Struct, frozen=True):
     order: str | UnsetType = UNSET  # see `Config.order`
     lineage: Lineage | UnsetType = UNSET
     committing: str | UnsetType = UNSET  # the id of the change that the responder is committing, or ""
+    # See `Result.problems`. Agents before 0.5.0 neither send nor read it.
+    problems: tuple[ResourceProblem, ...] | UnsetType = UNSET
 
 
 # The time that the other nodes get to finish a commit after this node has, before a difference is reported.
@@ -124,6 +127,7 @@ class Participant:
             order=config.order,
             lineage=self.lineage(),
             committing=self._part.change if self._part.state is State.COMMITTING else "",
+            problems=result.problems,
         )
 
     async def catch_up(self, request: ConfigRequest, local: Lineage) -> Result | None:

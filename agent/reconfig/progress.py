@@ -6,7 +6,11 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from msgspec import UNSET
+from msgspec.structs import astuple
+
 from agent.config.model import Config
+from agent.core import legacy_text
 from agent.core.ids import NodeId
 from agent.core.phrases import Text, message
 from agent.i18n import in_english
@@ -38,6 +42,7 @@ class ChangeResult(Result):
     states: Mapping[NodeId, State] = field(default_factory=dict)
     timeout_s: float = 0.0  # the longest time that the change can take without an operator's action
     notes: Text = ""  # the part of the message that still applies when the change has ended
+    refusals: Mapping[NodeId, ConfigResponse] = field(default_factory=dict)  # those of the first phase
 
 
 def state_in(response: ConfigResponse, request: ConfigRequest) -> State:
@@ -48,6 +53,14 @@ def state_in(response: ConfigResponse, request: ConfigRequest) -> State:
         return State.REJECTED
     is_active = response.applied and response.number >= number_of(request.change)
     return State.ACTIVE if is_active else State.COMMITTING
+
+
+def reasons_in(response: ConfigResponse) -> list[tuple[str, str, str]]:
+    """Return the text, the resource tag and the finding's code of each reason that a refusal gives."""
+    lines = response.words.splitlines()
+    if response.problems is UNSET:
+        return [(line, *legacy_text.identify_finding(line)) for line in lines]
+    return [astuple(problem) for problem in response.problems] or [(line, "", "") for line in lines]
 
 
 def summarize(

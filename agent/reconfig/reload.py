@@ -261,7 +261,7 @@ class Reloader:
                     return Result.rejected(error.message)
                 return await self.rolling_restart.preview(error)
             except ConfigRejectedError as error:
-                return Result.rejected(error.message)
+                return Result(Status.REJECTED, error.message, problems=error.problems)
         warnings = _new_warnings(self._context.config, config)
         return Result.done(self.validator.describe_effects(plan, config), warnings=warnings)
 

@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from agent.arbiters.contract import Arbiter
 from agent.comm.rpc import EMPTY, Method, json_of
 from agent.config.diff import InService, Plan, plan
@@ -22,7 +24,7 @@ from agent.core.node import Node
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
 from agent.executor.factory import KitCreationError
-from agent.executor.preflight import preflight_errors, with_location
+from agent.executor.preflight import ResourceProblem, preflight_problems, with_location
 from agent.executor.probe import build_probes
 from agent.fencing.secretfiles import newly_exposed_secrets
 from agent.i18n import in_english
@@ -57,9 +59,10 @@ async def _report_protocol_version(_request: None) -> int:
 class ConfigRejectedError(Exception):
     """A configuration or key change was rejected, and the active one remains. `message` is the reason."""
 
-    def __init__(self, message: Text) -> None:
+    def __init__(self, message: Text, problems: Sequence[ResourceProblem] = ()) -> None:
+        """Initialize the error. `problems` are the parts of `message` if it consists of kits' findings."""
         super().__init__(in_english(message))
-        self.message = message
+        self.message, self.problems = message, tuple(problems)
 
     @property
     def is_transient(self) -> bool:
@@ -202,11 +205,12 @@ class ChangeValidator:
         changed_tags = [tag for tag in new_kits if before.resources.get(tag) != config.resources[tag]]
         probes = build_probes(config, new_kits)
         locate = partial(with_location, config, self._context.me)
-        if reasons := await preflight_errors(
+        if found := await preflight_problems(
             config.cluster, new_kits, changed_tags, active, probes=probes, locate=locate
         ):
             # Omit the advice below, which cannot resolve these errors.
-            raise ConfigRejectedError(redact("\n".join(reasons), config.secrets))
+            problems = [replace(problem, text=redact(problem.text, config.secrets)) for problem in found]
+            raise ConfigRejectedError("\n".join(problem.text for problem in problems), problems)
         if reasons := [*change_plan.refusals, *await self._find_disruptions(config, change_plan, new_kits)]:
             raise ConfigRejectedError("\n".join(reasons))
         return change_plan, new_kits

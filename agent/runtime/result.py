@@ -7,13 +7,14 @@ the English text.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
 from agent.comm.rpc import Codec
 from agent.core.phrases import Text, message
 from agent.decoding import decode_json
+from agent.executor.preflight import ResourceProblem
 from agent.i18n import in_english
 from agent.runtime.request_status import Status as Status  # noqa: PLC0414 (re-exported)
 
@@ -36,6 +37,8 @@ class Result:
     status: Status
     message: Text = ""
     warnings: tuple[str, ...] = ()
+    # The parts of the message, if it rejects a configuration because of the kits' findings.
+    problems: tuple[ResourceProblem, ...] = field(default=(), kw_only=True)
 
     @classmethod
     def done(cls, message: Text = "", warnings: tuple[str, ...] = ()) -> Result:

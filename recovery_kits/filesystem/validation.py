@@ -81,9 +81,8 @@ async def _path_findings(parameters: FilesystemParameters) -> list[Finding]:
         "if the path is on a filesystem of the hierarchy, run the check "
         "on the node that has that filesystem mounted"
     )
-    return [
-        Finding(f"{path} is not a {kind} on this node", f"create the {kind}, or correct `device`; {hint}")
-    ]
+    problem = f"{path} is not a {kind} on this node"
+    return [Finding(problem, f"create the {kind}, or correct `device`; {hint}", code="missing-source")]
 
 
 def _is_block_device(path: str) -> bool:
@@ -103,15 +102,15 @@ def _mount_point_findings(point: Path) -> list[Finding]:
     if top is not None:
         return []
     if not point.is_dir():
-        return [
-            Finding(f"{point} is not a directory", f"mkdir -p {shell_word(point)}, or correct `mount_point`")
-        ]
+        remedy = f"mkdir -p {shell_word(point)}, or correct `mount_point`"
+        return [Finding(f"{point} is not a directory", remedy, code="missing-mount-point")]
     if point.resolve() != point:
         problem = f"{point} contains a symbolic link and resolves to {point.resolve()}"
         return [Finding(problem, f'set mount_point = "{point.resolve()}"')]
     # Package scripts create files beneath the mount point of a guarded unit, which never serves them.
     if any(point.iterdir()) and not requires_mount(point):
-        return [Finding(f"{point} contains files, which the mount will hide", "move the files elsewhere")]
+        problem = f"{point} contains files, which the mount will hide"
+        return [Finding(problem, "move the files elsewhere", code="hidden-files")]
     return []
 
 

@@ -217,6 +217,10 @@ def assembly_findings(configurations: tuple[Path, ...] = _CONFIGURATIONS) -> lis
     wrong = [file for file in existing if not _disables_auto_assembly(file.read_text(errors="replace"))]
     problem = "mdadm may assemble the mirror automatically when the host boots"
     return [
-        Finding(problem, f"add the line AUTO -all to {path}, and run update-initramfs -u if it exists")
+        Finding(
+            problem,
+            f"add the line AUTO -all to {path}, and run update-initramfs -u if it exists",
+            code="auto-assembly",
+        )
         for path in (wrong if existing else configurations[:1])
     ]

@@ -73,4 +73,4 @@ def _autostart_findings(data: Path, version: str) -> Iterator[Finding]:
     lines = [line.partition("#")[0].strip() for line in start.read_text(errors="replace").splitlines()]
     if "auto" in lines:
         problem = f"Debian starts the PostgreSQL cluster {version} {start.parent.name} automatically at boot"
-        yield Finding(problem, f"change auto to manual in {start}")
+        yield Finding(problem, f"change auto to manual in {start}", code="starts-at-boot")

@@ -160,3 +160,5 @@ class Finding:
     phrase: Phrase | None = field(default=None, compare=False)  # The agent's translatable form of `problem`.
     # The virtual addresses, in CIDR notation, that no client can reach while they are on this node.
     unreachable: str = ""
+    # Identifies the kind of problem for programs, such as `kage protect`, which fixes some kinds itself.
+    code: str = field(default="", compare=False)

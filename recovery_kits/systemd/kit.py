@@ -204,10 +204,8 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit):
         if self._guarded:
             return notes
         if unit.file in _ENABLED:
-            return [
-                Finding(f"{name} starts automatically at boot", f"systemctl disable {shell_word(name)}"),
-                *notes,
-            ]
+            remedy = f"systemctl disable {shell_word(name)}"
+            return [Finding(f"{name} starts automatically at boot", remedy, code="starts-at-boot"), *notes]
         return notes + [
             Finding(
                 f"{trigger} is enabled and can start {name} on any node",

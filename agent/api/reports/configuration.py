@@ -24,6 +24,15 @@ class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
     text_digest: str = ""
 
 
+class RefusalView(msgspec.Struct, frozen=True, kw_only=True):
+    """One reason for which a node has rejected a configuration."""
+
+    node: str
+    text: str
+    tag: str = ""  # The resource, if the reason is a finding of its kit.
+    code: str = ""  # The kind of that finding, such as "starts-at-boot". Most findings have none.
+
+
 class ChangeReport(AnswerReport, frozen=True, kw_only=True):
     """The result of a configuration change. `accepted` is true unless the change was rejected."""
 
@@ -36,6 +45,8 @@ class ChangeReport(AnswerReport, frozen=True, kw_only=True):
     timeout_ms: int = 0
     # The lines of `text` that still apply when the change has ended. None from an agent up to 0.3.0.
     notes: list[str] | None = None
+    # The reasons of the nodes whose validation has failed. None from an agent up to 0.4.0.
+    refusals: list[RefusalView] | None = None
 
 
 class VersionView(msgspec.Struct, frozen=True, kw_only=True):

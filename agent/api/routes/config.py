@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.reports import ChangeReport, ConfigReport, ConfigText, PlanReport, VersionView
-from agent.api.reports.configuration import APPLIED_WITHIN_S
+from agent.api.reports.configuration import APPLIED_WITHIN_S, RefusalView
 from agent.api.routes.core_commands import answer_report
 from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post, post
 from agent.api.transport.caller import current_caller
@@ -29,7 +29,7 @@ from agent.config.load import MAX_BYTES
 from agent.core.ids import NodeId
 from agent.decoding import convert
 from agent.reconfig.apply import ConfigCoordinator, check_size
-from agent.reconfig.progress import ChangeResult
+from agent.reconfig.progress import ChangeResult, reasons_in
 from agent.reconfig.reload import Reloader
 from agent.runtime.result import Rejection, Result, Status
 
@@ -223,4 +223,9 @@ def _change_report(result: ChangeResult, *, dry_run: bool = False) -> ChangeRepo
         nodes={node: state.value for node, state in result.states.items()},
         timeout_ms=round(1_000 * result.timeout_s),
         notes=Result(result.status, result.notes, result.warnings).all_text.strip().splitlines(),
+        refusals=[
+            RefusalView(node=node, text=text, tag=tag, code=code)
+            for node, response in result.refusals.items()
+            for text, tag, code in reasons_in(response)
+        ],
     )

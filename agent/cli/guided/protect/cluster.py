@@ -7,7 +7,8 @@ import tempfile
 import time
 import tomllib
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import cached_property
@@ -18,7 +19,7 @@ from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.errors import NotOffered
 from agent.api.reports import HierarchyView, StatusReport
-from agent.api.reports.configuration import APPLIED_WITHIN_S
+from agent.api.reports.configuration import APPLIED_WITHIN_S, ChangeReport, RefusalView
 from agent.cli import exits
 from agent.cli.common.goals import (
     Goal,
@@ -33,6 +34,7 @@ from agent.cli.guided.steps import Step, StepError
 from agent.cli.setup.config import follow_change
 from agent.config.errors import ConfigError
 from agent.config.load import digest_of, parse
+from agent.core import legacy_text
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
 from agent.executor.probe import Probe, build_probes
@@ -179,35 +181,49 @@ class Cluster:
                 f"the arbiter is unavailable: {arbiter.trouble}", f"{_AWS_HINT}; otherwise, run `kage doctor`"
             )
 
-    def validate(self, text: str, *, fixable: Sequence[str], standby_command: str) -> None:
+    def validate(self, text: str, *, fixable: Collection[tuple[str, str]], standby_command: str) -> None:
         """Have every node validate a configuration, and raise StepError if one would reject it.
 
-        A problem that contains a text in `fixable` is ignored on this node, where the plan fixes it. On
+        A finding whose tag and code are in `fixable` is ignored on this node, where the plan fixes it. On
         another node, `standby_command` fixes it, or the plan does if that is empty.
         """
         report = self.client.apply_config(text, dry_run=True, name=_SOURCE)
-        problems, unprepared, has_other_problem = list[str](), dict[str, None](), False
-        for line in () if report.accepted else report.text.splitlines():
-            prefix, _, problem = line.partition(": ")
-            if not any(part in problem for part in fixable):
-                problems.append(line)
-                has_other_problem = True
-            elif standby_command and (others := [node for node in prefix.split(", ") if node != self.me]):
-                problems.append(f"{', '.join(others)}: {problem}")
-                unprepared |= dict.fromkeys(others)
-        if problems:
-            advice = ["fix these problems on the nodes that report them"] if has_other_problem else []
-            advice += [_AWS_HINT] if any("-route: " in problem for problem in problems) else []
-            advice += [
-                f"if the witness {node.name} has not joined yet, run `sudo kage join` there"
-                for node in self._status.nodes
-                if node.witness and node.standing == "never-heard"
-            ]
-            advice += [f"on {' and '.join(unprepared)}, run `sudo {standby_command}`"] if unprepared else []
-            raise StepError(
-                "\n  ".join(["not every node can run the service", *problems]),
-                "; ".join([*advice, "then run this command again"]),
-            )
+        if report.accepted:
+            return
+        refusals = self._refusals_in(report)
+        unfixable = [item for item in refusals if (item.tag, item.code) not in fixable]
+        unprepared = [
+            item for item in refusals if standby_command and item.node != self.me and item not in unfixable
+        ]
+        if refusals and not (unfixable or unprepared):
+            return
+        advice = ["fix these problems on the nodes that report them"] if unfixable or not refusals else []
+        advice += [_AWS_HINT] if any(item.tag.endswith("-route") for item in unfixable) else []
+        advice += [
+            f"if the witness {node.name} has not joined yet, run `sudo kage join` there"
+            for node in self._status.nodes
+            if node.witness and node.standing == "never-heard"
+        ]
+        if standbys := dict.fromkeys(item.node for item in unprepared):
+            advice.append(f"on {' and '.join(standbys)}, run `sudo {standby_command}`")
+        nodes_by_text = defaultdict[str, list[str]](list)
+        for item in (*unfixable, *unprepared):
+            nodes_by_text[item.text].append(item.node)
+        problems = [f"{', '.join(nodes)}: {problem}" for problem, nodes in nodes_by_text.items()]
+        raise StepError(
+            "\n  ".join(["not every node can run the service", *(problems or report.text.splitlines())]),
+            "; ".join([*advice, "then run this command again"]),
+        )
+
+    def _refusals_in(self, report: ChangeReport) -> list[RefusalView]:
+        """Return the nodes' reasons for a rejection. There are none if it preceded their validation."""
+        if report.refusals is not None:
+            return report.refusals
+        refusals = []
+        for node, line in legacy_text.split_refusals(report.text, [node.name for node in self._status.nodes]):
+            tag, code = legacy_text.identify_finding(line)
+            refusals.append(RefusalView(node=node, text=line, tag=tag, code=code))
+        return refusals
 
     def change(self, edit: Callable[[str], str]) -> None:
         """Edit the active configuration and apply it on every node, as `kage config apply` does."""

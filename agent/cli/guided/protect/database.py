@@ -150,9 +150,7 @@ def require_movable(
 
     async def find_problems() -> list[str]:
         # The plan guards or disables Debian's automatic start.
-        findings = [
-            item for item in await kit.validate() if not item.note and "start.conf" not in item.remedy
-        ]
+        findings = [item for item in await kit.validate() if not item.note and item.code != "starts-at-boot"]
         problems = [f"{finding.problem} ({finding.remedy})" for finding in findings]
         if is_running and (check := await kit.quick_check()).health is not Health.OK:
             problems.append(f"{check.why} (see recovery_kits/{kit.kind}/README.md)")

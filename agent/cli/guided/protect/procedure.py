@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -36,7 +37,6 @@ from agent.config.edit import with_nodes
 from agent.services.hosts import system
 from agent.services.hosts.directories import ORIGINAL_SUFFIX, unused_name
 from agent.services.hosts.messages import HostError, HostReport
-from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import load_record
 from agent.system.text import shell_word
 from recovery_kits.systemd import guard
@@ -145,14 +145,6 @@ class Procedure:
                 self._storage.require_usable_disk(sum(total_bytes(Path(path)) for path in self._data))
         text = self._storage.tables if self._storage and not self._storage.is_configured else ""
         text += self._unit_tables() + address_tables
-        fixable = ["AUTO -all", f"mkdir -p {shell_word(mount_point(name))},"] if self._storage else []
-        fixable += [f"(systemctl disable {shell_word(unit)})" for unit in application.unit_names]
-        for item in application.directories:
-            fixable += [
-                f"{item.copy} is not a dir",
-                f"{item.path} is not a dir",
-                f"{item.path} contains files",
-            ]
         named = f" --hierarchy {name}" if self._storage and cluster.options.hierarchy else ""
         commands = (f"kage protect {shell_word(unit)} --standby{named}" for unit in self._discovery.named)
         cluster.validate(
@@ -161,10 +153,19 @@ class Procedure:
                 name,
                 self._all_nodes,
             ),
-            fixable=fixable,
+            fixable=set(self._fixable_findings()),
             standby_command=" && sudo ".join(commands) if cluster.outdated else "",
         )
         return reports
+
+    def _fixable_findings(self) -> Iterator[tuple[str, str]]:
+        """Yield the tag and the code of each finding that the preparation of a node resolves."""
+        if self._storage:
+            yield f"{self._name}-mirror", "auto-assembly"
+            yield self._storage.filesystem_tag, "missing-mount-point"
+        yield from ((unit.tag, "starts-at-boot") for unit in self._application.units)
+        tags = [directory.tag for directory in self._application.directories]
+        yield from product(tags, ("missing-source", "missing-mount-point", "hidden-files"))
 
     def _unit_tables(self) -> str:
         header = "" if self._existing or self._storage else tables.hierarchy_table(self._name, self._nodes)
