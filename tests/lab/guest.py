@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -27,6 +28,12 @@ BOOT_TIMEOUT_S = 120.0  # A boot takes five seconds on an idle host.
 RESPONSE_MARGIN_S = 20.0  # Added to a command's own timeout, because an emulated guest responds slowly.
 STOP_TIMEOUT_S = 20.0
 GUEST_POLL_INTERVAL_S = 0.5
+# A panic, with the lines before it, which give its cause.
+_PANIC = re.compile(rb"(?m)(^.*\n){0,10}^.*Kernel panic - .*")
+
+
+class GuestPanicError(Exception):
+    """The kernel of a guest has panicked. No test expects that, so none may mistake it for a reset."""
 
 
 def poll_until(condition: Callable[[], object], timeout_s: float, description: str) -> None:
@@ -98,6 +105,7 @@ class Guest:
     # The SUITE/PACKAGE of the kernel for the next emulated boot, or "" for the lab's usual kernel.
     kernel_package = os.environ.get("KAGE_KERNEL", "")
     _kernel: kernels.Kernel | None = None
+    _console_offset = 0  # The size of the console log before the current boot.
 
     def __init__(self, name: str, vpc: Machine, directory: Path, disk_mb: int) -> None:
         """Create the guest's two disks in `directory`, which also holds its sockets. File names start with
@@ -126,9 +134,20 @@ class Guest:
     @property
     def on(self) -> bool:
         """Return whether the guest is powered on. This becomes false soon after its kernel reboots or
-        halts.
+        halts. Raise GuestPanicError if it has panicked.
         """
+        if self._is_running():
+            return True
+        self._require_no_panic()
+        return False
+
+    def _is_running(self) -> bool:
         return self._process is not None and self._process.running
+
+    def _require_no_panic(self) -> None:
+        log = self.console.read_bytes() if self._process and self.console.exists() else b""
+        if panic := _PANIC.search(log, self._console_offset):
+            raise GuestPanicError(f"{self.name} has panicked:\n{panic[0].decode(errors='replace')}")
 
     def boot(self, cards: tuple[qemu.Card, ...]) -> None:
         """Power on with the given network cards, without waiting for the boot to finish."""
@@ -168,7 +187,7 @@ class Guest:
 
         A guest that is already off keeps all its writes.
         """
-        keep = keep if self.on else disk.everything
+        keep = keep if self._is_running() else disk.everything
         if self._process is not None:
             self._send(signal.SIGKILL)
             wait_until(self._has_exited, STOP_TIMEOUT_S, f"{self.name} has exited")
@@ -226,7 +245,7 @@ class Guest:
     def _has_exited(self) -> bool:
         assert self._process
         self._process.resume()
-        return not self.on
+        return not self._is_running()
 
     # Commands and files
 
@@ -288,7 +307,11 @@ class Guest:
     def _request(self, action: str, timeout_s: float, **fields: Any) -> Message:
         if self._channel is None:
             raise GuestUnresponsiveError(f"{self.name} is off")
-        return self._channel.request(action, timeout_s, **fields)
+        try:
+            return self._channel.request(action, timeout_s, **fields)
+        except GuestUnresponsiveError:
+            self._require_no_panic()
+            raise
 
     def _on_message(self, message: Message) -> None:
         match message:

@@ -23,7 +23,7 @@ from tests.machines.machine import PROJECT
 BUILD = PROJECT / "build/lab"
 KERNEL, INITRAMFS, TOOLS = BUILD / "vmlinuz", BUILD / "initramfs", BUILD / "tools.img"
 UML, UML_MODULES = Path("/usr/bin/linux.uml"), Path("/usr/lib/uml/modules")  # Debian's user-mode-linux
-UML_INITRAMFS, UML_PRELOAD = BUILD / "initramfs.uml", BUILD / "one_event.so"
+UML_INITRAMFS, UML_PRELOAD = BUILD / "initramfs.uml", BUILD / "uml_preload.so"
 PACKAGES = (
     "linux-image-cloud-amd64",  # The kernel flavour that EC2 instances run.
     "busybox-static",
@@ -94,7 +94,7 @@ def build() -> None:
         (uml_modules,) = UML_MODULES.iterdir()
         UML_INITRAMFS.write_bytes(initramfs(uml_modules, tree / "usr/bin/busybox"))
         (modules.parent / uml_modules.name).symlink_to(uml_modules)
-        source = Path(__file__).with_name("one_event.c")
+        source = Path(__file__).with_name("uml_preload.c")
         _run("gcc", "-shared", "-fPIC", "-O2", "-Wl,-z,now", "-o", str(UML_PRELOAD), str(source))
         _make_image(tree)
         for folder in (packages, tree):
@@ -151,7 +151,7 @@ def _stamp() -> Path:
 
 
 def _source_digest() -> str:
-    sources = map(Path(__file__).with_name, ("image.py", "initramfs.py", "init.sh", "one_event.c"))
+    sources = map(Path(__file__).with_name, ("image.py", "initramfs.py", "init.sh", "uml_preload.c"))
     return hashlib.sha256(b"".join(source.read_bytes() for source in (*sources, UML))).hexdigest()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import shutil
 import signal
@@ -11,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab import debian
+from tests.lab import debian, image
+from tests.lab.guest import GuestPanicError
 from tests.lab.lab import VmLab
 from tests.lab.uml import USER, UmlGuest
 from tests.machines.machine import PROJECT, processes, wait_until
@@ -86,6 +88,40 @@ def test_guest_processes_are_unprivileged_and_exit_with_guest_kernel(guest: UmlG
 def test_kernel_that_keeps_running_after_shutdown_message_is_killed(guest: UmlGuest, inside: Path) -> None:
     wait_until(lambda: not guest.on, 20, "it is off")
     assert processes(inside) == []
+
+
+def test_panic_during_boot_fails_with_the_message_of_the_kernel(built: None) -> None:
+    with VmLab(("db-01",), kind=UmlGuest) as lab:
+        lab.guests["db-01"].kernel_options = ("rdinit=/missing",)
+        with pytest.raises(GuestPanicError, match="No working init found"):
+            lab.start()
+
+
+def test_panic_fails_the_command_and_does_not_count_as_a_reset(built: None) -> None:
+    with VmLab(("db-01",), kind=UmlGuest) as lab:
+        lab.start()
+        guest = lab.guests["db-01"]
+        with pytest.raises(GuestPanicError, match="sysrq triggered crash"):
+            guest.shell("echo c >/proc/sysrq-trigger")
+        with pytest.raises(GuestPanicError):
+            wait_until(lambda: not guest.on, 20, "it is off")
+
+
+def test_preload_sets_extended_registers_from_a_short_buffer(built: None) -> None:
+    """The kernel's buffer is too short only with AMX, but a shorter one is too short on any processor."""
+    attach, get_registers, set_registers, extended_state = 16, 0x4204, 0x4205, ctypes.c_long(0x202)
+    libc, preload = ctypes.CDLL(None), ctypes.CDLL(str(image.UML_PRELOAD))
+    state = ctypes.create_string_buffer(576)  # The registers of SSE, and the header.
+    vector = (ctypes.c_size_t * 2)(ctypes.addressof(state), len(state))
+    with subprocess.Popen(["sleep", "60"]) as child:
+        try:
+            assert libc.ptrace(attach, child.pid, None, None) == 0
+            os.waitpid(child.pid, 0)
+            assert preload.ptrace(get_registers, child.pid, extended_state, vector) == 0
+            assert libc.ptrace(set_registers, child.pid, extended_state, vector) == -1
+            assert preload.ptrace(set_registers, child.pid, extended_state, vector) == 0
+        finally:
+            child.kill()
 
 
 def test_kernel_has_interrupt_workaround_preloaded(guest: UmlGuest) -> None:

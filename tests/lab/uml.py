@@ -85,16 +85,14 @@ class UmlGuest(Guest):
     # between two host processes, which is much slower if that has to wake another processor.
     processor: int | None = None
     kernel_options: tuple[str, ...] = ()
-    _console_offset = 0  # The size of the console log before the current boot.
 
-    @property
-    def on(self) -> bool:
+    def _is_running(self) -> bool:
         """Return whether the guest is powered on, and kill its kernel once that has logged a shutdown or
         reboot.
 
         After that message, the kernel only runs its cleanup as a host process, which can hang.
         """
-        if not super().on:
+        if not super()._is_running():
             return False
         if _SHUTDOWN_MESSAGE.search(self.console.read_bytes(), self._console_offset):
             self._send(signal.SIGKILL)
