@@ -407,6 +407,7 @@ async def _start_and_wait(
         monitor.wait_until_passing,
         report_progress,
         is_clean_start=is_restart or request.after_optional_move,
+        is_move=request.after_optional_move,
         watch=StartWatch(request.tag, kit),
     )
     try:

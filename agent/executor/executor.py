@@ -43,11 +43,14 @@ class KitExecutor:
         fault_injector: FaultInjector | None = None,
         redact: Callable[[str], str] = str,
         activity: ActivityLog | None = None,
+        longest_start_ms: Callable[[Tag], int] = lambda _tag: 0,
     ) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
         self._interruptions = Interruptions()
-        self._health_checks = HealthChecks(group, feed, redact, interruptions=self._interruptions)
+        self._health_checks = HealthChecks(
+            group, feed, redact, interruptions=self._interruptions, longest_start_ms=longest_start_ms
+        )
         self.background_tasks = BackgroundTasks(
             group, conditions, standbys, monitor_of=self._health_checks.monitor_of
         )

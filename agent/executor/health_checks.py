@@ -10,14 +10,17 @@ Invariants:
   (`agent.core.policy.tracking`), and never counts as a failure of the resource.
 - A failed resource that is left in service is healthy again only when its health check passes.
 - The default start timeout never shortens a start that may include crash recovery.
+- The restart of a running application gets no time for a warm-up, because that would delay its failover.
 - However many checks are due at once, the event loop can serve heartbeats between the starts of any two.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from agent.config.toml.durations import format_duration
 from agent.core.context import NodeContext
@@ -36,6 +39,8 @@ from recovery_kits.contract import Check
 
 START_POLL_INTERVAL_S = 0.25  # The longest pause between checks while a restore or recovery waits for one.
 DEFAULT_START_TIMEOUT_MS = 30_000  # This leaves half a minute to detect the failure and to fail over.
+MIN_WARM_UP_MS = 90_000  # The minimum start timeout for gateway errors after a move.
+WARM_UP_FACTOR = 2  # That timeout is at least this multiple of the resource's longest recent start.
 QUIET_RESTART_S = 12.0  # After this long, a requested restart makes the health unknown and raises an alarm.
 
 _PASSIVE_ACTIONS = (Action.CHECK, Action.REASSERT)
@@ -78,8 +83,15 @@ class Verdict:
 class HealthMonitor:
     """The state of one resource's health check on this node."""
 
-    def __init__(self, probe: Probe, on_responding: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        probe: Probe,
+        on_responding: Callable[[], None] = lambda: None,
+        *,
+        longest_start_ms: Callable[[], int] = lambda: 0,
+    ) -> None:
         self.probe = probe
+        self._longest_start_ms = longest_start_ms  # See `agent.executor.start_history`.
         self._on_responding = on_responding  # Called at the first error response while a start waits.
         self.in_service = False
         # Whether the last action found the application running, with only its health check failing.
@@ -102,26 +114,32 @@ class HealthMonitor:
         report_progress: Callable[[str], None],
         *,
         is_clean_start: bool = False,
+        is_move: bool = False,
         watch: StartWatch | None = None,
     ) -> Check:
         """Repeat the check until it no longer fails or its start timeout expires, and return the last result.
 
-        `is_clean_start` means that the application has no crash to recover from. The caller limits the wait
-        if no start timeout applies.
+        `is_clean_start` means that the application has no crash to recover from. `is_move` means that it has
+        just been moved to this node. The caller limits the wait if no start timeout applies.
         """
         self.is_awaited = True
         progress = f"waiting for the health check of {self.probe.settings.target}"
         report_progress(progress)
-        clock, result, failing_s = asyncio.get_running_loop().time, _NO_RESULT, 0.0
-        previous_s, has_responded = clock(), False
+        clock, result = asyncio.get_running_loop().time, _NO_RESULT
+        failing_s = defaultdict[Symptom, float](float)
+        previous_s, has_responded, warm_up_ms = clock(), False, 0
         try:
             while (result := await self.probe.run()).health is Health.FAILED:
                 if self.probe.symptom.is_response and not has_responded:
                     has_responded = True
                     self._on_responding()
-                if (timeout_ms := self._start_timeout_ms(is_clean_start=is_clean_start)) is not None:
-                    failing_s += clock() - previous_s
-                    if failing_s * 1_000 >= timeout_ms:
+                    if is_move:
+                        warm_up_ms = max(MIN_WARM_UP_MS, WARM_UP_FACTOR * self._longest_start_ms())
+                failing_s[self.probe.symptom] += clock() - previous_s
+                for symptoms, timeout_ms in self._start_timeouts(
+                    is_clean_start=is_clean_start, warm_up_ms=warm_up_ms
+                ):
+                    if sum(failing_s[symptom] for symptom in symptoms) * 1_000 >= timeout_ms:
                         return Check.failed(
                             f"{result.why} (start timeout of {format_duration(timeout_ms)} exceeded)"
                         )
@@ -139,11 +157,15 @@ class HealthMonitor:
         self.verdict = self._new_verdict(result)
         return result
 
-    def _start_timeout_ms(self, *, is_clean_start: bool) -> int | None:
-        """Return the start timeout toward which the most recent failure counts, or None if there is none."""
-        probe = self.probe
-        is_definite = is_clean_start and probe.symptom is Symptom.ERROR and not probe.has_start_timeouts
-        return probe.settings.start_timeout_ms or (DEFAULT_START_TIMEOUT_MS if is_definite else None)
+    def _start_timeouts(
+        self, *, is_clean_start: bool, warm_up_ms: int
+    ) -> Iterator[tuple[Collection[Symptom], int]]:
+        """Yield the symptoms that count toward each of the start timeouts, and that timeout."""
+        if (explicit_ms := self.probe.settings.start_timeout_ms) is not None:
+            yield tuple(Symptom), explicit_ms
+        elif is_clean_start and not self.probe.has_start_timeouts:
+            yield (Symptom.ERROR,), DEFAULT_START_TIMEOUT_MS
+            yield (Symptom.ERROR, Symptom.GATEWAY), warm_up_ms or DEFAULT_START_TIMEOUT_MS
 
     async def check_once(self) -> None:
         """Run the check without an agent, and count its result as if the resource were in service."""
@@ -176,7 +198,9 @@ class HealthChecks:
         redact: Callable[[str], str] = str,
         *,
         interruptions: Interruptions | None = None,
+        longest_start_ms: Callable[[Tag], int] = lambda _tag: 0,
     ) -> None:
+        self._longest_start_ms = longest_start_ms
         self._interruptions = interruptions or Interruptions()
         self._group, self._feed, self._redact = group, feed, redact
         self._monitors: dict[Tag, HealthMonitor] = {}
@@ -231,7 +255,11 @@ class HealthChecks:
         self.use({})
 
     def _new_monitor(self, tag: Tag, probe: Probe) -> HealthMonitor:
-        return HealthMonitor(probe, lambda: self._feed(Responding(boottime_ms(), tag)))
+        return HealthMonitor(
+            probe,
+            lambda: self._feed(Responding(boottime_ms(), tag)),
+            longest_start_ms=partial(self._longest_start_ms, tag),
+        )
 
     async def _run(self, tag: Tag, monitor: HealthMonitor) -> None:
         clock, interval_s = asyncio.get_running_loop().time, monitor.probe.settings.interval_ms / 1_000

@@ -46,6 +46,7 @@ class Symptom(Enum):
     """The way in which a health check has failed. Only HTTP distinguishes an error from a slow start."""
 
     ERROR = auto()  # The response has a wrong status or body.
+    GATEWAY = auto()  # The response has the status 502 or 504, which a proxy sends while its backend starts.
     UNAVAILABLE = auto()  # The response has the status 503, which a starting application also sends.
     HUNG = auto()  # The HTTP request has timed out.
     OTHER = auto()
@@ -53,7 +54,14 @@ class Symptom(Enum):
     @property
     def is_response(self) -> bool:
         """Return whether the application has responded."""
-        return self in {Symptom.ERROR, Symptom.UNAVAILABLE}
+        return self in {Symptom.ERROR, Symptom.GATEWAY, Symptom.UNAVAILABLE}
+
+
+_SYMPTOM_BY_STATUS: Mapping[int, Symptom] = {
+    HTTPStatus.BAD_GATEWAY: Symptom.GATEWAY,
+    HTTPStatus.SERVICE_UNAVAILABLE: Symptom.UNAVAILABLE,
+    HTTPStatus.GATEWAY_TIMEOUT: Symptom.GATEWAY,
+}
 
 
 class Probe:
@@ -159,7 +167,7 @@ class Probe:
 
     def _evaluate(self, response: Response) -> Check:
         statuses, text = self.settings.status, self.settings.expect
-        symptom = Symptom.UNAVAILABLE if response.status == HTTPStatus.SERVICE_UNAVAILABLE else Symptom.ERROR
+        symptom = _SYMPTOM_BY_STATUS.get(response.status, Symptom.ERROR)
         if response.status not in (statuses or _HEALTHY_STATUSES):
             expected = " or ".join(map(str, statuses)) or "200 to 399"
             return self._fail(f"the status is {response.status} instead of {expected}", symptom)

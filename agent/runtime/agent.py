@@ -59,6 +59,7 @@ from agent.executor.fault_injection import FaultInjector
 from agent.executor.probe import address_findings, build_probes
 from agent.executor.replicas import InSyncSets
 from agent.executor.standby_records import StandbyRecords
+from agent.executor.start_history import longest_recent_start_ms
 from agent.executor.usage import UsageMeter
 from agent.fencing.factory import ec2_checks
 from agent.notify.notifier import Notifier
@@ -316,6 +317,9 @@ class Agent:
                     fault_injector=self.fault_injector,
                     activity=self.activity,
                     redact=self.redact,
+                    longest_start_ms=lambda tag: longest_recent_start_ms(
+                        self.history.notices_by_node().values(), tag
+                    ),
                 )
                 executor.actions.wait_for_renewals = self.external.writes.wait_for_burst
                 executor.use(self._kits.kits, build_probes(self.config, self._kits.kits))

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from agent.config.schema.health_check import HealthCheckTable
-from agent.core.effects import StartAction
+from agent.core.effects import Kind, Notice, Severity, StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId
@@ -20,6 +20,8 @@ from agent.executor import actions, health_checks, start_watch
 from agent.executor.actions import ActionRunner
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.probe import Probe
+from agent.executor.start_history import longest_recent_start_ms
+from agent.storage.notice_log import LoggedNotice
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Check, KitError, WorksInPart
 from tests.support.fake_kit import TAG, Behaviour, FakeKit, forever, raising, returning
@@ -33,6 +35,7 @@ CLOSED = b""  # The server closes the connection without a response.
 @pytest.fixture(autouse=True)
 def short_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health_checks, "DEFAULT_START_TIMEOUT_MS", 20)
+    monkeypatch.setattr(health_checks, "MIN_WARM_UP_MS", 100)
     monkeypatch.setattr(health_checks, "START_POLL_INTERVAL_S", 0.01)
 
 
@@ -53,11 +56,13 @@ class Application:
 
 
 @asynccontextmanager
-async def application(behave: Behaviour = RUNNING, **settings: Any) -> AsyncIterator[Application]:
+async def application(
+    behave: Behaviour = RUNNING, longest_start_ms: int = 0, **settings: Any
+) -> AsyncIterator[Application]:
     async with health_server(500) as server, asyncio.TaskGroup() as group:
         kit, results = FakeKit(behave), list[ActionFinished]()
         table = HealthCheckTable(port=server.port, **{"timeout_ms": 30_000, **settings})
-        monitor = HealthMonitor(Probe(table, kit.tools))
+        monitor = HealthMonitor(Probe(table, kit.tools), longest_start_ms=lambda: longest_start_ms)
         runner = ActionRunner(group, boottime_ms, results.append, monitor_of=lambda _tag: monitor)
         runner.use({TAG: kit})
         yield Application(server, kit, monitor, runner, results)
@@ -107,6 +112,66 @@ async def test_restore_fails_early_only_after_optional_move() -> None:
     async with application() as app:
         assert await app.run(Action.RESTORE, after_optional_move=True) == (Outcome.FAILED, True)
         assert await app.run(Action.RESTORE, 200) == (Outcome.TIMED_OUT, True)
+
+
+@pytest.mark.parametrize(
+    ("status", "longest_start_ms", "explicit_ms", "expected"),
+    [
+        (502, 0, None, "100ms"),
+        (504, 30, None, "100ms"),
+        (502, 80, None, "160ms"),
+        (500, 80, None, "20ms"),
+        (502, 80, 50, "50ms"),
+    ],
+)
+@on_loop
+async def test_move_gives_gateway_errors_time_to_warm_up(status, longest_start_ms, explicit_ms, expected):
+    async with application(longest_start_ms=longest_start_ms, start_timeout_ms=explicit_ms) as app:
+        app.server.reply = response(status)
+        assert await app.run(Action.RESTORE, after_optional_move=True) == (Outcome.FAILED, True)
+        assert f"start timeout of {expected}" in app.results[-1].detail
+
+
+@on_loop
+async def test_restart_gives_gateway_errors_no_time_to_warm_up() -> None:
+    async with application(longest_start_ms=3_600_000) as app:
+        app.server.reply = response(502)
+        await app.run(Action.CHECK)
+        assert await app.run(Action.RECOVER) == (Outcome.FAILED, True)
+        assert "start timeout of 20ms" in app.results[-1].detail
+
+
+@pytest.mark.parametrize("is_move", [True, False])
+@on_loop
+async def test_other_error_after_warm_up_has_its_own_timeout(monkeypatch, is_move) -> None:
+    monkeypatch.setattr(health_checks, "DEFAULT_START_TIMEOUT_MS", 30_000)
+    async with application(longest_start_ms=40_000) as app:
+        loop, elapsed_s, probe = asyncio.get_running_loop(), 0.0, app.monitor.probe
+        real_time, real_run, statuses = loop.time, probe.run, iter([502, 500, 502, 500, 200])
+
+        async def run_for_ten_seconds() -> Check:
+            nonlocal elapsed_s
+            elapsed_s, app.server.reply = elapsed_s + 10, response(next(statuses))
+            return await real_run()
+
+        monkeypatch.setattr(loop, "time", lambda: real_time() + elapsed_s)
+        monkeypatch.setattr(probe, "run", run_for_ten_seconds)
+        result = await app.monitor.wait_until_passing(print, is_clean_start=True, is_move=is_move)
+        assert (result == Check.ok()) is is_move
+
+
+def test_only_recent_successful_starts_of_the_resource_count() -> None:
+    def logged(took_ms, action=Action.RESTORE, outcome=Outcome.OK, tag=TAG):
+        details = {"tag": tag, "action": action, "outcome": outcome, "took_ms": took_ms}
+        return LoggedNotice(
+            1, 0.0, "a", Notice(at=0, kind=Kind.ACTION_FINISHED, severity=Severity.INFO, **details)
+        )
+
+    ignored = [logged(900, Action.REMOVE), logged(900, outcome=Outcome.FAILED), logged(900, tag="other")]
+    own = [logged(800), logged(40), *[logged(1)] * 4, *ignored]
+    assert longest_recent_start_ms([own, []], TAG) == 40
+    assert longest_recent_start_ms([[logged(70, Action.RECOVER)], own], TAG) == 70
+    assert longest_recent_start_ms([ignored], TAG) == 0
 
 
 @on_loop

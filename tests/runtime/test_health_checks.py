@@ -18,7 +18,13 @@ from agent.runtime.agent import Agent
 from recovery_kits.generic import GenericKit
 from tests.support.health_server import HealthServer, health_server, response
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
-from tests.support.in_process_pair import DEAD_AFTER, InProcessNode, running_node, running_pair
+from tests.support.in_process_pair import (
+    DEAD_AFTER,
+    InProcessNode,
+    running_node,
+    running_pair,
+    until_b_stands_by,
+)
 from tests.support.messages import fields
 from tests.support.waiting import on_loop, until
 
@@ -260,6 +266,45 @@ async def test_standby_takes_over_if_errors_outlast_restart(
             on_a.reply = response(500)
             await until(lambda: phase(b) is Phase.RUNNING)
             assert calls(tmp_path) == ["restore", "recover", "remove"]
+
+
+@on_loop
+async def test_restarted_standby_knows_how_long_owner_needed_to_warm_up(tmp_path: Path) -> None:
+    async with health_server(502) as server:
+        text = web_config(tmp_path, settings=health_check(server))
+        async with running_pair(tmp_path, text) as (a, b):
+            await more_checks(server)
+            server.reply = response(200)
+            await until(lambda: phase(a) is Phase.RUNNING)
+            took_ms = next(
+                entry.notice.took_ms
+                for entry in notices_of_kind(a.agent, "action-finished")
+                if entry.notice.tag == WEB
+            )
+            await b.agent.history.refresh()
+        async with running_node(tmp_path / "b", PEER, text) as b:
+            monitor = b.agent._executor._health_checks.monitor_of(WEB)
+            await until(lambda: monitor._longest_start_ms() == took_ms > 0)
+
+
+@pytest.mark.parametrize("has_standby", [True, False])
+@on_loop
+async def test_application_starts_although_warm_up_outlasts_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_standby: bool
+) -> None:
+    monkeypatch.setattr(health_checks, "DEFAULT_START_TIMEOUT_MS", 100)
+    async with health_server() as server:
+        settings = health_check(server) + ("" if has_standby else "failover = false\n")
+        async with running_pair(tmp_path, web_config(tmp_path, settings=settings)) as (a, b):
+            await until_b_stands_by(a)
+            server.reply = response(502)
+            await until(lambda: calls(tmp_path, "b") if has_standby else texts(a.agent, "nowhere-to-go"))
+            await more_checks(server)
+            server.reply = response(200)
+            await until(lambda: state(b if has_standby else a, WEB) is ResourceState.ISP)
+            assert calls(tmp_path) == ["restore", "recover", *["remove"] * has_standby]
+            assert calls(tmp_path, "b") == ["restore"] * has_standby
+            assert not texts(b.agent, "resource-failed")
 
 
 @pytest.mark.parametrize("cause", ["timeouts.restore", "timeouts.recover", "dependency"])

@@ -127,7 +127,8 @@ class HealthCheckTable:
         Meta(
             description="How long every restore or recovery waits for the check to pass, also after a crash. "
             "By default, the resource's `timeouts` apply. If those are not set either, 30 s of HTTP error "
-            "responses other than 503 fail a switchover or the restart of a running application.",
+            "responses other than 503 fail a switchover or the restart of a running application. A "
+            "switchover allows 502 and 504 for at least 90 s.",
             ge=100,
             le=86_400_000,
             extra={"since": 4},
