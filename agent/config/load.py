@@ -21,6 +21,7 @@ from agent.config.redaction import find_secrets, redact
 from agent.config.resolve import (
     address_warnings,
     comm_paths,
+    contradictions,
     forwarding,
     hierarchies,
     ineffective,
@@ -205,6 +206,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
             *quorum.notes(cluster, draft.watchdog),
             *hierarchies.notes(runnable),
             *address_warnings.notes(draft.hierarchies),
+            *contradictions.notes(document, draft.hierarchies, paths, kits=kits, problems=problems),
             *unmatchable.notes(document, problems),
             *ineffective.notes(document, setups, problems),
             *(f"{show_key(where)}: {redact(reason, secrets)}" for where, reason in violations.values()),

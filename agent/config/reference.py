@@ -58,7 +58,8 @@ networks that fail independently, are recommended.
 
 _RESOURCE_NOTE = """\
 Put the parameters of the resource's recovery kit ([kits.md](kits.md)) in the same table. To override a
-parameter for one node, set it in `[hierarchy.NAME.resource.TAG.node.NODE]`.
+parameter for one node, set it in `[hierarchy.NAME.resource.TAG.node.NODE]`. `kage check` prints a note if an
+override cannot work, for example because the parameter must be the same on all nodes.
 """
 
 _HEALTH_CHECK_NOTE = """\
@@ -165,11 +166,15 @@ def _section(title: str, cls: type[Any], note: str = "", level: str = "##") -> s
 
 
 def _row(parameter: Parameter, alias: str | None) -> str:
-    description = (
-        f"{parameter.description} Also spelled `{parameter.key}`." if alias else parameter.description
-    )
+    description = describe_parameter(parameter) + (f" Also spelled `{parameter.key}`." if alias else "")
     cells = (f"`{alias or parameter.key}`", describe_type(parameter), _default_cell(parameter), description)
     return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
+
+
+def describe_parameter(parameter: Parameter) -> str:
+    """Return the description of a parameter, and whether its value may differ between nodes."""
+    agreement = " It must be the same on all nodes." if parameter.same_on_all_nodes else ""
+    return f"{parameter.description}{agreement}".strip()
 
 
 def describe_type(parameter: Parameter) -> str:

@@ -37,7 +37,7 @@ class EbsParameters:
         VolumeId,
         Meta(
             description="The ID of the volume. It must be in the availability zone of all nodes.",
-            extra={"safe": True},
+            extra={"safe": True, "same_on_all_nodes": True},
         ),
     ]
     device_name: Annotated[

@@ -35,12 +35,15 @@ class ElasticIpParameters:
         AllocationId | None,
         Meta(
             description="The allocation ID of the Elastic IP. Set either this or `public_ip`.",
-            extra={"safe": True},
+            extra={"safe": True, "same_on_all_nodes": True},
         ),
     ] = None
     public_ip: Annotated[
         IPv4Address | None,
-        Meta(description="The public address of the Elastic IP, as an alternative to `allocation_id`."),
+        Meta(
+            description="The public address of the Elastic IP, as an alternative to `allocation_id`.",
+            extra={"same_on_all_nodes": True},
+        ),
     ] = None
     device: DeviceParameter = "eth0"
     interface: InterfaceParameter = None

@@ -34,7 +34,7 @@ class EniParameters:
         InterfaceId,
         Meta(
             description="The ID of the ENI. It must be in the availability zone of all nodes.",
-            extra={"safe": True},
+            extra={"safe": True, "same_on_all_nodes": True},
         ),
     ]
     mac: Annotated[
@@ -43,7 +43,7 @@ class EniParameters:
             description="The MAC address of the ENI. A node uses it to find the device without calling AWS.",
             pattern=r"^([0-9a-f]{2}:){5}[0-9a-f]{2}\Z",
             examples=["0a:1b:2c:3d:4e:5f"],
-            extra={"safe": True},
+            extra={"safe": True, "same_on_all_nodes": True},
         ),
     ]
     device_index: Annotated[

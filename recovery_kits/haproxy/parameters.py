@@ -128,7 +128,7 @@ class HaproxyParameters:
         Meta(
             description="Whether the owner spreads the connections over the HAProxy of every node of the "
             "hierarchy, itself included. This requires IPv4, nftables, and UDP port 7411 between the nodes.",
-            extra={"since": 4},
+            extra={"since": 4, "same_on_all_nodes": True},
         ),
     ] = False
     peer_port: Annotated[
@@ -138,6 +138,7 @@ class HaproxyParameters:
             "client-to-backend mappings over TLS. It is used only if `affinity` is `passive` or `client`.",
             ge=1,
             le=65_535,
+            extra={"same_on_all_nodes": True},
         ),
     ] = 7410
     lifecycle_hook: Annotated[

@@ -43,7 +43,13 @@ class LbHealthParameters:
     """The `lb-health` kit's parameters."""
 
     port: Annotated[
-        int, Meta(description="The port to which the target group sends its health checks.", ge=1, le=65_535)
+        int,
+        Meta(
+            description="The port to which the target group sends its health checks.",
+            ge=1,
+            le=65_535,
+            extra={"same_on_all_nodes": True},
+        ),
     ]
     path: Annotated[
         str | None,
@@ -52,7 +58,7 @@ class LbHealthParameters:
             "TCP health check, which only opens a connection.",
             pattern=r"^/[!-~]*\Z",
             examples=["/health"],
-            extra={"safe": True},
+            extra={"safe": True, "same_on_all_nodes": True},
         ),
     ] = None
     address: Annotated[

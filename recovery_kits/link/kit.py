@@ -33,6 +33,7 @@ class LinkParameters:
             "many of them it can connect to.",
             min_length=1,
             examples=[["10.0.3.21:8080", "db.example.com:5432"]],
+            extra={"same_on_all_nodes": True},
         ),
     ]
 

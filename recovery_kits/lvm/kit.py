@@ -43,7 +43,7 @@ class LvmParameters:
             description="The volume group's name.",
             pattern=r"^[A-Za-z0-9+_.][A-Za-z0-9+_.-]*$",
             examples=["data"],
-            extra={"safe": True},
+            extra={"safe": True, "same_on_all_nodes": True},
         ),
     ]
 

@@ -40,7 +40,8 @@ class MirrorParameters:
         Meta(
             description="The replication mode. sync: a write is acknowledged when it is on the disk of every "
             "in-sync replica. async: a write is acknowledged when it is on the source's disk. The targets "
-            "apply the writes in the same order, and the last writes can be lost if the source fails."
+            "apply the writes in the same order, and the last writes can be lost if the source fails.",
+            extra={"same_on_all_nodes": True},
         ),
     ] = "sync"
     lag_most_bytes: Annotated[
@@ -69,6 +70,7 @@ class MirrorParameters:
             description="The TCP port of the mirror's disk server. Each mirror needs its own port.",
             ge=1,
             le=65535,
+            extra={"same_on_all_nodes": True},
         ),
     ] = 10_809
     comm_path: Annotated[
@@ -97,7 +99,8 @@ class MirrorParameters:
             "ends authenticate with the cluster key, so no certificates are needed. false: replication is "
             "unencrypted, and any user of a node can read and change the other nodes' replicas. Defaults to "
             "true, except that a mirror created by release 0.1.0 stays unencrypted until you run "
-            "`kage mirror encrypt`."
+            "`kage mirror encrypt`.",
+            extra={"same_on_all_nodes": True},
         ),
     ] = None
     slow_target: Annotated[

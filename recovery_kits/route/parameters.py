@@ -30,7 +30,7 @@ class RouteParameters:
             description="The address or network that clients connect to. It must be outside the VPC's CIDR "
             "range.",
             examples=["10.1.0.10/32", "fd00::10/128", "pl-0123456789abcdef0"],
-            extra={"safe": True},
+            extra={"safe": True, "same_on_all_nodes": True},
         ),
     ]
     route_tables: Annotated[

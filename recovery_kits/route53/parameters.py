@@ -33,10 +33,21 @@ class Route53Parameters:
     """Parameters of a resource with `kit = "route53"`."""
 
     hosted_zone_id: Annotated[
-        HostedZoneId, Meta(description="The ID of the hosted zone of the record.", extra={"safe": True})
+        HostedZoneId,
+        Meta(
+            description="The ID of the hosted zone of the record.",
+            extra={"safe": True, "same_on_all_nodes": True},
+        ),
     ]
-    name: Annotated[Hostname, Meta(description="The DNS name that clients resolve.", extra={"safe": True})]
-    record_type: Annotated[RecordType, Meta(description="The type of the DNS record.")] = "A"
+    name: Annotated[
+        Hostname,
+        Meta(
+            description="The DNS name that clients resolve.", extra={"safe": True, "same_on_all_nodes": True}
+        ),
+    ]
+    record_type: Annotated[
+        RecordType, Meta(description="The type of the DNS record.", extra={"same_on_all_nodes": True})
+    ] = "A"
     value: Annotated[
         str | None,
         Meta(

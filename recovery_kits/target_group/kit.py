@@ -53,21 +53,34 @@ class TargetGroupParameters:
 
     target_groups: Annotated[
         tuple[GroupArn, ...],
-        Meta(description="The ARNs of the target groups.", min_length=1, extra={"safe": True}),
+        Meta(
+            description="The ARNs of the target groups.",
+            min_length=1,
+            extra={"safe": True, "same_on_all_nodes": True},
+        ),
     ]
-    port: Annotated[int, Meta(description="The port on which the targets receive traffic.", ge=1, le=65_535)]
+    port: Annotated[
+        int,
+        Meta(
+            description="The port on which the targets receive traffic.",
+            ge=1,
+            le=65_535,
+            extra={"same_on_all_nodes": True},
+        ),
+    ]
     instances: Annotated[
         tuple[InstanceId, ...],
         Meta(
             description="The instance IDs of all nodes, for groups with the target type instance.",
-            extra={"safe": True},
+            extra={"safe": True, "same_on_all_nodes": True},
         ),
     ] = ()
     addresses: Annotated[
         tuple[IPv4Address | IPv6Address, ...],
         Meta(
             description="One fixed IP address of each node, for groups with the target type ip. Set either "
-            "this or `instances`."
+            "this or `instances`.",
+            extra={"same_on_all_nodes": True},
         ),
     ] = ()
     deregister_on_remove: Annotated[

@@ -27,6 +27,7 @@ class TransitGatewayRouteParameters:
         Meta(
             description="The address or network that clients connect to through the transit gateway.",
             examples=["10.1.0.10/32"],
+            extra={"same_on_all_nodes": True},
         ),
     ]
     route_tables: Annotated[
@@ -34,7 +35,7 @@ class TransitGatewayRouteParameters:
         Meta(
             description="All transit gateway route tables that need a route to the destination.",
             min_length=1,
-            extra={"safe": True},
+            extra={"safe": True, "same_on_all_nodes": True},
         ),
     ]
     attachments: Annotated[

@@ -13,7 +13,7 @@ from agent.api.reports import KitReport, KitView, ParameterView
 from agent.cli import exits
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.aliases import kit_aliases
-from agent.config.reference import describe_type, format_default
+from agent.config.reference import describe_parameter, describe_type, format_default
 from agent.config.toml.durations import format_duration
 from agent.config.toml.reader import parameters_of
 from agent.config.toml.values import did_you_mean, show
@@ -91,7 +91,7 @@ def _kit_report(kind: str) -> KitReport:
                 write=describe_type(parameter),
                 required=parameter.required,
                 default=format_default(parameter),
-                text=parameter.description,
+                text=describe_parameter(parameter),
             )
             for parameter in parameters_of(kit.Parameters).values()
         ],

@@ -42,6 +42,11 @@ def notes(document: Table, resources: Mapping[Tag, ResourceSetup], problems: Pro
         yield f"line {problems.line_of(where)}: {show_key(problems.spelled(where))} {text}"
 
 
+def unused_keys(kit: str, parameters: Any) -> set[str]:
+    """Return the keys of a resource that have no effect on a node with these parameters."""
+    return set(dict(_resource_keys(parameters))) if kit == "haproxy" else set()
+
+
 def _written(where: KeyPath, table: Table, uses: Sequence[_Reasons]) -> Iterator[tuple[KeyPath, str]]:
     """Yield the keys of `table` that have no effect in any of the table's `uses`."""
     reasons = [dict(use) for use in uses]
