@@ -19,12 +19,13 @@ from agent.config.model import Config
 from agent.config.resolve.workers import is_worker
 from agent.config.schema.fencing import Ec2Level
 from agent.core.ids import NodeId
-from agent.doctor import account, forwarding, host, limits, networks, role, zone_outages
+from agent.doctor import account, forwarding, host, leftovers, limits, networks, role, zone_outages
 from agent.doctor.cloud import Cloud
 from agent.doctor.collect import describe_cloud
 from agent.doctor.contract import DoctorVerdict, FactUnavailableError, require_fact, unknown
 from agent.doctor.host import Host, read_host
 from agent.doctor.host_network import HostNetwork, read_host_network
+from agent.doctor.leftovers import Leftovers
 from agent.doctor.zone_outages import ZoneOutages
 from recovery_kits.registry import kits
 
@@ -44,6 +45,7 @@ class DoctorFacts:
     network: HostNetwork | FactUnavailableError = _NO_AWS
     credential_source: str | FactUnavailableError = _NO_AWS
     backends: forwarding.BackendFacts = field(default_factory=dict)
+    leftovers: Leftovers | FactUnavailableError = field(default_factory=Leftovers)
 
 
 CheckFunction = Callable[[DoctorFacts], Iterable[DoctorVerdict]]
@@ -171,6 +173,12 @@ CHECKS = (
         "host",
         "systemd can read every line of the agent's environment file",
         _host_check(host.check_environment_file),
+    ),
+    DoctorCheck(
+        "leftovers",
+        "host",
+        "only root can reach the copies of data that `kage protect` and `kage unprotect` have left",
+        lambda facts: leftovers.check_leftovers(facts.leftovers),
     ),
     DoctorCheck(
         "aws-limits",
@@ -322,6 +330,7 @@ async def run_checks(config: Config, node: NodeId) -> list[tuple[DoctorCheck, Do
         network=network,
         credential_source=credential_source,
         backends=backends,
+        leftovers=await _collect_leftovers(config, node),
     )
     return [(check, verdict) for check in applicable for verdict in run_check(check, facts)]
 
@@ -352,6 +361,17 @@ async def _collect_host(config: Config) -> Host | FactUnavailableError:
     except TimeoutError:
         return FactUnavailableError(
             f"timed out after {COLLECT_TIMEOUT_S:g} s while reading this host's system files",
+            "check for a hung disk or filesystem",
+        )
+
+
+async def _collect_leftovers(config: Config, node: NodeId) -> Leftovers | FactUnavailableError:
+    try:
+        async with asyncio.timeout(COLLECT_TIMEOUT_S):
+            return await asyncio.to_thread(leftovers.find_leftovers, config, node)
+    except TimeoutError:
+        return FactUnavailableError(
+            f"timed out after {COLLECT_TIMEOUT_S:g} s while searching for copies of application data",
             "check for a hung disk or filesystem",
         )
 

@@ -254,7 +254,7 @@ def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: 
     output = run(shop, protect)
     assert f"{VIRTUAL_ADDRESS} (already done)" in output
     assert RESULT in output
-    active.run("test", "-s", f"{ORIGINAL}.before-kagemusha/global/pg_control")
+    active.run("test", "-s", f"/var/lib/kagemusha-leftovers{ORIGINAL}.before-kagemusha/global/pg_control")
     rows = shop.start_rows()
     # Naming the node skips the readiness check, which can time out while the client saturates the guest.
     run(shop, Step(switch_over.nodes, f"{switch_over.text.strip()} --node db-02"))

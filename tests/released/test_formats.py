@@ -38,6 +38,7 @@ pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
 
 # The JSON fields that were added to released topics. Releases that lack a field ignore it.
 ADDED_FIELDS = {
+    "host": {"places"},
     "pool-agree": {"maintenance", "waited_ms"},
     "pool-order": {"why", "vacate"},
     "pool-report": {"vacates", "maintenance", "conditions", "command_values"},

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.system.leftovers import MAIN_DIRECTORY
 from tests.lab.page import steps
 from tests.machines.machine import PROJECT, wait_until
 from tests.support.capabilities import SYSTEMD, program, require
@@ -162,6 +163,9 @@ def test_killed_unprotect_is_repeated_and_returns_the_application_with_its_data(
 def test_second_protect_names_its_own_copy_of_the_original(cluster: Cluster) -> None:
     active = cluster.boxes["db-01"]
     active.run("find", "/mnt/disk/mirror", "-mindepth", "1", "-delete")
-    shell(active, "mkdir -p /var/lib/groupware.before-kagemusha; touch /var/lib/groupware/latest")
-    (original,) = re.findall(r"(/var/lib/groupware\S+) keeps the original", kage(cluster, code=0))
+    shell(
+        active,
+        f"mkdir -p {MAIN_DIRECTORY}/var/lib/groupware.before-kagemusha; touch /var/lib/groupware/latest",
+    )
+    (original,) = re.findall(r"(\S+/groupware\S+) keeps the original", kage(cluster, code=0))
     assert "latest" in active.run("ls", original).split()

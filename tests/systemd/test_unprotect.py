@@ -14,6 +14,7 @@ import pytest
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
+from agent.system.leftovers import MAIN_DIRECTORY
 from tests.machines.machine import wait_until
 from tests.support.capabilities import SYSTEMD, program, require
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
@@ -196,10 +197,10 @@ def test_interruptions_and_a_move_lose_no_write_and_never_expose_stale_data(clus
 
     assert states(second, "shop") == ("active", "enabled")
     assert second.run("cat", "/srv/shop/rows") == second.run("cat", "/mnt/disk/rows")
-    assert second.run("cat", "/srv/shop.before-unprotect/rows") == "stale"
+    assert second.run("cat", f"{MAIN_DIRECTORY}/srv/shop.before-unprotect/rows") == "stale"
     assert not can_start(first, "shop")
     assert states(first, "shop") == ("inactive", "disabled")
-    assert not first.path("/srv/.shop.unprotect").exists()
+    assert not first.path(f"{MAIN_DIRECTORY}/srv/.shop.unprotect").exists()
     assert "Nothing needs to be changed" in kage(second, command)
 
 

@@ -23,7 +23,7 @@ _PER_HOST = re.compile(
 # Editors, package managers and running programs leave these files beside the configuration.
 _LEFTOVER = re.compile(
     r".*(~|\.(bak|old|orig|sw[op]|log|pid|lock|db|(dpkg|ucf)-\w+|rpm(new|save|orig)|before-kagemusha))"
-    r"|\.git|\.svn|__pycache__|\.kagemusha-new"
+    r"|\.git|\.svn|__pycache__|\.kagemusha-new|\.?kagemusha-leftovers"
 )
 _WITH_SETTING = re.compile(r"(.*):([\w.-]+)")
 _SETTING = re.compile(rb"\s*(?:export\s+)?\"?([\w.-]+)")

@@ -61,14 +61,18 @@ def _require_application_units(request: HostRequest) -> None:
 
 
 def _inspect(request: Inspect, state_dir: Path) -> HostReport:
+    places = dict[str, str]()
     for path in request.directories:
         directories.require_replaceable(Path(path), state_dir)
+        directories.require_private(place := directories.original_place(Path(path)))
+        places[path] = str(place)
     if request.disk:
         mirror_setup.needs_mdadm_change()
     return HostReport(
         record=load_record(state_dir, request.hierarchy),
         units={unit: system.unit_state(unit) for unit in request.units},
         disk=mirror_setup.describe_disk(request.disk) if request.disk else None,
+        places=places,
         has_unfinished_move=move_journal_path(state_dir, request.hierarchy).exists(),
     )
 
@@ -103,12 +107,15 @@ def _prepare(request: Prepare, state_dir: Path) -> None:
     system.stop_units(request.units)
     for path in paths:
         if str(path) not in record.originals or directories.has_entries(path):
-            record.originals[str(path)] = str(directories.unused_name(path)) if path.exists() else ""
+            place = directories.original_place(path) if path.exists() else None
+            if place:  # The record must not name a path that another user could fill.
+                directories.make_private_parents(place)
+            record.originals[str(path)] = str(place or "")
             save_record(state_dir, request.hierarchy, record)
-            if path.exists():
-                directories.rename(path, Path(record.originals[str(path)]))
+            if place:
+                directories.rename(path, place)
         original = record.originals[str(path)]
-        directories.make_mount_point(path, Path(original) if original else None)
+        directories.make_mount_point(path, directories.secure(Path(original)) if original else None)
 
 
 def _revert(request: Revert, state_dir: Path) -> None:

@@ -2,17 +2,22 @@
 
 Invariants:
 - No file is deleted, and no directory of the operating system or of Kagemusha is renamed.
+- A leftover enters or leaves a private directory only while no other user can enter that directory. Its own
+  owner and mode never change.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
+from agent.system import leftovers
+from agent.system.text import shell_word
 from recovery_kits.filesystem.mounts import is_below, read_mounts
 
 ORIGINAL_SUFFIX = ".before-kagemusha"
@@ -34,7 +39,7 @@ def require_replaceable(path: Path, state_dir: Path) -> None:
     """Raise HostError unless a directory, which need not exist, can become a mount point."""
     if path.resolve() != path:
         raise HostError(f"{path} is a link to {path.resolve()}", "use the same directory on every node")
-    trees = (*map(Path, _SYSTEM_TREES), state_dir)
+    trees = (*map(Path, _SYSTEM_TREES), state_dir, leftovers.MAIN_DIRECTORY)
     if str(path) in _SHARED or any(path.is_relative_to(tree) or tree.is_relative_to(path) for tree in trees):
         raise HostError(f"{path} is needed on every node", "name only the application's own directories")
     if path.exists() and not path.is_dir():
@@ -58,9 +63,58 @@ def has_entries(path: Path) -> bool:
 
 
 def rename(old: Path, new: Path) -> None:
-    """Rename a directory durably. `new` may be an empty directory."""
+    """Rename a directory durably. `new` may be an empty directory. Either path may be a private one."""
+    require_private(old)
+    make_private_parents(new)
     old.rename(new)
-    system.run("sync", "--", str(new.parent))
+    system.run("sync", "--", *map(str, dict.fromkeys((new.parent, old.parent))))
+    remove_private_parents(old)
+
+
+def original_place(path: Path) -> Path:
+    """Return the private path that a directory gets if it is replaced now."""
+    return leftovers.unused_path(path, ORIGINAL_SUFFIX)
+
+
+def require_private(place: Path) -> None:
+    """Raise HostError if `place` is in a private directory that another user has created or can enter."""
+    directory = leftovers.enclosing_directory(place)
+    if directory and os.path.lexists(directory) and not leftovers.is_private(directory):
+        quoted = shell_word(directory)
+        raise HostError(
+            f"{directory} is for copies of application data, but is not a directory that only root can enter",
+            f"if `kage` has created it, run `chown -h root {quoted} && chmod 700 {quoted}`; otherwise rename "
+            "it. Then run the same command again",
+        )
+
+
+def make_private_parents(place: Path) -> None:
+    """Create the parents of a private path durably. Raise HostError if another user could enter them."""
+    created = []
+    for parent in reversed(_private_parents(place)):
+        with suppress(FileExistsError):
+            parent.mkdir(mode=0o700)
+            created.append(str(parent.parent))
+        require_private(place)
+    if created:
+        system.run("sync", "--", *created)
+
+
+def remove_private_parents(place: Path) -> None:
+    """Remove the parents of a private path that have become empty."""
+    with suppress(OSError):
+        for parent in _private_parents(place):
+            parent.rmdir()
+
+
+def secure(path: Path) -> Path:
+    """Move a leftover of release 0.4.0 to its private directory if that is possible, and return its path."""
+    if os.path.lexists(path) and not leftovers.enclosing_directory(path):
+        with suppress(HostError, OSError):  # `kage doctor` reports a leftover that has stayed.
+            if os.path.lexists(place := leftovers.private_path(path)):  # It dates from before a downgrade.
+                rename(place, unused_name(place, ""))
+            rename(path, place)
+    return leftovers.current_path(path)
 
 
 def make_mount_point(path: Path, original: Path | None = None) -> None:
@@ -82,5 +136,10 @@ def put_back(path: Path, original: Path | None) -> None:
             path.rmdir()
     elif original.exists():
         if has_entries(path):  # A package script has created files beneath the mount point.
-            rename(path, unused_name(path, ".unused"))
+            rename(path, leftovers.unused_path(path, ".unused"))
         rename(original, path)
+
+
+def _private_parents(place: Path) -> list[Path]:
+    directory = leftovers.enclosing_directory(place)
+    return [parent for parent in place.parents if directory and parent.is_relative_to(directory)]

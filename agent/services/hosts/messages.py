@@ -115,6 +115,8 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     record: HostRecord = msgspec.field(default_factory=HostRecord)
     units: dict[str, UnitState] = {}
     disk: DiskState | None = None
+    # The path to which `Prepare` would move each inspected directory. An agent of 0.4.0 reports none.
+    places: dict[str, str] = {}
     has_unfinished_move: bool = False  # `kage protect` has begun to move this host's data to the mirror.
     guards: list[str] = []  # The files of the start guards that remain after `Retire`.
     exit_code: int | None = None  # The result of `Delegate`, or None while its command runs.

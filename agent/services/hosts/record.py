@@ -8,6 +8,7 @@ import msgspec
 
 from agent.decoding import decode_json
 from agent.services.hosts.messages import HostError, HostRecord
+from agent.system import leftovers
 from agent.system.atomic_file import replace_file
 
 
@@ -15,11 +16,17 @@ def load_record(state_dir: Path, hierarchy: str) -> HostRecord:
     """Return the record of a hierarchy, which is empty if this host was not prepared for it."""
     path = _path(state_dir, hierarchy)
     try:
-        return decode_json(path.read_bytes(), type=HostRecord)
+        record = decode_json(path.read_bytes(), type=HostRecord)
     except FileNotFoundError:
         return HostRecord()
     except msgspec.DecodeError as error:
         raise HostError(f"cannot read {path}: {error}", "repair or delete the file") from error
+    # An original of release 0.4.0 may have been secured since, also by the operator.
+    record.originals = {
+        directory: original and str(leftovers.current_path(Path(original)))
+        for directory, original in record.originals.items()
+    }
+    return record
 
 
 def save_record(state_dir: Path, hierarchy: str, record: HostRecord) -> None:

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Collection
 from pathlib import Path
 
-from agent.services.hosts import system
+from agent.services.hosts import directories, system
 from agent.services.hosts.messages import Delegate, HostError, HostRecord, HostReport, Retire
 from agent.services.hosts.record import load_record, pending_settings_path, save_record
 from agent.system.atomic_file import replace_file
@@ -91,6 +91,10 @@ def move_record_path(state_dir: Path, hierarchy: str) -> Path:
 def forget(state_dir: Path, hierarchy: str) -> HostRecord:
     """Delete the records that a later `kage protect` would take for its own, and return the host's record."""
     record = load_record(state_dir, hierarchy)
+    record.originals = {
+        path: original and str(directories.secure(Path(original)))
+        for path, original in record.originals.items()
+    }
     move_record_path(state_dir, hierarchy).unlink(missing_ok=True)
     pending_settings_path(state_dir, hierarchy).unlink(missing_ok=True)
     save_record(state_dir, hierarchy, HostRecord())

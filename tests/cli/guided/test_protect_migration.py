@@ -22,7 +22,7 @@ from agent.cli.guided.protect.procedure import Procedure
 from agent.cli.guided.steps import StepError
 from agent.services.hosts import directories, mirror_setup, system
 from agent.services.hosts.messages import HostRecord, HostReport, PrepareMirror, UnitState
-from agent.services.hosts.record import save_record
+from agent.services.hosts.record import load_record, save_record
 from recovery_kits.systemd import guard
 
 NAMES = ("db", "uploads")
@@ -40,6 +40,7 @@ class Host(Cluster):
         self.mounted, self.outage = set[str](), Mock()
         self.is_up, self.is_guarded, self.fails_on_mirror, self.writes = True, False, False, 0
         self.calls_left, self.fault = -1, BaseException()
+        self.beside = list[str]()  # The leftovers of release 0.4.0.
         for name in (*NAMES, "mirror"):
             (folder / name).mkdir(parents=True)
         self._operate()
@@ -112,6 +113,8 @@ class Host(Cluster):
                 assert log.tell() == self.writes, "an acknowledged write is missing"
                 log.write(b"x")
         self.writes += self.is_up
+        names = {path.name for path in self.folder.iterdir()}
+        assert names <= {*NAMES, "mirror", "state", *self.beside}, "a copy is beside the data"
         self.calls_left -= 1
         if self.calls_left == 0:
             raise self.fault
@@ -160,6 +163,27 @@ def test_run_after_a_kill_restarts_the_service_before_it_copies_again(
     assert not host.is_up
     host.protect()
     assert was_up == [True, True]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("is_secured", [False, True])
+def test_move_that_release_0_4_began_is_resumed_and_its_leftovers_are_secured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, fails: bool, is_secured: bool
+) -> None:
+    host = Host(tmp_path, monkeypatch)
+    host.protect()
+    record = load_record(host.options.state_dir, "app")
+    for path, original in record.originals.items():
+        record.originals[path] = str(Path(original).rename(f"{path}.before-kagemusha"))
+    save_record(host.options.state_dir, "app", record)
+    (tmp_path / "db.kagemusha-partial").mkdir()
+    host.beside, host.fails_on_mirror = [path.name for path in tmp_path.iterdir()], fails
+    if is_secured:  # The operator has followed `kage doctor`.
+        directories.secure(tmp_path / "db.before-kagemusha")
+    host.protect()
+    host.beside = []
+    host.start()
+    assert (host.is_up, host.is_mounted) == (True, not fails)
 
 
 def test_changed_copy_without_room_to_return_is_kept_and_the_original_cannot_start(
@@ -212,6 +236,7 @@ def test_writer_outside_the_units_is_refused_and_a_reader_is_not(tmp_path: Path)
 def leave_former_record(host: Host) -> None:
     """Leave what a deleted hierarchy of the same name leaves: its record, and an outdated original."""
     (outdated := host.folder / "db.before-kagemusha").mkdir()
+    host.beside.append(outdated.name)
     record = HostRecord(
         units={"app.service": UnitState(running=True)}, originals={f"{host.folder}/db": str(outdated)}
     )

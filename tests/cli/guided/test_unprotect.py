@@ -17,12 +17,13 @@ from msgspec.structs import replace
 from agent.api.errors import Unreachable
 from agent.cli.guided.protect import tables
 from agent.cli.guided.steps import StepError
-from agent.cli.guided.unprotect import data, records
+from agent.cli.guided.unprotect import data, moved_database, records
 from agent.cli.guided.unprotect.inventory import Inventory
 from agent.cli.guided.unprotect.records import Directory, Handover, Receipt
 from agent.cli.guided.unprotect.service import Planner
 from agent.cli.guided.unprotect.withdrawal import Withdrawal
 from agent.config.load import parse
+from agent.services.hosts import directories
 from agent.services.hosts.messages import HostReport
 from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.registry import kits
@@ -166,6 +167,60 @@ def test_incomplete_or_missing_copy_is_not_installed(directory: Directory) -> No
     data.discard([staged])
     with pytest.raises(StepError, match="is missing"):
         data.install(staged)
+
+
+def test_copy_and_replaced_files_are_private_and_keep_their_modes(
+    directory: Directory, private_directory: Path
+) -> None:
+    target = Path(directory.target)
+    target.chmod(0o751)
+    staged = stage(directory)
+    assert sorted(path.name for path in target.parent.iterdir()) == ["local", "mirror"]
+    data.install(staged)
+    assert sorted(path.name for path in target.parent.iterdir()) == ["local", "mirror"]
+    (backup,) = map(Path, data.list_backups([staged]))
+    assert backup.is_relative_to(private_directory)
+    assert [path.stat().st_mode & 0o777 for path in (private_directory, backup)] == [0o700, 0o751]
+
+
+@pytest.mark.parametrize("is_secured", [False, True])
+def test_complete_copy_of_release_0_4_is_installed(directory: Directory, *, is_secured: bool) -> None:
+    beside = Path(shutil.copytree(directory.source, Path(directory.target).with_name(".local.unprotect")))
+    staged = replace(directory, inode=beside.stat().st_ino)
+    if is_secured:
+        directories.secure(beside)
+    data.install(staged)
+    assert contents(directory.target) == contents(directory.source)
+
+
+def test_new_attempt_replaces_copy_of_release_0_4_and_is_discarded_without_trace(
+    directory: Directory, private_directory: Path
+) -> None:
+    beside = Path(shutil.copytree(directory.source, Path(directory.target).with_name(".local.unprotect")))
+    staged = stage(directory)
+    assert not beside.exists()
+    data.discard([staged])
+    assert not private_directory.exists()
+
+
+def test_private_directory_that_others_can_enter_is_refused_by_plan_and_copy(
+    directory: Directory, private_directory: Path
+) -> None:
+    private_directory.mkdir()
+    private_directory.chmod(0o755)
+    for action in (lambda: data.require_room([directory], []), lambda: stage(directory)):
+        with pytest.raises(StepError, match="only root can enter"):
+            action()
+    assert list(private_directory.iterdir()) == []
+
+
+def test_replaced_postgresql_settings_are_kept_privately(tmp_path: Path, private_directory: Path) -> None:
+    for name, text in (("data", "current"), ("etc", "stale")):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "postgresql.conf").write_text(text)
+    moved_database.restore_postgresql_config(tmp_path / "data", tmp_path / "etc/postgresql.conf")
+    assert contents(f"{tmp_path}/etc") == {"postgresql.conf": "current"}
+    assert contents(f"{private_directory}{tmp_path}/etc") == {"postgresql.conf.before-unprotect": "stale"}
 
 
 def test_last_pass_tolerates_the_agents_probe_but_no_other_writer(directory: Directory) -> None:

@@ -34,6 +34,7 @@ from agent.decoding import decode_json
 from agent.services.hosts import directories, system
 from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import load_record, move_journal_path
+from agent.system import leftovers
 from agent.system.atomic_file import replace_file
 from recovery_kits.systemd import guard
 
@@ -67,6 +68,17 @@ def load_journal(cluster: Cluster, name: str) -> Journal | None:
         raise StepError(f"cannot read {path}: {error}", hint) from error
 
 
+def describe_originals(cluster: Cluster, application: Application, *, is_copied: bool) -> list[str]:
+    """Return the notes that say where this node's originals are once the move is complete."""
+    moved = load_record(cluster.options.state_dir, application.name).originals if is_copied else {}
+    places = [Path(moved.get(path) or directories.original_place(Path(path))) for path in application.paths]
+    return [
+        f"{place if leftovers.enclosing_directory(place) else leftovers.private_path(place)} keeps the "
+        "original, which is no longer updated. Only root can reach it."
+        for place in places
+    ]
+
+
 class Migration:
     """The move of one application. The mirror's filesystem must be mounted on this node."""
 
@@ -86,6 +98,10 @@ class Migration:
         self.has_failed = True
         if self.journal.is_copied:
             cluster.outage.begin(())
+            for path in application.paths:  # Release 0.4.0 may have begun the move.
+                directories.secure(Path(f"{path}.kagemusha-partial"))
+                if original := self._original(path):
+                    directories.secure(original)
         stopped_at_s = time.monotonic() if self.journal.is_copied else self._copy(on_progress)
         on_progress("mounting the copies")
         for directory in application.directories:
@@ -182,19 +198,24 @@ class Migration:
     def _copy_back(self, directory: Directory) -> bool:
         """Put a changed copy in the place of its original, and return whether it has changed."""
         path, copy = Path(directory.path), Path(directory.copy)
-        record = load_record(self._cluster.options.state_dir, self._application.name)
-        original = Path(record.originals.get(directory.path) or path)
+        original = self._original(directory.path) or path
         if original.exists() and not differs(original, copy):
             return False
         if total_bytes(copy) > MAX_SHARE_OF_FREE_SPACE * shutil.disk_usage(path.parent).free:
             raise StepError(f"{copy} has the newest data, for which {path.parent} has no room")
-        newer = Path(f"{path}.kagemusha-partial")
+        newer = leftovers.private_path(Path(f"{path}.partial"))
+        directories.make_private_parents(newer)
         TreeCopy(copy, newer, lambda _: None, private=True).copy_idle()
         _flush(newer)
         if original.exists():
-            directories.rename(original, directories.unused_name(path))
+            directories.rename(original, directories.original_place(path))
         directories.rename(newer, original)
         return True
+
+    def _original(self, path: str) -> Path | None:
+        """Return the place to which a directory has been moved, or None."""
+        original = load_record(self._cluster.options.state_dir, self._application.name).originals.get(path)
+        return Path(original) if original else None
 
     def _staging(self, directory: Directory) -> Path:
         """Return the place of an incomplete copy, in a directory that only root can enter."""

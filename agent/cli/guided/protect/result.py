@@ -15,6 +15,7 @@ from agent.cli.common.ports import require_open_port
 from agent.cli.guided.entry_points.lookup import requested
 from agent.cli.guided.protect.address import configured_addresses, node_address
 from agent.cli.guided.protect.cluster import Cluster, Plan
+from agent.cli.guided.protect.standby import describe_exposed_originals
 from agent.cli.guided.steps import StepError
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.model import Address
@@ -64,11 +65,14 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     states = [f"{standby.node} is {_READINESS[standby.ready]}" for standby in standbys]
     text = "; ".join([f"{name} {place}", *states]) + "."
     text += "" if problems else f" Test it: kage switchover {name}"
+    notes = list(plan.closing_notes)
+    if any(not step.done for step in plan.steps) and cluster.resources("filesystem", of=name):
+        notes += describe_exposed_originals(cluster, name, list(view.nodes))
     if options.json:
         result = {"hierarchy": name, "owner": owner, "address": address and str(address), "text": text}
-        print_json_line({**result, "ready": not problems, "problems": problems, "notes": plan.closing_notes})
+        print_json_line({**result, "ready": not problems, "problems": problems, "notes": notes})
     else:
-        print_line("\n".join([*(f"Note: {note}" for note in plan.closing_notes), text]))
+        print_line("\n".join([*(f"Note: {note}" for note in notes), text]))
     if not problems:
         return exits.OK
     if resync:

@@ -1,15 +1,22 @@
-"""Plans `kage protect --standby`, which prepares a node by hand while the cluster has an older agent."""
+"""Describes where a standby keeps its originals, and plans `kage protect --standby` for an older agent."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
+from agent.api.errors import ApiError
 from agent.cli.guided import host
 from agent.cli.guided.protect import database, engines, storage
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.graph import UnitGraph
 from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.steps import Step, StepError
+from agent.services.hosts.directories import ORIGINAL_SUFFIX
+from agent.services.hosts.messages import HostReport, Inspect
+from agent.system.leftovers import enclosing_directory
 
 _HINT = "use --standby on the other nodes"
 
@@ -44,6 +51,32 @@ def plan_standby(cluster: Cluster) -> list[Step]:
         for unit in dict.fromkeys(units)
     ]
     return [*stops, *(storage.plan_host(mirrored[0]) if mirrored else ())]
+
+
+def describe_moves(paths: Sequence[str], report: HostReport) -> list[str]:
+    """Return the lines of the plan that say where a standby puts its own directories."""
+    return [
+        f"Moves its own {path} to {report.places[path]}."
+        if path in report.places
+        else f"Renames its own {path} to {path}{ORIGINAL_SUFFIX}, where a web server may publish it. "
+        "To prevent that, upgrade that node first."
+        for path in paths
+    ]
+
+
+def describe_exposed_originals(cluster: Cluster, name: str, nodes: Sequence[str]) -> list[str]:
+    """Return a note for each original that has stayed beside the data on one of `nodes`."""
+    notes = list[str]()
+    for node in nodes:
+        with suppress(ApiError):  # The service is protected nevertheless, and the plan has had the warning.
+            originals = cluster.client.host(node, Inspect(hierarchy=name)).record.originals.values()
+            notes += [
+                f"{node} keeps its original in {original}, where a web server may publish it. Move it, or "
+                "run `kage doctor` there, which needs a release after 0.4.0."
+                for original in originals
+                if original and not enclosing_directory(Path(original))
+            ]
+    return notes
 
 
 def _retire(unit: str) -> None:

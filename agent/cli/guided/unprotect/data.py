@@ -2,10 +2,12 @@
 
 Invariants:
 - The mirror is only read, and the files that a copy replaces are renamed instead of being deleted.
+- Both are kept in a private directory, except on a database's own volume, where they stay in its directory.
 """
 
 from __future__ import annotations
 
+import glob
 import os
 import shutil
 from collections import Counter
@@ -21,7 +23,14 @@ from agent.cli.guided.protect.tree_copy import TreeCopy, scan
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect.moved_database import BACKUP_SUFFIX, restore_postgresql_config
 from agent.cli.guided.unprotect.records import Directory
-from agent.services.hosts.directories import has_entries, rename, unused_name
+from agent.services.hosts.directories import (
+    has_entries,
+    make_private_parents,
+    remove_private_parents,
+    rename,
+    require_private,
+)
+from agent.system import leftovers
 from recovery_kits.filesystem.mounts import read_mounts
 
 RESERVE_BYTES = 100_000_000  # The copy must not fill a disk on which the agent stores its votes.
@@ -29,10 +38,17 @@ RESERVE_BYTES = 100_000_000  # The copy must not fill a disk on which the agent 
 
 def staging_path(directory: Directory) -> Path:
     """Return the directory that holds a copy until the hierarchy has left the configuration."""
+    beside = _staging_beside(directory)
+    return beside if directory.is_volume else leftovers.private_path(beside)
+
+
+def _staging_beside(directory: Directory) -> Path:
+    """Return the staging directory on a volume, or else the one that release 0.4.0 used."""
     target = Path(directory.target)
     return target / ".unprotect" if directory.is_volume else target.with_name(f".{target.name}.unprotect")
 
 
+@host.step_errors()
 def require_room(directories: Sequence[Directory], managed: Sequence[str]) -> int:
     """Return the size of the data. Raise StepError unless it can be put in place.
 
@@ -53,12 +69,14 @@ def require_room(directories: Sequence[Directory], managed: Sequence[str]) -> in
                 f"{directory.target} cannot be replaced, because the host has its own mount on {point}",
                 "remove that mount from /etc/fstab and reboot, or move the service to a node without it",
             )
-        device, free = staging.parent.stat().st_dev, shutil.disk_usage(staging.parent).free
-        needed[device] += size - _size(staging, ())
+        require_private(staging)
+        beside = _staging_beside(directory)
+        device, free = beside.parent.stat().st_dev, shutil.disk_usage(beside.parent).free
+        needed[device] += size - sum(_size(path, ()) for path in {staging, beside} if not path.is_symlink())
         total += size
         if needed[device] + RESERVE_BYTES > free:
             raise StepError(
-                f"the data needs {(needed[device] + RESERVE_BYTES) / 1e6:,.0f} MB in {staging.parent}, "
+                f"the data needs {(needed[device] + RESERVE_BYTES) / 1e6:,.0f} MB in {beside.parent}, "
                 f"but only {free / 1e6:,.0f} MB are free; nothing was changed",
                 "enlarge that filesystem, and run the same command again",
             )
@@ -68,8 +86,12 @@ def require_room(directories: Sequence[Directory], managed: Sequence[str]) -> in
 class StagedCopy:
     """One attempt to copy the directories. It never trusts the files of an earlier attempt."""
 
+    @host.step_errors()
     def __init__(self, directories: Sequence[Directory], on_progress: Callable[[str], None]) -> None:
         def prepare(directory: Directory) -> TreeCopy:
+            if not directory.is_volume:
+                _delete(_staging_beside(directory))
+            make_private_parents(staging_path(directory))
             return TreeCopy(
                 Path(directory.source),
                 staging_path(directory),
@@ -94,16 +116,27 @@ class StagedCopy:
         return tuple(replace(item, inode=staging_path(item).stat().st_ino) for item in self._copies)
 
 
+@host.step_errors()
 def discard(directories: Sequence[Directory]) -> None:
     """Delete the copies of an attempt that was not committed."""
     for directory in directories:
-        with suppress(FileNotFoundError):
-            shutil.rmtree(staging_path(directory))
+        require_private(staging := staging_path(directory))
+        _delete(staging)
+        _delete(_staging_beside(directory))
+        remove_private_parents(staging)
 
 
+def _delete(staging: Path) -> None:
+    if staging.is_dir() and not staging.is_symlink():
+        shutil.rmtree(staging)
+
+
+@host.step_errors()
 def install(directory: Directory) -> None:
     """Give a complete copy its final name, unless it has that name already."""
     staging, target = staging_path(directory), Path(directory.target)
+    if (beside := _staging_beside(directory)).exists() and beside.lstat().st_ino == directory.inode:
+        staging = beside
     backup = target / f"{BACKUP_SUFFIX}-{directory.inode}"
     copy = staging if staging.exists() else target
     is_complete = copy.exists() and copy.stat().st_ino == directory.inode
@@ -117,8 +150,8 @@ def install(directory: Directory) -> None:
         _exchange_entries(staging, backup)
     elif copy == staging:
         if has_entries(target):
-            target.rename(unused_name(target, BACKUP_SUFFIX))
-        staging.rename(target)
+            rename(target, leftovers.unused_path(target, BACKUP_SUFFIX))
+        rename(staging, target)
     if directory.postgresql_config:
         restore_postgresql_config(target, Path(directory.postgresql_config))
     _flush(target)
@@ -141,12 +174,12 @@ def _exchange_entries(staging: Path, backup: Path) -> None:
 
 def list_backups(directories: Sequence[Directory]) -> list[str]:
     """Return the directories that hold the files which the copies have replaced."""
-    return [
-        str(path)
-        for directory in directories
-        for path in sorted(staging_path(directory).parent.iterdir())
-        if str(path).removeprefix(directory.target).removeprefix("/").startswith(BACKUP_SUFFIX)
-    ]
+    found = list[Path]()
+    for directory in directories:
+        prefix = ("" if directory.is_volume else Path(directory.target).name) + BACKUP_SUFFIX
+        for parent in {staging_path(directory).parent, _staging_beside(directory).parent}:
+            found += parent.glob(f"{glob.escape(prefix)}*")
+    return sorted(map(str, found))
 
 
 def _size(root: Path, skip: Sequence[str]) -> int:

@@ -16,7 +16,9 @@ from agent.cli.guided.protect.engines import ENGINES, find_units
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect.records import Directory
 from agent.decoding import decode_json
+from agent.services.hosts.directories import make_private_parents
 from agent.services.hosts.removal import move_record_path
+from agent.system import leftovers
 from agent.system.atomic_file import replace_file
 from agent.system.programs import find_program
 from recovery_kits.filesystem.mounts import read_mounts
@@ -75,12 +77,20 @@ def restore_postgresql_config(data: Path, config: Path) -> None:
         text, info = source.read_bytes().replace(_DISABLED, b""), source.stat()
         if not target.exists() or target.read_bytes() != text:
             if target.exists():
-                shutil.copy2(target, f"{target}{BACKUP_SUFFIX}")
+                _back_up(target)
             target.parent.mkdir(mode=0o755, exist_ok=True)
             replace_file(target, text, mode=stat.S_IMODE(info.st_mode))
         os.chown(target, info.st_uid, info.st_gid, follow_symlinks=False)
         if not is_in_place:
             source.unlink()
+
+
+def _back_up(file: Path) -> None:
+    """Copy a file to the main private directory, because its own filesystem may be the database's volume."""
+    backup, info = leftovers.unused_path(file, BACKUP_SUFFIX, leftovers.MAIN_DIRECTORY), file.stat()
+    make_private_parents(backup)
+    shutil.copy2(file, backup)
+    os.chown(backup, info.st_uid, info.st_gid)
 
 
 def _find_debian_cluster(data: Path) -> Origin | None:
