@@ -28,16 +28,21 @@ from agent.cli.guided.protect.address import plan_address
 from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.discovery import Discovery
 from agent.cli.guided.protect.engines import ENGINES
-from agent.cli.guided.protect.migration import Journal, Migration, journal_path, load_journal
+from agent.cli.guided.protect.migration import (
+    Journal,
+    Migration,
+    describe_originals,
+    journal_path,
+    load_journal,
+)
 from agent.cli.guided.protect.outside_clients import OutsideClients
+from agent.cli.guided.protect.standby import describe_moves
 from agent.cli.guided.protect.tree_copy import total_bytes
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.terminal import ProgressLine, print_line
 from agent.config.edit import with_nodes
 from agent.services.hosts import system
-from agent.services.hosts.directories import ORIGINAL_SUFFIX, unused_name
 from agent.services.hosts.messages import HostError, HostReport
-from agent.services.hosts.record import load_record
 from agent.system.text import shell_word
 from recovery_kits.systemd import guard
 
@@ -193,10 +198,7 @@ class Procedure:
         running = [unit for unit, state in report.units.items() if state.running]
         lines = [f"Stops {', '.join(running)} on {node}."] if running else []
         lines += ["Keeps the units from starting there while it is a standby."]
-        lines += [
-            f"Renames its own {path} to {path}{ORIGINAL_SUFFIX}, plus a number if that exists."
-            for path in self._application.paths
-        ]
+        lines += describe_moves(self._application.paths, report)
         return Step(f"{node} prepared", partial(self._prepare, node), mark="~", detail="\n".join(lines))
 
     def _unit_steps(self) -> Iterator[Step]:
@@ -342,11 +344,7 @@ class Procedure:
     def _closing_notes(self) -> list[str]:
         if server := self._application.standalone_server:
             return database.describe_move(self._name, server)
-        renamed = (
-            load_record(self._cluster.options.state_dir, self._name).originals if self._is_copied else {}
-        )
-        originals = [renamed.get(path) or unused_name(Path(path)) for path in self._data]
-        kept = [f"{original} keeps the original, which is no longer updated." for original in originals]
+        kept = describe_originals(self._cluster, self._application, is_copied=self._is_copied)
         return kept or [self._describe_data()]
 
     def _describe_data(self) -> str:
