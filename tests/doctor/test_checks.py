@@ -252,4 +252,8 @@ def test_host_checks_are_unknown_when_collection_hangs(monkeypatch: pytest.Monke
     monkeypatch.setattr(checks, "COLLECT_TIMEOUT_S", 0.05)
     monkeypatch.setattr(asyncio, "to_thread", never)
     verdicts = asyncio.run(run_checks(make_config("generic", SCRIPT), DB_01))
-    assert {each.outcome for check, each in verdicts if check.group == "host"} == {DoctorOutcome.UNKNOWN}
+    outcomes = {(check.name, each.outcome) for check, each in verdicts if check.group == "host"}
+    assert {item for item in outcomes if item[1] is not DoctorOutcome.UNKNOWN} == {
+        ("leftovers", DoctorOutcome.WARNING)  # This check never changes the exit code.
+    }
+    assert ("clock", DoctorOutcome.UNKNOWN) in outcomes
