@@ -1,7 +1,7 @@
 # `make help` lists the targets. Each target first installs its own dependencies (requirements/needs.toml).
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-vpc demo-loopback demo-lab test test-slow test-lab test-mysql test-python test-long test-fresh lab lab-database lab-mariadb providers mysql terraform lint bench soak \
+.PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-lab test-mysql test-python test-long test-fresh lab lab-database lab-mariadb providers mysql terraform lint bench soak \
 	soak-leaks soak-client ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
@@ -11,7 +11,7 @@ PYTHON_VERSION = 3.14
 unexport PYTHONDONTWRITEBYTECODE # Otherwise, each of the hundreds of test processes would recompile its modules.
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## Install the dependencies of all targets
 	@requirements/bootstrap.sh
@@ -53,6 +53,9 @@ ifdef ONLY
 else
 	$(call suite,quick,nice -n 15 $(PYTHON) -m mypy)
 endif
+
+test-changed: setup-lint+test+slow ## Run the checks and tests closest to the changes since BASE (default: the upstream branch)
+	@$(PYTHON) -m tests.changed $(if $(BASE),--base $(BASE)) $(ARGS)
 
 test-slow: setup-test+slow ## Test the packages, the console in a browser, real servers, AWS faults and more clusters
 	$(call suite,slow,true)
