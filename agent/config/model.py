@@ -166,6 +166,8 @@ class Config:
     new_syntax: Mapping[str, int] = field(default_factory=dict, compare=False)
     # The strings that must not appear in logs and events. See `agent.config.redaction`.
     secrets: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    # The facts that guided commands have recorded in keys or comments. See `agent.config.records`.
+    records: Mapping[str, object] = field(default_factory=dict, compare=False, kw_only=True)
 
     def gateway_nodes(self) -> dict[Tag, frozenset[NodeId]]:
         """Return the nodes of each self-balancing load balancer."""

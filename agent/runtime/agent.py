@@ -481,7 +481,11 @@ class Agent:
     def update_config_text(self, config: Config) -> None:
         """Replace the active configuration's text with one that differs only in comments or layout."""
         self.config = replace(
-            self.config, text=config.text, text_digest=config.text_digest, notes=config.notes
+            self.config,
+            text=config.text,
+            text_digest=config.text_digest,
+            notes=config.notes,
+            records=config.records,
         )
         self.comm.text_digest = config.text_digest
 
