@@ -14,6 +14,7 @@ from agent.config.layout import find_tables, walk_tables
 from agent.config.resolve.resources import Kits
 from agent.config.schema import health_check
 from agent.config.schema.balancer_pools import is_named_member
+from agent.config.tables import RECORDS_SINCE
 from agent.config.toml.positions import show_key
 from agent.config.toml.reader import parameters_of
 from agent.core.effects import Kind
@@ -39,6 +40,7 @@ def find_additions(document: dict[str, Any], kits: Kits | None = None) -> dict[s
             found |= {
                 f'{key} = "{value}"': since for value, since in parameter.values_since if value in given
             }
+    found |= {show_key(where): RECORDS_SINCE for where, _ in find_tables(document, "unprotected.*")}
     for where, pool in find_tables(document, "pool.*"):
         if any(map(is_named_member, pool.get("members", ()))):
             found[f"a DNS name in {show_key((*where, 'members'))}"] = 3

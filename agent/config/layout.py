@@ -17,7 +17,7 @@ from agent.config.schema.health import HealthTable
 from agent.config.schema.request_classes import ClassTable
 from agent.config.schema.rules import RuleTable
 from agent.config.schema.watchdog import WatchdogSetup
-from agent.config.tables import ClusterTable, HierarchyTable, PathTable, ResourceTable
+from agent.config.tables import ClusterTable, HierarchyTable, PathTable, ReceiptTable, ResourceTable
 from agent.config.toml.host_port import HostPort
 from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Table, inner_table, parameters_of
@@ -46,6 +46,7 @@ TABLES: Mapping[str, Classes] = {
     "notify.*": (notify.NotifyTable, *notify.KINDS.values()),
     "console.user.*": (ConsoleUserTable,),
     "console": (ConsoleTable,),
+    "unprotected.*": (ReceiptTable,),
 }
 
 

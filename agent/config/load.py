@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from agent.config import records
 from agent.config.additions import find_additions
 from agent.config.aliases import resolve_aliases
 from agent.config.errors import Borne, ConfigError, Excess, Loopback, Problem
@@ -41,9 +42,9 @@ from agent.config.schema.fencing import FencingDraft, read_fencing
 from agent.config.schema.health import HealthSetup, read_health
 from agent.config.schema.notify import NotifySetup, read_notify
 from agent.config.schema.watchdog import WatchdogSetup
-from agent.config.tables import ClusterTable
+from agent.config.tables import ClusterTable, ReceiptTable
 from agent.config.toml.positions import KeyPath, find_lines, show_key
-from agent.config.toml.reader import Table, read, reject_unknown, subtable
+from agent.config.toml.reader import Table, read, read_named, reject_unknown, subtable
 from agent.config.toml.values import Problems
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, CommPath
@@ -58,7 +59,7 @@ MAX_RESOURCES, MAX_HIERARCHIES, MAX_VOTING_NODES = 1_000, 100, 32  # See docs/re
 _SPLIT_ADVICE = "Split the configuration into two clusters"
 _TOP_KEYS = (
     *("cluster", "comm_path", "hierarchy", "arbiter", "fencing", "watchdog", "aws", "self_fence"),
-    *("notify", "console", "pool", "rule", "class", "health"),
+    *("notify", "console", "pool", "rule", "class", "health", records.RECEIPTS),
 )
 _POSITION = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)\Z")
 _KEY_TUPLE, _KEY = re.compile(r"\('.*\)"), re.compile(r"'([^']*)'")
@@ -209,11 +210,13 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
             *contradictions.notes(document, draft.hierarchies, paths, kits=kits, problems=problems),
             *unmatchable.notes(document, problems),
             *ineffective.notes(document, setups, problems),
+            *records.notes(text, document),
             *(f"{show_key(where)}: {redact(reason, secrets)}" for where, reason in violations.values()),
         ),
         new_syntax=dict.fromkeys(aliased_keys, KEY_ALIASES) | find_additions(document, kits),
         borne=tuple(violations),
         secrets=secrets,
+        records=records.read_records(text, document),
     )
 
 
@@ -315,6 +318,7 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
     reject_unknown(document, _TOP_KEYS, (), problems)
     if "cluster" not in document:
         problems.add((), "the [cluster] table is missing. Add it, with the keys name and key_file.")
+    read_named(ReceiptTable, document, records.RECEIPTS, problems)
     paths = comm_paths.read_paths(document, problems)
     all_nodes = comm_paths.nodes_of(paths)
     worker_nodes = workers.read_workers(document, all_nodes, problems)

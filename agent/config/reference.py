@@ -26,6 +26,7 @@ from agent.config.tables import (
     HierarchyTable,
     LimitsTable,
     PathTable,
+    ReceiptTable,
     ResourceTable,
 )
 from agent.config.toml.durations import format_duration
@@ -117,6 +118,11 @@ This table makes the web consoles reachable over the network. Without it, they l
 [how to set it up](../how-to/console.md#serve-the-console-over-the-network).
 """
 
+_RECEIPT_NOTE = """\
+[`kage unprotect`](../how-to/unprotect.md#if-a-command-is-interrupted) writes this table in place of the
+hierarchy NAME. Do not edit it. You can delete it and its comment once every node has finished that command.
+"""
+
 
 def reference() -> str:
     """Return the TOML reference page as Markdown. The parameters of recovery kits are on a separate page."""
@@ -150,6 +156,7 @@ def reference() -> str:
         *(_section(f'kind = "{kind}"', cls, level="###") for kind, cls in DESTINATIONS.items()),
         _section("[console]", ConsoleTable, _CONSOLE_NOTE),
         _section("[console.user.NAME]", ConsoleUserTable),
+        _section("[unprotected.NAME]", ReceiptTable, _RECEIPT_NOTE),
     ]
     return "\n".join(sections)
 

@@ -8,6 +8,7 @@ defaults to `majority` in a configuration file.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -20,6 +21,7 @@ from agent.core.enums import OnAuthorityLost, OnShutdown, Quorum, Switchback
 from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits, Resource
 
 DAY_MS = 86_400_000
+RECORDS_SINCE = 5  # The protocol version that introduced the keys of `agent.config.records`.
 
 Preset = Literal["fast", "balanced", "conservative"]
 # The interval is about an eighth of dead_after, so a few dropped heartbeats do not cause a failover.
@@ -42,6 +44,14 @@ Port = Annotated[int, Meta(ge=1, le=65_535)]
 Region = Annotated[
     str,
     Meta(title="an AWS region", pattern=r"^[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}\Z", examples=["ap-northeast-1"]),
+]
+MailAddress = Annotated[
+    str,
+    Meta(
+        title="an email address",
+        pattern=r"^[A-Za-z0-9.!#$%&'*+/=?^_`{|}~-]{1,64}@(?!-)[A-Za-z0-9-]{1,63}(\.[A-Za-z0-9-]{1,63})*\Z",
+        examples=["ops@example.com"],
+    ),
 ]
 ActionTimeout = Annotated[int, Meta(ge=10, le=DAY_MS)]
 
@@ -201,6 +211,31 @@ class ClusterTable:
     port: Annotated[
         Port, Meta(description="The UDP port for heartbeats and the TCP port for messages between the nodes.")
     ] = 7400
+    platform: Annotated[
+        Literal["aws", "other"] | None,
+        Meta(
+            description="Where the nodes run. On `aws`, `kage protect` adds a VPC route for a virtual IP "
+            "address. `kage init` sets this key.",
+            extra={"since": RECORDS_SINCE},
+        ),
+    ] = None
+    vip: Annotated[
+        IPv4Address | IPv6Address | None,
+        Meta(
+            description="The virtual IP address that `kage protect` gives to a service by default. "
+            "`kage init --vip` sets this key. Changing it does not affect a service that is already "
+            "protected.",
+            extra={"since": RECORDS_SINCE},
+        ),
+    ] = None
+    recipients: Annotated[
+        tuple[MailAddress, ...],
+        Meta(
+            description="The addresses for `--notify` in the `kage aws setup` command that `kage init` and "
+            "`kage node` print. `kage init --notify` sets this key. Changing it subscribes no address.",
+            extra={"since": RECORDS_SINCE, "safe": True},
+        ),
+    ] = ()
 
     def heartbeat(self) -> Heartbeat:
         """Return the heartbeat timing of the preset, with any explicit overrides applied."""
@@ -220,6 +255,28 @@ class ClusterTable:
                 f"heartbeat_interval ({format_duration(heartbeat.interval_ms)}). Set dead_after to at least "
                 f'"{format_duration(3 * heartbeat.interval_ms)}", or shorten heartbeat_interval.',
             )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReceiptTable:
+    """An [unprotected.NAME] table, with which `kage unprotect` replaces a hierarchy."""
+
+    id: Annotated[str, Meta(description="The ID of the removal.", extra={"safe": True})]
+    node: Annotated[str, Meta(description="The node that keeps the service.", extra={"safe": True})]
+    standbys: Annotated[
+        tuple[str, ...], Meta(description="The nodes that must disable the units.", extra={"safe": True})
+    ]
+    units: Annotated[
+        tuple[str, ...], Meta(description="The service's units, in start order.", extra={"safe": True})
+    ]
+    has_data: Annotated[
+        bool,
+        Meta(description="Whether the service has data, in which case the standbys keep their start guards."),
+    ]
+    addresses: Annotated[
+        tuple[str, ...],
+        Meta(description="The virtual IP addresses that the hierarchy had.", extra={"safe": True}),
+    ] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -29,6 +29,7 @@ from agent.config.diff import Plan
 from agent.config.errors import ConfigError
 from agent.config.load import read_text
 from agent.config.model import Config
+from agent.config.records import describe_lost
 from agent.core.effects import Kind, Severity
 from agent.core.events import Retiring
 from agent.core.ids import Tag
@@ -254,12 +255,14 @@ class Reloader:
                     summary = message("would-change-nothing", source=str(self._source), digest=config.digest)
                     if config.text != self._context.config.text:
                         summary = message("would-change-comments", digest=config.digest)
-                    return Result.done(summary)
+                    return Result.done(summary, warnings=_new_warnings(self._context.config, config))
                 plan, _ = await self.validator.validate(config)
             except RestartRequiredError as error:
                 if text is None:
                     return Result.rejected(error.message)
-                return await self.rolling_restart.preview(error)
+                result = await self.rolling_restart.preview(error)
+                warnings = _new_warnings(self._context.config, error.config) if result.accepted else ()
+                return replace(result, warnings=warnings)
             except ConfigRejectedError as error:
                 return Result(Status.REJECTED, error.message, problems=error.problems)
         warnings = _new_warnings(self._context.config, config)
@@ -436,6 +439,9 @@ class Reloader:
             self._report_rejection(error.message, digest, repeat=explicit)
             return Result.rejected(error.message)
         self._clear_rejection()
+        for loss in () if explicit else describe_lost(before, config):  # No operator reads the result.
+            notice = message("about", what=str(self._source), why=loss)
+            self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, notice)
         return Result(status, summary, _new_warnings(before, config))
 
     async def _settle_pending_version(self) -> None:
@@ -647,8 +653,8 @@ def _may_be_serving(node: Node, tag: Tag) -> bool:
 
 
 def _new_warnings(before: Config, after: Config) -> tuple[str, ...]:
-    """Return the configuration warnings that `after` has and `before` does not."""
-    return tuple(note for note in after.notes if note not in before.notes)
+    """Return the configuration warnings that `after` has and `before` does not, and the lost records."""
+    return (*(note for note in after.notes if note not in before.notes), *describe_lost(before, after))
 
 
 def _describe_effects(plan: Plan, active: Collection[Tag]) -> Iterator[Phrase]:

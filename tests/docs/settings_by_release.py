@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from agent.config.additions import FIRST_CHECKED_VERSION
 from agent.config.schema import health_check
+from agent.config.tables import RECORDS_SINCE
 from agent.config.toml.reader import parameters_of
 from agent.core.effects import Kind
 from agent.core.protocol_version import KEY_ALIASES
@@ -46,6 +47,7 @@ def _settings() -> Iterator[tuple[int, str, str]]:
             for value, since in parameter.values_since:
                 yield since, _place(table), f'`{key} = "{value}"`'
     yield health_check.SINCE, _place("resource"), f"`{health_check.KEY}`"
+    yield RECORDS_SINCE, _place("unprotected.*"), "The whole table"
     for kind in Kind:
         if kind.since >= FIRST_CHECKED_VERSION:
             yield kind.since, "A destination's `notices`", f"`{kind.value}`"

@@ -73,6 +73,37 @@ async def test_dry_run_and_apply_report_only_new_warnings(tmp_path: Path, text: 
 
 
 @on_loop
+async def test_every_way_to_replace_the_file_names_a_lost_record(tmp_path: Path, text: str) -> None:
+    comment = "# Virtual IP for `kage protect`: 10.1.0.10"
+    async with running_pair(tmp_path, text) as (a, b):
+        assert (await a.coordinator.apply(f"{text}{comment}\n", dry_run=False)).warnings == ()
+        needs_restart = text.replace(f'"{DEAD_AFTER}"', '"11s"')
+        results = [await a.coordinator.apply(new, dry_run=True) for new in (text, text + WEB, needs_restart)]
+        results.append(await a.coordinator.apply(text, dry_run=False))
+        for result in results:
+            assert result.status is Status.DONE, result.text
+            assert result.all_text.endswith(comment)
+        await a.coordinator.apply(f"{text}{comment}\n", dry_run=False)
+        for node in (a, b):
+            node.file.write_text(text)
+        assert (await a.reloader.reload()).all_text.endswith(comment)
+        await b.reloader.handle_file_change()
+        await until(
+            lambda: any(comment in entry.notice.text for entry in notices_of_kind(b.agent, "config-loaded"))
+        )
+
+
+@on_loop
+async def test_comment_becomes_a_key_without_warning_restart_or_drift(tmp_path: Path, text: str) -> None:
+    async with running_pair(tmp_path, f"{text}# Virtual IP for `kage protect`: 10.1.0.10\n") as (a, b):
+        result = await a.coordinator.apply(
+            text.replace("[cluster]\n", '[cluster]\nvip = "10.1.0.10"\n'), dry_run=False
+        )
+        assert (result.status, result.warnings, a.digest) == (Status.DONE, (), b.digest), result.text
+        assert b.agent.config.records == {"cluster.vip": "10.1.0.10"}
+
+
+@on_loop
 async def test_rejection_by_one_node_cancels_apply_on_all(tmp_path: Path, text: str) -> None:
     async with running_pair(tmp_path, text) as (a, b):
         before = a.digest

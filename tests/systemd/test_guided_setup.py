@@ -103,6 +103,7 @@ def test_init_and_join_start_a_cluster_that_runs_a_hierarchy(hosts: dict[str, Sy
     assert "db-02" in kage(second, "join", f"{invitation}\nn\n", code=1)
     wait_until(lambda: "db-02" not in first.path(CONFIG).read_text(), TIMEOUT_S, "the name is restored", 0.2)
     kage(second, "join", f"{invitation}\ny\n")
+    assert 'vip = "10.1.0.10"' in second.path(CONFIG).read_text()
     assert "Nothing needs to be changed" in kage(second, "join", f"{invitation}\n")
     assert invitation in kage(first, f"{INIT} --no-watchdog")
     assert "another node has joined" in kage(first, f"{INIT} --port 7401 --yes", code=1)

@@ -15,6 +15,7 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 
 from agent.aws.partitions import partition_of
+from agent.config import records
 from agent.config.model import Address
 from agent.config.tables import PRESETS
 from agent.config.toml.positions import quoted, show_key
@@ -25,15 +26,6 @@ COMM_PATH = "main"
 WATCHDOG_DEVICE = Path("/dev/watchdog")
 # The watchdog resets a host that stalls for about `dead_after`, and a busy host can stall for seconds.
 DEFAULT_PRESET = "conservative"
-
-# The virtual IP belongs to no resource until a service is protected, so a comment records it.
-_VIP_COMMENT = "# Virtual IP for `kage protect`:"
-_VIP_LINE = re.compile(rf"^{re.escape(_VIP_COMMENT)} *(\S+)", re.MULTILINE)
-# No key says whether the nodes are on AWS, where the virtual IP needs a route instead of an ARP announcement.
-_PLATFORM_COMMENT = "# Platform for `kage protect` (aws or other):"
-_PLATFORM_LINE = re.compile(rf"^{re.escape(_PLATFORM_COMMENT)} *(aws|other)\b", re.MULTILINE)
-_NOTIFY_COMMENT = "# Recipients for `kage aws setup`:"
-_NOTIFY_LINE = re.compile(rf"^{re.escape(_NOTIFY_COMMENT)}(.*)", re.MULTILINE)
 
 
 def arbiter_table(cluster: str) -> str:
@@ -111,9 +103,7 @@ def render_config(cluster: NewCluster) -> str:
         lines.append(f'id = "{cluster.id}"  # Distinguishes clusters with the same name. Do not change it.')
     if witnesses:
         lines.append(f"witnesses = {json.dumps(list(witnesses))}  # These nodes vote but run no service.")
-    lines.append(f"{_PLATFORM_COMMENT} {'aws' if cluster.on_aws else 'other'}")
-    if cluster.vip is not None:
-        lines.append(f"{_VIP_COMMENT} {cluster.vip}")
+    lines += _render_records(cluster)
     if cluster.has_arbiter:
         lines += [
             "",
@@ -146,6 +136,20 @@ def render_config(cluster: NewCluster) -> str:
     return "\n".join(lines) + "\n"
 
 
+def _render_records(cluster: NewCluster) -> list[str]:
+    """Return the lines of [cluster] that later commands read. `render_destinations` has one more comment."""
+    values = {
+        records.PLATFORM: "aws" if cluster.on_aws else "other",
+        records.VIP: str(cluster.vip or ""),
+        records.RECIPIENTS: cluster.notify,
+    }
+    return [
+        *(records.render_setting(key, value) for key, value in values.items() if value),
+        "# A key overrides its comment. Releases before 0.5.0 read only the comments.",
+        *(records.render_comment(key, values[key]) for key in (records.PLATFORM, records.VIP) if values[key]),
+    ]
+
+
 def render_destinations(cluster: NewCluster) -> list[str]:
     """Return the lines that configure the notifications of `--notify`, or else a commented example."""
     if not cluster.topic:
@@ -157,7 +161,7 @@ def render_destinations(cluster: NewCluster) -> list[str]:
             '# notices = ["incident"]',
         ]
     return [
-        f"{_NOTIFY_COMMENT} {' '.join(cluster.notify)}",
+        records.render_comment(records.RECIPIENTS, cluster.notify),
         "[notify.email]",
         'kind = "sns"',
         f"topic = {quoted(cluster.topic)}",
@@ -171,24 +175,20 @@ def render_destinations(cluster: NewCluster) -> list[str]:
 
 def recorded_recipients(config_text: str) -> tuple[str, ...]:
     """Return the addresses of `--notify` that `kage init` recorded in a configuration."""
-    match = _NOTIFY_LINE.search(config_text)
-    return tuple(match[1].split()) if match else ()
+    return tuple(records.read_records(config_text).get(records.RECIPIENTS, ()))
 
 
 def recorded_vip(config_text: str) -> Address | None:
     """Return the `--vip` that `kage init` recorded in a configuration, or None if there is no valid one."""
-    match = _VIP_LINE.search(config_text)
-    try:
-        return ip_address(match[1]) if match else None
-    except ValueError:
-        return None
+    vip = records.read_records(config_text).get(records.VIP)
+    return ip_address(vip) if vip else None
 
 
 def is_on_aws(config_text: str) -> bool:
     """Return whether `kage init` ran on AWS, or else whether a hand-written configuration suggests AWS."""
-    if match := _PLATFORM_LINE.search(config_text):
-        return match[1] == "aws"
     values = tomllib.loads(config_text)
+    if platform := records.read_records(config_text, values).get(records.PLATFORM):
+        return bool(platform == "aws")
     return "arbiter" in values or "aws" in values or values["cluster"].get("preset") == "conservative"
 
 

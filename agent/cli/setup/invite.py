@@ -14,6 +14,7 @@ import time
 from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 import msgspec
 
@@ -23,7 +24,15 @@ from agent.api.reports import AnswerReport
 from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.setup.bundle import create_bundle
-from agent.cli.setup.join_protocol import Invitation, JoinProtocolError, Preview, is_preview, receive, send
+from agent.cli.setup.join_protocol import (
+    HostIntroduction,
+    Invitation,
+    JoinProtocolError,
+    Preview,
+    is_preview,
+    receive,
+    send,
+)
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json_line, print_line
 from agent.comm import keys
 from agent.comm.keys import KeyFileError
@@ -41,6 +50,8 @@ CONFIRM_TIMEOUT_S = (
 )
 MAX_LIFETIME_MIN = 30
 MAX_RESPONSE_BYTES = 1 << 16
+
+_Response = TypeVar("_Response", bound=AnswerReport)
 
 
 class ConfigNotActiveError(OSError):
@@ -133,24 +144,27 @@ def _print_quorum_notes(config: Config, node: str) -> None:
         )
 
 
-def send_bundle(invitation: Invitation, address: str, node: str, options: Namespace) -> AnswerReport:
+def send_bundle(
+    invitation: Invitation, address: str, node: str, options: Namespace, *, preview_text: str = ""
+) -> AnswerReport:
     """Send the configuration and key to `kage join` at `address`, and return its response.
 
-    Raise OSError if the transfer is not possible yet, for example because `kage join` is not listening.
+    A dry run receives `preview_text`, if it is given, in place of the configuration. Raise OSError if the
+    transfer is not possible yet, for example because `kage join` is not listening.
     """
     config = _load_active_config(options)
     with _connect(invitation, address) as connection:
         if not is_preview(connection):
-            return _call(connection, node, create_bundle(config, options.state_dir))
-        _call(connection, node, msgspec.json.encode(Preview(config.text, keys.load(config.key_file).ids)))
+            return _call(connection, node, create_bundle(config, options.state_dir), AnswerReport)
+        preview = Preview(preview_text or config.text, keys.load(config.key_file).ids)
+        _call(connection, node, msgspec.json.encode(preview), AnswerReport)
     raise JoinProtocolError("the invited host has only made a dry run")
 
 
-def request_host_name(invitation: Invitation, address: str) -> str:
-    """Return the node name that `kage join` at `address` asks for, or "". Raise OSError on failure."""
+def request_host_name(invitation: Invitation, address: str) -> HostIntroduction:
+    """Return the node name that `kage join` at `address` asks for, with its version, or raise OSError."""
     with _connect(invitation, address) as connection:
-        response = _call(connection, "", b"")
-    return response.text if response.accepted else ""
+        return _call(connection, "", b"", HostIntroduction)
 
 
 @contextmanager
@@ -163,11 +177,11 @@ def _connect(invitation: Invitation, address: str) -> Iterator[ssl.SSLSocket]:
         yield connection
 
 
-def _call(connection: ssl.SSLSocket, node: str, bundle: bytes) -> AnswerReport:
+def _call(connection: ssl.SSLSocket, node: str, bundle: bytes, response_type: type[_Response]) -> _Response:
     send(connection, node.encode())
     send(connection, bundle)
     try:
-        return decode_json(receive(connection, MAX_RESPONSE_BYTES), type=AnswerReport)
+        return decode_json(receive(connection, MAX_RESPONSE_BYTES), type=response_type)
     except msgspec.MsgspecError as error:
         raise JoinProtocolError(f"cannot decode the response of the new host: {error}") from error
 

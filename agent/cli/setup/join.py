@@ -26,6 +26,7 @@ from agent.cli.common.archive import BadArchiveError
 from agent.cli.setup.bundle import MAX_FILE_BYTES, Bundle, read_bundle
 from agent.cli.setup.join_protocol import (
     INVITATION_LENGTH,
+    HostIntroduction,
     InvalidInvitationError,
     Invitation,
     Preview,
@@ -41,6 +42,7 @@ from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.toml.durations import format_duration
 from agent.core.ids import NodeId
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.decoding import decode_json
 from agent.system.atomic_file import create_file
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
@@ -189,7 +191,9 @@ def _send_host_name(inviter: Inviter, options: Namespace) -> None:
     """Respond with the name under which this host wants to join. A dry run must not rename the node."""
     name = options.node or socket.gethostname().partition(".")[0]
     with inviter.connection, suppress(OSError):  # After a failure, the inviting node asks again.
-        inviter.respond(AnswerReport(accepted=not _is_dry_run(options), text=name))
+        inviter.respond(
+            HostIntroduction(accepted=not _is_dry_run(options), text=name, protocol_version=CURRENT_VERSION)
+        )
 
 
 def _is_dry_run(options: Namespace) -> bool:

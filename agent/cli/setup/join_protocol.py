@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from agent.api.reports import AnswerReport
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.relay.dial import create_tls_context
 
@@ -91,6 +92,12 @@ class Invitation:
         if allows_preview:
             context.set_alpn_protocols([_PREVIEW_PROTOCOL])
         return context.wrap_socket(sock, server_side=server_side)
+
+
+class HostIntroduction(AnswerReport, frozen=True, kw_only=True):
+    """The response to the request for a host's name, which is in `text`. A dry run does not accept it."""
+
+    protocol_version: int = 4  # Releases before 0.5.0 do not send it.
 
 
 class Preview(msgspec.Struct, frozen=True):

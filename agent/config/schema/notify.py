@@ -14,7 +14,7 @@ from urllib.parse import SplitResult, urlsplit
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from agent.config.tables import Name, Port, Region
+from agent.config.tables import MailAddress, Name, Port, Region
 from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Table, parameters_of, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, convert, did_you_mean, join_or, show
@@ -30,14 +30,6 @@ TopicArn = Annotated[
         title="an SNS topic ARN",
         pattern=r"^arn:aws[a-z-]*:sns:[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}:[0-9]{12}:[A-Za-z0-9_-]{1,256}(\.fifo)?\Z",
         examples=["arn:aws:sns:ap-northeast-1:123456789012:ops"],
-    ),
-]
-MailAddress = Annotated[
-    str,
-    Meta(
-        title="an email address",
-        pattern=r"^[A-Za-z0-9.!#$%&'*+/=?^_`{|}~-]{1,64}@(?!-)[A-Za-z0-9-]{1,63}(\.[A-Za-z0-9-]{1,63})*\Z",
-        examples=["ops@example.com"],
     ),
 ]
 Recipients = Annotated[

@@ -11,6 +11,7 @@ from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -24,11 +25,13 @@ from agent.cli.guided.aws_commands import describe_new_host_step
 from agent.cli.guided.conventions import NewCluster, default_node_name, is_on_aws, recorded_vip, render_config
 from agent.cli.main import main
 from agent.cli.setup.bundle import create_bundle
-from agent.cli.setup.join_protocol import Invitation
+from agent.cli.setup.join_protocol import HostIntroduction, Invitation
 from agent.config.edit import with_node
 from agent.config.load import load, parse
 from agent.config.model import Address
 from agent.config.schema.arbiter import DynamoDbParameters
+from agent.core.protocol_version import CURRENT_VERSION
+from agent.decoding import decode_json
 from agent.reconfig.history import HISTORY_FILE
 from agent.system.atomic_file import replace_file
 from agent.system.instance_lock import lock_directories
@@ -124,7 +127,7 @@ def test_new_host_step_names_all_addresses_only_on_aws(host: Host) -> None:
     assert describe_new_host_step(text).endswith(
         f"kage aws setup shop --nodes {OWN},{PEER},127.0.0.4 --witness 127.0.0.3 --vip 10.1.0.10 --port 7500"
     )
-    assert describe_new_host_step(text.replace("other): aws", "other): other")) == ""
+    assert describe_new_host_step(text.replace('platform = "aws"', 'platform = "other"')) == ""
 
 
 def test_init_without_aws_needs_a_witness(
@@ -339,18 +342,51 @@ def test_node_gets_its_host_name_only_while_the_cluster_is_unused(
 def test_node_keeps_its_host_name_only_if_it_joins_and_was_given_no_name(
     host: Host, monkeypatch: pytest.MonkeyPatch, peer: str, sent: str, final: str, *, is_accepted: bool
 ) -> None:
-    def send_bundle(_invitation: Invitation, _address: str, node: str, _options: Namespace) -> AnswerReport:
+    def send_bundle(
+        _invitation: Invitation, _address: str, node: str, _options: Namespace, **_: str
+    ) -> AnswerReport:
         assert (node, load(host.file, kits()).cluster.nodes[1]) == (sent, sent)
         return AnswerReport(accepted=is_accepted, text="response")
 
     assert host.init("shop", "--peer", f"{peer}={PEER}", "--yes") == 0
     text = host.file.read_text()
-    monkeypatch.setattr(inviter, "request_host_name", lambda *_: "db-02")
+    introduction = HostIntroduction(accepted=True, text="db-02", protocol_version=CURRENT_VERSION)
+    monkeypatch.setattr(inviter, "request_host_name", lambda *_: introduction)
     monkeypatch.setattr(inviter, "send_bundle", send_bundle)
     paths = {"config": host.file, "socket": host.run / "agent.sock", "state_dir": host.state}
     options = Namespace(**paths, uses_systemd=False)
     assert inviter._invite(Invitation(7400), peer, PEER, options, first_name=peer) == "response"
     assert host.file.read_text() == text.replace(peer, final)
+
+
+@pytest.mark.parametrize("situation", ["first", "dry run", "second", "rejected"])
+def test_host_of_release_0_4_gets_the_records_as_comments_only(
+    host: Host, monkeypatch: pytest.MonkeyPatch, situation: str
+) -> None:
+    def send_bundle(*_: object, preview_text: str) -> AnswerReport:
+        sent.append(preview_text or host.file.read_text())
+        return AnswerReport(accepted=True, text="joined")
+
+    def apply_config(text: str, **_: object) -> AnswerReport:
+        if situation == "second":
+            host.file.write_text(text)
+        return AnswerReport(accepted=situation == "second", text="no quorum")
+
+    assert host.init("shop", "--peer", f"old={PEER}", "--vip", "10.1.0.10", "--yes") == 0
+    created, sent = load(host.file, kits()), list[str]()
+    reply = msgspec.json.encode(AnswerReport(accepted=situation != "dry run", text="old"))
+    monkeypatch.setattr(inviter, "request_host_name", lambda *_: decode_json(reply, type=HostIntroduction))
+    monkeypatch.setattr(inviter, "send_bundle", send_bundle)
+    monkeypatch.setattr(inviter, "has_other_members", lambda _: situation in {"second", "rejected"})
+    monkeypatch.setattr(inviter, "AgentClient", lambda *_: Mock(apply_config=apply_config))
+    options = Namespace(config=host.file, socket=host.run / "agent.sock", state_dir=host.state)
+    result = inviter._invite(Invitation(7400), "old", PEER, options, first_name="old")
+    assert (host.file.read_text() == created.text) == (situation in {"dry run", "rejected"})
+    if situation == "rejected":
+        assert (sent, result.endswith("no quorum")) == ([], True)
+    else:
+        (received,) = (parse(text, host.file, kits()) for text in sent)
+        assert (received.records, max(received.new_syntax.values())) == (created.records, 4)
 
 
 def test_expired_invitation_is_not_offered(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

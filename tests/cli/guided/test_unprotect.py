@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import tomllib
 from collections.abc import Callable
@@ -37,6 +38,7 @@ a = "10.0.1.4"
 b = "10.0.2.4"
 c = "10.0.3.4"
 """
+WITH_KEY = CLUSTER.replace("[cluster]\n", '[cluster]\nplatform = "other"\n')
 RECEIPT = Receipt(name="app", id="1", node="a", standbys=("b",), units=("app.service",), has_data=False)
 UNIT: dict[str, object] = {"kit": "systemd", "unit": "app.service"}
 
@@ -118,8 +120,22 @@ def test_receipts_survive_later_removals_and_references_do_not(newline: str) -> 
     assert "Added by" not in text
 
 
-def test_receipt_supersedes_an_earlier_one_for_the_same_unit() -> None:
-    text = records.without_hierarchy(CLUSTER + hierarchy("app", unit=UNIT), RECEIPT)
+@pytest.mark.parametrize("is_reformatted", [False, True])
+def test_receipts_are_also_data_in_a_file_that_has_newer_keys(*, is_reformatted: bool) -> None:
+    web = hierarchy("web", web={**UNIT, "unit": "web.service"})
+    text = records.without_hierarchy(WITH_KEY + hierarchy("app", unit=UNIT), RECEIPT) + web
+    if is_reformatted:
+        fields = 'id = "1", node = "a", standbys = ["b"], units = ["app.service"], has_data = false'
+        text = f"unprotected = {{ app = {{ {fields} }} }}\n{WITH_KEY}{web}"
+    second = replace(RECEIPT, name="web", units=("web.service",), addresses=("10.1.0.10",))
+    text = parse(records.without_hierarchy(text, second), Path("new"), kits(), None).text
+    for remainder in (re.sub("(?m)^#.*", "", text), text.partition("[unprotected.")[0]):
+        assert records.read_receipts(remainder) == {"app": RECEIPT, "web": second}
+
+
+@pytest.mark.parametrize("cluster", [CLUSTER, WITH_KEY])
+def test_receipt_supersedes_an_earlier_one_for_the_same_unit(cluster: str) -> None:
+    text = records.without_hierarchy(cluster + hierarchy("app", unit=UNIT), RECEIPT)
     later = replace(RECEIPT, name="renamed", node="b", standbys=("a",))
     text = records.without_hierarchy(text + hierarchy("renamed", unit=UNIT), later)
     assert records.read_receipts(text) == {"renamed": later}

@@ -105,6 +105,14 @@ def test_every_recorded_release_has_a_protocol_version(version):
     assert package_release(f"kagemusha_{version}-1+py3.11_amd64.deb")[:2] in RELEASED_VERSIONS
 
 
+def test_plan_for_release_0_4_lists_the_records_that_are_data(kage, agent, capsys, monkeypatch):
+    text = '[cluster]\nid = "5d1c0b7e"\nvip = "10.1.0.10"\n[unprotected.app]\nid = "1"\nnode = "a"\n'
+    monkeypatch.setattr("tests.api.fake_agent.TEXT", text)
+    assert kage("upgrade", "--plan", "./kagemusha_0.4.0-1+py3.11_amd64.deb") == 0
+    listed = {line.partition("does not support ")[2] for line in capsys.readouterr().out.splitlines()}
+    assert listed == {"", "cluster.vip", "unprotected.app"}
+
+
 def test_upgrade_without_plan_option_exits_2(kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         kage("upgrade")

@@ -33,6 +33,7 @@ from agent.config.tables import (
     HierarchyTable,
     LimitsTable,
     PathTable,
+    ReceiptTable,
     ResourceTable,
 )
 from agent.config.toml.reader import parameters_of
@@ -61,6 +62,7 @@ FIXED: Mapping[str, tuple[Any, ...]] = {
     "class.*": (ClassTable,),
     "console": (ConsoleTable,),
     "console.user.*": (ConsoleUserTable,),
+    "unprotected.*": (ReceiptTable,),
 }
 
 
@@ -103,7 +105,7 @@ def used(document: Mapping[str, Any], table: str = "") -> Iterator[str]:
         name = f"{table}.{key}".lstrip(".")
         if name == "pool.*.resource":  # the same keys as in a hierarchy
             yield from used(value, "hierarchy.*.resource")
-        elif name.endswith(".node"):
+        elif name.endswith(".node") and isinstance(value, dict):
             for each in value.values():
                 yield from used(each, table)
         elif isinstance(value, dict):

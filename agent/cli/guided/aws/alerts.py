@@ -11,6 +11,7 @@ from agent.cli.guided.aws.items.alerts import Alarm, Subscription, Topic
 from agent.cli.guided.aws.record import Record
 from agent.cli.guided.conventions import NewCluster, render_destinations
 from agent.cli.guided.steps import StepError
+from agent.config.records import RECIPIENTS, render_setting
 from agent.config.schema.notify import CloudWatchParameters
 from agent.notify.cloudwatch import alarm_prefix
 
@@ -47,4 +48,6 @@ def notes(cluster: NewCluster) -> Iterator[str]:
             f"SNS sends nothing to {', '.join(cluster.notify)} until the link in its first email is opened. "
             "Unless `kage init` had --notify, add these lines with `kage config edit`:\n"
             + indent("\n".join(render_destinations(cluster)), "  ")
+            + f"\nIf every node runs 0.5.0 or later, also add `{render_setting(RECIPIENTS, cluster.notify)}` "
+            "to [cluster]."
         )

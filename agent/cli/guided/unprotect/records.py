@@ -1,29 +1,32 @@
 """The two records from which an interrupted `kage unprotect` resumes.
 
-The *handover* is a file on the node that keeps the service. The *receipt* is a comment in the configuration,
-and is added by the change that deletes the hierarchy. That change is the commit point.
+The *handover* is a file on the node that keeps the service. The *receipt* is a record in the configuration
+(`agent.config.records`), and is added by the change that deletes the hierarchy. That change is the commit
+point.
 
 Invariants:
 - Staged data is installed only if the receipt has the handover's id. A handover that a failover or a manual
   deletion of the hierarchy has overtaken therefore never starts the service on stale data.
+- A configuration that release 0.4.0 can read stays readable: there, the receipt is only a comment.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from agent.cli.guided.steps import StepError
+from agent.config import records
+from agent.config.additions import find_additions
+from agent.config.tables import RECORDS_SINCE
 from agent.config.toml.editor import TomlEditor
 from agent.decoding import decode_json
 from agent.services.hosts.removal import DIRECTORY
 from agent.system.atomic_file import replace_file
 
-_RECEIPT_PREFIX = "# Returned to systemd by `kage unprotect`: "
+_RECEIPT_KEY = f"{records.RECEIPTS}."
 _PROTECT_COMMENT = re.compile(
     r"^# Added by `kage protect`.*\n(?!\[hierarchy|# (?!Added|Returned))", re.MULTILINE
 )
@@ -86,19 +89,21 @@ def handover_path(state_dir: Path, name: str) -> Path:
 
 def read_receipts(text: str) -> dict[str, Receipt]:
     """Return the receipts in a configuration text, by the name of the hierarchy."""
-    return {receipt.name: receipt for _, receipt in _receipt_lines(text)}
+    return {
+        name: Receipt(name=name, **fields)
+        for key, fields in records.read_records(text).items()
+        if (name := key.removeprefix(_RECEIPT_KEY)) != key
+    }
 
 
 def without_hierarchy(text: str, receipt: Receipt) -> str:
     """Replace a hierarchy with its receipt, which supersedes earlier receipts for its name or its units."""
-    others = [
-        other
+    receipts = {
+        _RECEIPT_KEY + other.name: _fields_of(other)
         for other in read_receipts(text).values()
         if other.name != receipt.name and set(other.units).isdisjoint(receipt.units)
-    ]
-    for line, _ in list(_receipt_lines(text)):
-        text = text.replace(line, "")
-    editor = TomlEditor(text)
+    } | {_RECEIPT_KEY + receipt.name: _fields_of(receipt)}
+    editor = TomlEditor(records.without_receipt_comments(text))
     editor.delete(("hierarchy", receipt.name) if len(editor.values["hierarchy"]) > 1 else ("hierarchy",))
     for name, table in editor.values.get("hierarchy", {}).items():
         for key in ("after", "waits_for", "avoid"):
@@ -106,13 +111,18 @@ def without_hierarchy(text: str, receipt: Receipt) -> str:
                 editor.set_list(
                     ("hierarchy", name, key), [item for item in table[key] if item != receipt.name]
                 )
-    # A comment belongs to the table above it and is deleted with that table, so the receipts come first.
-    lines = [f"{_RECEIPT_PREFIX}{msgspec.json.encode(item).decode()}\n" for item in (*others, receipt)]
-    return "".join(lines) + _PROTECT_COMMENT.sub("", editor.text().removeprefix("\ufeff"))
+    as_data = set(records.read_keys(editor.values))
+    if max(find_additions(editor.values).values(), default=0) >= RECORDS_SINCE:
+        as_data.add(_RECEIPT_KEY + receipt.name)
+    if records.RECEIPTS in editor.values:  # It is rewritten, because no header can extend an inline table.
+        editor.delete((records.RECEIPTS,))
+    # A comment belongs to the table above it and is deleted with that table, so the comments come first.
+    comments = "".join(f"{records.render_comment(*item)}\n" for item in receipts.items())
+    tables = "".join(
+        f"\n{records.render_receipt_table(key, fields)}" for key, fields in receipts.items() if key in as_data
+    )
+    return comments + _PROTECT_COMMENT.sub("", editor.text().removeprefix("\ufeff")) + tables
 
 
-def _receipt_lines(text: str) -> Iterator[tuple[str, Receipt]]:
-    for line in text.splitlines(keepends=True):
-        if line.startswith(_RECEIPT_PREFIX):
-            with suppress(msgspec.DecodeError):  # An edited receipt is an ordinary comment.
-                yield line, decode_json(line.removeprefix(_RECEIPT_PREFIX), type=Receipt)
+def _fields_of(receipt: Receipt) -> dict[str, object]:
+    return {name: value for name, value in msgspec.structs.asdict(receipt).items() if name != "name"}
