@@ -38,7 +38,9 @@ def create(root: Path, names: str) -> list[str]:
     return [str(root / name) for name in names.split()]
 
 
-@pytest.mark.parametrize(("unit", "own"), [("shop", "etc/shop/**"), ("shop@a", "etc/shop/a/**")])
+@pytest.mark.parametrize(
+    ("unit", "own"), [("shop", "etc/shop/**"), ("shop@a", "etc/shop/a/**"), ("shop@-", "etc/shop/**")]
+)
 def test_discovery_selects_configuration_but_no_data_or_shared_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unit: str, own: str
 ) -> None:

@@ -118,7 +118,8 @@ def _find_entries(
     definition = (unit["FragmentPath"], *unit["DropInPaths"].split())
     files += [Path(path) for path in definition if path and not is_distributed(path)]
     directories = [ETC / name for name in unit["ConfigurationDirectory"].split()]
-    directories += [ETC / stem / instance, ETC / stem / instance.replace("-", "/")]
+    # systemd writes a slash as a dash. Postfix's default instance is "-", which must not yield the root.
+    directories += [ETC / stem / instance, ETC / stem / instance.replace("-", "/").lstrip("/")]
     directories += [directory for file in files for directory in _directories_of(file, names)]
 
     def is_compared(path: Path) -> bool:
