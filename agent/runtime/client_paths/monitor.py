@@ -198,15 +198,14 @@ class ClientPathMonitor:
     def _find_obstacle(self, path: _Path) -> str:
         """Return a known fault that the owner's probe cannot see, because that probe never leaves the host.
 
-        Return "" while a standby probes the address, because its result is more recent.
+        Return "" while a standby probes a path that has worked, because its result is more recent.
         """
-        specs = (spec for spec in self._node.state.cluster.hierarchies if spec.name == path.hierarchy)
-        if (
-            not self._obstacles
-            or path.key.remote
-            or any(self._remote_prober(spec, path.owner) for spec in specs)
-        ):
+        if not self._obstacles or path.key.remote:
             return ""
+        for spec in self._node.state.cluster.hierarchies:
+            standby = self._remote_prober(spec, path.owner) if spec.name == path.hierarchy else None
+            if standby and _path(spec, path.target, path.owner, standby).key in self._verified.keys:
+                return ""
         address = ip_address(path.target.endpoint.host)
         return next(
             (found.problem for found in self._obstacles if address in ip_network(found.unreachable)), ""
