@@ -350,6 +350,7 @@ class Kind(DeclaredEnum):
     INCIDENT = "incident", 4, Derived()
     DRILL = "drill", 2, MOMENTARY
     COMMAND = "command", 1, MOMENTARY
+    COMMAND_UNFINISHED = "command-unfinished", 5, Lasting(health="unknown")
     OTHER = "other", 2, MOMENTARY  # never emitted; replaces a kind that only a newer version knows
 
 

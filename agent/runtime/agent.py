@@ -77,6 +77,7 @@ from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.stop_obstacles import StopObstacles
+from agent.runtime.store_check import StoreCheck
 from agent.runtime.supervisor import Job, Supervisor, critical, restartable
 from agent.runtime.view import ClusterView
 from agent.storage.notice_log import NoticeLog
@@ -215,6 +216,7 @@ class Agent:
             same_boot=self.same_boot,
             machine=platform.machine_id(),
         )
+        self.store_check = StoreCheck(me, state_dir, self.conditions)
         self.readiness = self._make_readiness()
         self._obstacles = StopObstacles(self.node, lambda: self._kits.kits, rpc=self.rpc, redact=self.redact)
         self._move_targets = MoveTargets(
@@ -298,6 +300,7 @@ class Agent:
             check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),
             fence_checks=lambda: ec2_checks(self.config.fencing_levels, self.me, self._kits.aws.ec2),
             aws=lambda: self.config.aws,
+            host_checks=[self.store_check.check],
         )
 
     async def run(self) -> None:

@@ -16,13 +16,16 @@ import pwd
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from agent.executor.data_placement import is_on_system_disk
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, Run, Same
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
 
 ABSENT = "absent"
 KINDS = ("file", "program", "user", "group", "link", "listing", "locale")
@@ -163,16 +166,21 @@ def days_left(path: Path) -> int | None:
 
 def _certificate_expiry(path: Path) -> datetime | None:
     """Return the earliest expiry of the certificates in a PEM file, or None if none can be parsed."""
+    return min((certificate.not_valid_after_utc for certificate in read_certificates(path)), default=None)
+
+
+def read_certificates(path: Path) -> list[Certificate]:
+    """Return the certificates in a PEM file, or none if it cannot be parsed. Performs blocking disk I/O."""
     with path.open("rb") as opened:
         text = opened.read(_MAX_PEM_BYTES)
     if b"-----BEGIN CERTIFICATE-----" not in text:
-        return None
+        return []
     from cryptography import x509  # noqa: PLC0415 (few clusters compare certificates)
 
     try:
-        return min(certificate.not_valid_after_utc for certificate in x509.load_pem_x509_certificates(text))
+        return x509.load_pem_x509_certificates(text)
     except ValueError:
-        return None
+        return []
 
 
 def _user_fingerprint(name: str) -> str:

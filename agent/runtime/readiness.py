@@ -156,10 +156,12 @@ class Readiness:
         redact: Callable[[str], str] = str,  # removes secrets from the findings of a kit
         feed: Callable[[ReadinessChecked], None] = lambda _event: None,
         config_digest: Callable[[], str] = str,
+        host_checks: Sequence[Callable[[], Awaitable[list[Shortfall]]]] = (),  # apply to all hierarchies
     ) -> None:
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
         self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
         self._fence_checks, self._aws, self._redact = fence_checks, aws, redact
+        self._host_checks = (self._fencing_shortfalls, *host_checks)
         self._facts, self._lock = HostFacts(run), asyncio.Lock()
         self._results, self._checked_at = list[StandbyCheck](), float("-inf")
         self._requested_at = float("-inf")  # when the last check for an operator started
@@ -218,10 +220,12 @@ class Readiness:
             for result in results
         ]
 
-    def check_soon(self, name: HierarchyId) -> None:
-        """Discard the cached result and the schedule of a hierarchy, because this host has changed."""
+    def check_soon(self, name: HierarchyId | None = None) -> None:
+        """Discard the cached result and the schedule of one or all hierarchies, as the host has changed."""
         self._checked_at = float("-inf")
-        self._schedules.pop(name, None)
+        self._schedules = {
+            other: entry for other, entry in self._schedules.items() if name not in {None, other}
+        }
 
     def scope(self, name: str) -> Scope:
         """Return what the comparison of a hierarchy's files excludes."""
@@ -256,13 +260,13 @@ class Readiness:
         specs = [node.context.machines[name].spec for name in names if name in schedules]
         if not specs:
             return []
-        fencing, results = await asyncio.gather(
-            self._fencing_shortfalls(),
+        of_host, results = await asyncio.gather(
+            asyncio.gather(*(check() for check in self._host_checks)),
             asyncio.gather(*(self._check_hierarchy(node, spec, self._owner(node, spec)) for spec in specs)),
         )
         current = self._update_schedules()
         for spec, (result, reached_owner) in zip(specs, results, strict=True):
-            result.shortfalls.extend(fencing)
+            result.shortfalls.extend(chain(*of_host))
             # A move, a configuration change or a later check makes the result obsolete.
             if current.get(spec.name) is schedules[spec.name] and self._requested_at <= started_at:
                 self._record(spec.name, result, reached_owner=reached_owner, is_requested=is_requested)

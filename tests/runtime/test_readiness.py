@@ -25,7 +25,7 @@ from agent.core.resources import standby_probes
 from agent.core.state import ProbeFinding
 from agent.process.runner import Runner
 from agent.runtime import readiness as module
-from agent.runtime import readiness_schedule
+from agent.runtime import readiness_schedule, store_check
 from agent.runtime.agent import Agent
 from agent.runtime.fingerprint import ABSENT, HostFacts
 from agent.runtime.readiness import StandbyCheck
@@ -92,6 +92,25 @@ async def test_matching_standby_is_ready_and_owner_skips_check(
         assert (found.compared_with, found.shortfalls, found.why_not) == (ME, [], "")
         assert await owner.readiness.check() == []
         assert await owner.readiness.check_peer(PEER) == [found], "any node can ask"
+
+
+@on_loop
+async def test_standby_that_cannot_store_a_vote_is_not_ready_until_it_can(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_check, "RETRY_S", 0)
+    async with pair(tmp_path) as (owner, standby):
+        (obstacle := standby.state_dir / store_check.FILE).mkdir()  # Unlike permissions, this stops root.
+        (shortfall,) = (await check_now(standby)).shortfalls
+        assert "b could not store a vote" in shortfall.problem
+        assert [view.state for view in standby.context.local_conditions() if view.subject == "check"] == [
+            "degraded"
+        ]
+        assert not standby.node.state.ownership.store_failed, "the node still votes"
+        obstacle.rmdir()
+        assert (await check_now(standby)).shortfalls == []
+        assert "check" not in [view.subject for view in standby.context.local_conditions()]
+        assert not notices_of_kind(owner, "ownership-lost")
 
 
 @pytest.mark.parametrize(("finding", "about"), [(ProbeFinding.STRAY, ["db"]), (ProbeFinding.SUSPECTED, [])])

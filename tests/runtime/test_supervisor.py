@@ -33,11 +33,13 @@ from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.path_monitor import PathMonitor
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
+from agent.runtime.store_check import StoreCheck
 from agent.runtime.supervisor import Job, Supervisor, restartable
 from agent.services.account.monitor import AccountMonitor
 from agent.services.account.unused_routes import UnusedRoutes
 from agent.services.connections.flows import ReplicatedFlows
 from agent.services.connections.tracker import ConnectionTracker
+from agent.services.console_certificate import ConsoleCertificate
 from agent.services.drill_cleanup import DrillCleanup
 from agent.services.gateways import GatewayService
 from agent.services.health_policies import HierarchyHealth
@@ -46,6 +48,7 @@ from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.override_sync import OverrideSync
 from agent.services.scheduled_events import ScheduledEventMonitor
 from agent.services.topology import TopologyCollector
+from agent.services.unfinished_commands import UnfinishedCommands
 from agent.storage.notice_log import NoticeLog
 from agent.storage.state import StateWriter
 from tests.api.fake_agent import wait_until_listening
@@ -93,6 +96,9 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "balancer overrides": (OverrideSync, "run"),
     "account drift": (AccountMonitor, "run"),
     "unused routes": (UnusedRoutes, "run"),
+    "store check": (StoreCheck, "run"),
+    "unfinished commands": (UnfinishedCommands, "run"),
+    "console certificate": (ConsoleCertificate, "run"),
 }
 
 

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from contextlib import nullcontext
 from tomllib import TOMLDecodeError
 
 from agent.cli import exits
 from agent.cli.guided import host, outage
 from agent.cli.guided.protect import procedure, standby
 from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.protect.result import report_result
 from agent.cli.guided.steps import Outcome, StepError, run_plan
 from agent.cli.ui.terminal import print_line
 from agent.config.toml.editor import ConfigEditError
+from agent.system.instance_lock import share_directory
 
 
 def protect(options: Namespace) -> int:
@@ -48,6 +51,8 @@ def _run(options: Namespace) -> int:
             f"{first.removesuffix('.')}; nothing was changed{newline}{rest}", error.hint, error.code
         ) from error
     title = "\n".join([*(f"Note: {note}" for note in plan.notes), f"Protect {services}:"])
-    with cluster.outage:
+    # Without the lock, the agent takes a journal for that of an interrupted run.
+    journals = journal_path(cluster, plan.hierarchy).parent
+    with nullcontext() if options.dry_run else share_directory(journals), cluster.outage:
         outcome = run_plan(title, plan.steps, options, roll_back=plan.roll_back)
     return exits.OK if outcome is Outcome.DRY_RUN else report_result(cluster, plan)

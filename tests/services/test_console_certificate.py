@@ -1,0 +1,47 @@
+"""Tests the warning about the expiry of the console's certificate."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from agent.i18n import in_english
+from agent.services.console_certificate import ConsoleCertificate
+from tests.support.services import make_conditions, make_config, make_context
+from tests.support.waiting import on_loop
+
+
+def pem(age_days: int, days_left: int) -> bytes:
+    key, name, now = Ed25519PrivateKey.generate(), x509.Name.from_rfc4514_string("CN=a"), datetime.now(UTC)
+    period = now - timedelta(days=age_days), now + timedelta(days=days_left)
+    builder = x509.CertificateBuilder(
+        name, name, key.public_key(), 1, *(time.replace(tzinfo=None) for time in period)
+    )
+    return builder.sign(key, None).public_bytes(serialization.Encoding.PEM)
+
+
+@pytest.mark.parametrize(
+    ("age_days", "days_left", "is_reported"),
+    [(80, 10, True), (90, -1, True), (5, 1, True), (60, 30, False), (4, 2, False)],
+)
+@on_loop
+async def test_certificate_is_reported_from_its_last_days_until_it_is_renewed(
+    tmp_path: Path, age_days: int, days_left: int, is_reported: bool
+) -> None:
+    path, conditions = tmp_path / "cert.pem", make_conditions()
+    config = make_config(console=SimpleNamespace(table=SimpleNamespace(certificate=str(path))))
+    watcher = ConsoleCertificate(make_context("a", config, conditions=conditions))
+    await watcher.check()
+    assert conditions.active() == [], "a node without the file runs no console"
+    path.write_bytes(pem(age_days, days_left))
+    await watcher.check()
+    assert [str(path) in in_english(item.text) for item in conditions.active()] == [True] * is_reported
+    path.write_bytes(pem(0, 90) + pem(900, -100))  # Clients do not need an expired cross-signed root.
+    await watcher.check()
+    assert conditions.active() == []

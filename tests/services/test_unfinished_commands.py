@@ -1,0 +1,84 @@
+"""Tests that the journal of an interrupted `protect` or `unprotect` is a condition until it is resumed."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from agent.services.hosts.record import move_journal_path
+from agent.services.unfinished_commands import UnfinishedCommands
+from agent.system.instance_lock import lock_directories, share_directory
+from tests.released.checkout import recorded
+from tests.support.in_process_agent import ME, NAME
+from tests.support.in_process_pair import running_node, text
+from tests.support.waiting import on_loop
+
+__all__ = ["text"]
+
+COMMAND = "kage protect app --data '/srv/my files'"
+
+
+def unfinished(node):
+    return [view for view in node.agent.context.local_conditions() if view.kind == "command-unfinished"]
+
+
+def write(path: Path, content: str) -> Path:
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(content)
+    return path
+
+
+@on_loop
+async def test_journal_of_protect_makes_the_service_unknown_only_while_no_command_runs(
+    tmp_path, text
+) -> None:
+    journal = json.loads(recorded("05dac57c", "formats.json")["protect journal"]["sample"])
+    async with running_node(tmp_path, ME, text) as node:
+        watcher = UnfinishedCommands(node.agent.context)
+        path = write(
+            move_journal_path(node.agent.state_dir, NAME), json.dumps(journal | {"command": COMMAND})
+        )
+        await watcher.check()
+        assert unfinished(node) == [], "systemd may be about to repeat the command"
+        await watcher.check()
+        (view,) = unfinished(node)
+        assert (view.service, view.state) == (NAME, "unknown")
+        assert view.text.endswith(f"run on a: sudo {COMMAND}")
+        with share_directory(path.parent):
+            await watcher.check()
+            await watcher.check()
+            assert unfinished(node) == []
+
+
+@pytest.mark.parametrize(("name", "is_reported"), [("removed", True), (NAME, False)])
+@on_loop
+async def test_handover_of_unprotect_counts_once_its_hierarchy_is_removed(
+    tmp_path, text, name, is_reported
+) -> None:
+    async with running_node(tmp_path, ME, text) as node:
+        watcher = UnfinishedCommands(node.agent.context)
+        path = write(node.agent.state_dir / "unprotect" / f"{name}.json", "{}")
+        with lock_directories([path.parent]):
+            await watcher.check()
+            await watcher.check()
+            assert unfinished(node) == []
+        await watcher.check()
+        await watcher.check()
+        assert [view.text.rpartition(": ")[2] for view in unfinished(node)] == [
+            "sudo kage unprotect removed"
+        ] * is_reported
+        path.unlink()
+        await watcher.check()
+        assert unfinished(node) == []
+
+
+@on_loop
+async def test_damaged_journal_is_reported_too(tmp_path, text) -> None:
+    async with running_node(tmp_path, ME, text) as node:
+        watcher = UnfinishedCommands(node.agent.context)
+        write(move_journal_path(node.agent.state_dir, NAME), "")
+        await watcher.check()
+        await watcher.check()
+        assert [view.subject for view in unfinished(node)] == [NAME]
