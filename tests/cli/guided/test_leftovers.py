@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from agent.cli.guided.protect import standby
+from agent.cli.guided.unprotect.report import Report
 from agent.core.ids import NodeId
 from agent.doctor import leftovers as doctor
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict, FactUnavailableError
@@ -159,6 +160,10 @@ def test_standby_of_release_0_4_gets_a_warning_in_plan_and_result(data: Path) ->
     cluster.client.host.side_effect = [execute(Prepare, data), older]
     (note,) = standby.describe_exposed_originals(cluster, "app", ["new", "old"])
     assert note.startswith("old keeps its original in /srv/a.before-kagemusha")
+    report = Report()
+    report.add_leftovers("new", execute(Inspect, data))
+    report.add_leftovers("old", older)
+    assert ["publish" in note for note in report.notes] == [False, False, True]
 
 
 def test_doctor_gives_size_and_a_command_after_which_a_rollback_still_works(data: Path) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import msgspec
 
 from agent.services.hosts.messages import HostReport
+from agent.system.leftovers import enclosing_directory
 
 
 class Report(msgspec.Struct, kw_only=True):
@@ -18,6 +21,10 @@ class Report(msgspec.Struct, kw_only=True):
         """Add a note for each kind of file that remains on a node."""
         if originals := list(filter(None, host.record.originals.values())):
             self.notes.append(f"{node} keeps its data from before `kage protect` in {', '.join(originals)}.")
+        if exposed := [path for path in originals if not enclosing_directory(Path(path))]:
+            self.notes.append(
+                f"move {', '.join(exposed)} on {node}, where a web server may publish the files."
+            )
         if host.record.files:
             self.notes.append(f"{node} keeps the changes for the mirror: {', '.join(host.record.files)}.")
         if host.guards:
