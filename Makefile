@@ -1,8 +1,9 @@
 # `make help` lists the targets. Each target first installs its own dependencies (requirements/needs.toml).
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-lab test-mysql test-python test-long test-fresh lab lab-database lab-mariadb providers mysql terraform lint bench soak \
-	soak-leaks soak-client ruff simulate search mutants docs reference packages audit release setup lock clean
+.PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-python test-long test-fresh \
+	lab lab-database lab-mariadb providers mysql python terraform lint bench soak soak-leaks soak-client \
+	ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
 SEEDS ?= 2000
@@ -34,12 +35,14 @@ demo-lab: lab ## Run the demo in virtual machines, with a mirror (as root)
 	$(PYTHON) -m tests.demo lab $(ARGS)
 
 PYTEST := $(PYTHON) -m pytest
+SLOWEST ?= 10 # The number of tests and of files whose durations each parallel run lists.
 # Use two workers per processor, because the tests spend half of their time waiting.
-SHARED := $(PYTEST) --durations 10 --numprocesses $(shell expr 2 \* $$(nproc))
+SHARED := $(PYTEST) --durations $(SLOWEST) --numprocesses $(shell expr 2 \* $$(nproc))
 BY_TEST := $(SHARED) --dist worksteal
 BY_FILE := $(SHARED) --dist loadfile --no-loadscope-reorder
 # CPU-bound tests run at a low priority in parallel with the others, so they get a longer timeout.
-BESIDE := nice -n 15 $(PYTEST) --durations 10 --timeout 1800 --numprocesses $$(nproc) --dist worksteal
+BESIDE := nice -n 15 $(PYTEST) --durations $(SLOWEST) --timeout 3600 --numprocesses $$(nproc) --dist worksteal \
+	tests/core tests/scenarios tests/simulation
 
 # tests/support/suites.py assigns each test to one of the suites quick, slow, lab and long.
 GUESTS := tests/lab tests/terraform
@@ -61,11 +64,11 @@ test-slow: setup-test+slow ## Test the packages, the console in a browser, real 
 	$(call suite,slow,true)
 
 # Run the suite $(1). Its CPU-bound tests and the command $(2) run in the background while the other tests, which
-# mostly wait, run in the foreground.
+# mostly wait, run in the foreground. CI sets WITHOUT_CPU_BOUND, and runs test-cpu-bound beside all of its steps.
 define suite
 	@status=0; mkdir -p build; \
 	{ $(2) || status=1; \
-	  $(BESIDE) -m "$(1) and cpu_bound" tests/core tests/scenarios tests/simulation && exit $$status; \
+	  $(if $(WITHOUT_CPU_BOUND),true,$(BESIDE) -m "$(1) and cpu_bound") && exit $$status; \
 	} >build/$@.log 2>&1 & \
 	$(BY_TEST) -m "$(1) and not cpu_bound" $(IN_PROCESS) || status=1; \
 	$(BY_FILE) -m $(1) tests/cluster || status=1; \
@@ -73,22 +76,23 @@ define suite
 	exit $$status
 endef
 
+test-cpu-bound: setup-test # Run the CPU-bound tests of both suites.
+	$(BESIDE) -m "(quick or slow) and cpu_bound"
+
 test-lab: lab lab-database setup-terraform ## Run the virtual machine and Terraform tests (as root)
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
 	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) -m lab $(GUESTS) --ignore $(ALONE); \
-	status=$$?; $(PYTEST) -m lab $(ALONE) && exit $$status
+	status=$$?; $(PYTEST) --durations $(SLOWEST) -m lab $(ALONE) && exit $$status
 endif
 
 test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.4
 	$(PYTEST) -m long $(or $(ONLY),tests/kits/databases)
 
 # The tests expect their environment in .venv, so another Python needs another clone.
-test-python: OTHER = $(CURDIR)/build/python/$(PYTHON_VERSION)
-test-python: ## Run `make test demo`, or ONLY some quick tests, on the last commit with conda-forge's PYTHON_VERSION=3.14
-	test -x "$(OTHER)/bin/python" || micromamba create --yes --quiet --prefix "$(OTHER)" \
-		--override-channels --channel conda-forge python=$(PYTHON_VERSION)
+OTHER = $(CURDIR)/build/python/$(PYTHON_VERSION)
+test-python: python ## Run `make test demo`, or ONLY some quick tests, on the last commit with conda-forge's PYTHON_VERSION=3.14
 	rm -rf "$(OTHER)/clone" && git -c advice.detachedHead=false clone --quiet . "$(OTHER)/clone"
 	cd "$(OTHER)/clone" && ../bin/python requirements/prepare.py lint test && \
 		$(if $(ONLY),$(BY_TEST) -m quick $(ONLY),$(MAKE) test demo)
@@ -122,6 +126,10 @@ mysql: ## Fetch MySQL 8.0 and 8.4 from conda-forge (600 MB)
 			--override-channels --channel conda-forge mysql-server=$$version mysql-client=$$version || exit 1; \
 	done
 
+python: # Fetch PYTHON_VERSION from conda-forge.
+	test -x "$(OTHER)/bin/python" || micromamba create --yes --quiet --prefix "$(OTHER)" \
+		--override-channels --channel conda-forge python=$(PYTHON_VERSION)
+
 terraform: setup-terraform ## Test the Terraform modules, and scan them with checkov
 	KAGE_CHECKOV=1 $(PYTEST) -m lab tests/terraform
 
@@ -145,8 +153,8 @@ soak-client: setup-test+slow $(if $(findstring --guests,$(ARGS)),lab-database)
 	$(PYTHON) -m tests.soak --hours $(HOURS) $(ARGS)
 
 simulate: setup-simulate ## Simulate SEEDS=2000 clusters with random faults, then real agents in virtual time
-	$(PRIORITY) $(PYTHON) -m tests.simulation.compiled --seeds $(SEEDS) --scale 100 $(ARGS)
-	$(if $(ARGS),,$(PRIORITY) $(PYTHON) -m tests.simulation.services)
+	$(PYTHON) -m tests.simulation.compiled --seeds $(SEEDS) --scale 100 $(ARGS)
+	$(if $(ARGS),,$(PYTHON) -m tests.simulation.services)
 
 search: setup-simulate ## Model-check every order of events in a small cluster, up to a bound
 	$(PYTHON) -m tests.simulation.search

@@ -7,8 +7,9 @@ import gc
 import os
 import signal
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Generator
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -92,7 +93,18 @@ def pytest_runtest_call() -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Summarize the skipped tests by reason, and as an error if KAGE_NO_SKIPS is set, as it is in CI."""
+    """List the slowest files if --durations is given, and summarize the skipped tests by reason.
+
+    Skipped tests are an error if KAGE_NO_SKIPS is set, as it is in CI.
+    """
+    if count := terminalreporter.config.option.durations:
+        seconds = Counter[str]()
+        for report in chain.from_iterable(terminalreporter.stats.values()):
+            if isinstance(report, pytest.TestReport):
+                seconds[report.fspath] += report.duration
+        terminalreporter.section(f"slowest files, of {seconds.total():.0f} s in all workers")
+        for file, duration_s in seconds.most_common(count):
+            terminalreporter.write_line(f"{duration_s:.2f}s {file}")
     skipped = terminalreporter.stats.get("skipped", ())
     files_by_reason = defaultdict[str, list[str]](list)
     for report in skipped:

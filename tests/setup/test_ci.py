@@ -12,10 +12,12 @@ from pathlib import Path
 import pytest
 
 from tests.machines.machine import PROJECT
+from tests.support.capabilities import ROOT, needs
 
 MAKE = """#!/bin/sh
 read -r line && exit 9 # there is no standard input
 [ "$1" != audit ] || echo "$AUDIT_SAYS"
+{ chrt --pid $$; cat /proc/self/autogroup; } >"build/$1.priority" 2>&1
 [ "$1" != "$FAILS" ]
 """
 
@@ -31,28 +33,38 @@ def ci(tmp_path: Path, fails: str, audit_output: str = "") -> tuple[int, list[st
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILS": fails, "AUDIT_SAYS": audit_output}
     command = ["bash", tmp_path / ".ci/run"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
-    return done.returncode, done.stdout.partition("ci: duration of each step\n")[2].splitlines()
+    return done.returncode, done.stdout.partition("ci: duration of each step")[2].splitlines()[1:]
 
 
 def test_every_step_is_run_and_timed(tmp_path: Path) -> None:
     code, summary = ci(tmp_path, "nothing")
     assert code == 0
-    assert [line for line in summary if not re.match(r" +\d+ s  (passed   make \S|total$)", line)] == []
-    run = {word for line in summary for word in line[18:].split()}
-    assert {"test", "test-slow", "test-lab", "simulate", "demo", "audit"} <= run
+    row = r" +\d+ s ( +\d+%){3}  (passed   make \S|total$)"
+    assert [line for line in summary if not re.match(row, line)] == []
+    run = {word for line in summary for word in line.split()}
+    assert {"test", "test-slow", "test-cpu-bound", "test-lab", "simulate", "demo", "audit"} <= run
+
+
+@needs(ROOT)  # The kernel limits how often other users may change the share of a session.
+def test_background_steps_yield_to_other_sessions(tmp_path: Path) -> None:
+    ci(tmp_path, "nothing")
+    for target, is_idle in (("simulate", True), ("test-cpu-bound", True), ("test-lab", False)):
+        priority = (tmp_path / f"build/{target}.priority").read_text()
+        assert ("SCHED_IDLE" in priority) is is_idle
+        assert ("nice 19" in priority) is (is_idle and Path("/proc/self/autogroup").exists())
 
 
 def test_steps_without_network_access_are_reported_as_not_run(tmp_path: Path) -> None:
     code, summary = ci(tmp_path, "providers", audit_output="audit: NOT AUDITED")
     assert code == 0
-    assert [line[18:].split()[1] for line in summary if "not run" in line] == ["providers", "audit"]
+    assert [line.split()[8] for line in summary if "not run" in line] == ["providers", "audit"]
 
 
-@pytest.mark.parametrize("target", ["test", "simulate", "audit"])  # `simulate` runs in parallel.
+@pytest.mark.parametrize("target", ["test", "simulate", "test-cpu-bound", "audit"])  # Only `test` runs alone.
 def test_failed_step_fails_run_without_skipping_other_steps(tmp_path: Path, target: str) -> None:
     code, summary = ci(tmp_path, target)
     assert code == 1
-    assert [line[9:].split()[:3] for line in summary if "FAILED" in line] == [["FAILED", "make", target]]
+    assert [line.split()[5:8] for line in summary if "FAILED" in line] == [["FAILED", "make", target]]
     assert len(summary) > 5
 
 
