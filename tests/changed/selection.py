@@ -121,7 +121,7 @@ class SourceTree:
         if path.startswith("recovery_kits/"):
             return self._tests_of_kit(path)
         if path.startswith("agent/"):
-            return set(), self._beside(path.replace("agent", "tests", 1)) | self._direct_users({path})
+            return self._beside(path.replace("agent", "tests", 1)), self._direct_users({path})
         return set(), set()
 
     def _tests_of_harness(self, path: str) -> set[str]:
