@@ -23,8 +23,6 @@ from tests.console.http_requests import console_request
 from tests.support.loopback import LONG_DEAD_AFTER, AgentProcess, loopback
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
-
 MARKER = "Zq7x"  # Each secret has this at its start and its end, so that a partly masked secret is found.
 # Each @ becomes a secret. The agent runs these tables, and their programs print every argument and fail.
 # The hierarchy "idle" is only reported, because its node never starts.

@@ -19,6 +19,8 @@ _SLOW = (
     # These run every combination of an action and a fault, or many random histories.
     *("aws_faults/", "simulation/", "doctor/test_iam_enforcement.py", "console/test_request_fuzzing.py"),
     *("kits/mirror/relay/test_admission.py", "kits/mirror/test_three_legs.py"),
+    # Some of their cases are long. A marker on the module would keep those in the slow suite too.
+    *("cli/guided/test_aws_teardown.py", "console/test_secrets.py"),
 )
 _FAULT_MATRIX = "kits/*/test_faults.py"
 _LAB = ("lab/", "terraform/")

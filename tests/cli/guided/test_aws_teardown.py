@@ -27,8 +27,6 @@ from tests.cli.guided.test_aws_setup import (
 
 __all__ = ["account", "aws_process", "aws_server", "only_loopback", "world"]
 
-pytestmark = pytest.mark.slow
-
 EVERYTHING = (
     *NODES,
     *VIP,
