@@ -138,7 +138,7 @@ def imports(root: Path, *, for_types: bool = False) -> list[Import]:
 
 def _targets(name: str, path: Path, known: dict[str, Path], for_types: bool) -> Iterator[str]:
     package = name if path.name == "__init__.py" else name.rpartition(".")[0]
-    for node in (ast.walk if for_types else _walk)(ast.parse(path.read_text())):
+    for node in _walk(ast.parse(path.read_text()), for_types):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -148,12 +148,14 @@ def _targets(name: str, path: Path, known: dict[str, Path], for_types: bool) -> 
                 yield f"{base}.{alias.name}" if f"{base}.{alias.name}" in known else base
 
 
-def _walk(tree: ast.AST) -> Iterator[ast.AST]:
+def _walk(tree: ast.AST, for_types: bool) -> Iterator[ast.AST]:
     for node in ast.iter_child_nodes(tree):
-        if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.dump(node.test):
+        if isinstance(node, ast.expr):  # Most nodes are expressions, which contain no import.
+            continue
+        if not for_types and isinstance(node, ast.If) and "TYPE_CHECKING" in ast.dump(node.test):
             continue
         yield node
-        yield from _walk(node)
+        yield from _walk(node, for_types)
 
 
 def is_within(module: str, part: str) -> bool:

@@ -23,7 +23,8 @@ def alarm_kinds() -> frozenset[Kind]:
     declared = (
         kind for kind in Kind if isinstance(kind.course, Lasting) and kind.course.severity is Severity.ALARM
     )
-    modules = (ast.parse(path.read_text()) for path in sorted(AGENT.rglob("*.py")))
+    sources = (path.read_text() for path in sorted(AGENT.rglob("*.py")))
+    modules = (ast.parse(source) for source in sources if "ALARM" in source)
     # An incident carries its severity as data, which the analysis cannot follow.
     return frozenset({*declared, Kind.INCIDENT}).union(*map(alarm_kinds_in, modules))
 

@@ -15,6 +15,8 @@ def uses(source: str) -> Iterator[tuple[int, bool]]:
     """Yield the line of each use of `ALWAYS`, and whether it is inside a call with a literal
     `DryRun=True`.
     """
+    if "ALWAYS" not in source:
+        return
     tree = ast.parse(source)
     dry = {
         id(node)
