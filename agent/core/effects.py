@@ -319,6 +319,7 @@ class Kind(DeclaredEnum):
         Lasting(Severity.WARNING, health="healthy", on_change=True, on_owner=True),
     )
     CONNTRACK_FILLING = "conntrack-filling", 4, Lasting(Severity.WARNING, on_owner=True)
+    FORWARDING_UNANSWERED = "forwarding-unanswered", 5, Lasting(health="unknown", on_owner=True)
     GATEWAY_EXCLUDED = "gateway-excluded", 4, Lasting(Severity.WARNING, on_owner=True)
     CERTIFICATE_REJECTED = "certificate-rejected", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
     CERTIFICATE_EXPIRING = "certificate-expiring", 3, Lasting(Severity.WARNING, on_change=True, daily=True)

@@ -67,7 +67,7 @@ function Pool({ model, pool }) {
     ${errors}</section>`;
 }
 
-const POOL_EVENT_KINDS = new Set(["pool-changed", "pool-short", "worker-lost", "worker-back", "unwell", "member-down", "member-up", "pool-down", "pool-up", "class-late", "class-in-time", "members-excluded", "gateway-excluded", "conntrack-filling", "certificate-rejected", "certificate-expiring"]);
+const POOL_EVENT_KINDS = new Set(["pool-changed", "pool-short", "worker-lost", "worker-back", "unwell", "member-down", "member-up", "pool-down", "pool-up", "class-late", "class-in-time", "members-excluded", "gateway-excluded", "conntrack-filling", "forwarding-unanswered", "certificate-rejected", "certificate-expiring"]);
 
 export function Pools({ model }) {
   const managed = model.instances ?? [];

@@ -57,6 +57,7 @@ class DirectRouting(Mechanism):
             + render_chain("choose", self._choice_rules(targets))
             + render_flows([_mark(target.address) for target in targets])
             + render_chain("clients", clients, "filter hook prerouting priority raw")
+            + ("" if self.device else self.render_handshake_watch(targets))  # Gateways have their own probes.
             + self.render_loop_guard()
         )
 

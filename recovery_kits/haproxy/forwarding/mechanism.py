@@ -10,6 +10,7 @@ from typing import ClassVar, NamedTuple
 
 from agent.config.toml.host_port import HostPort
 from recovery_kits.haproxy.forwarding.buckets import Target, Targets
+from recovery_kits.haproxy.forwarding.handshakes import render_handshake_watch
 from recovery_kits.haproxy.forwarding.nftables import Table, render_chain, render_set
 from recovery_kits.sdk.flows import Flow
 
@@ -57,6 +58,12 @@ class Mechanism(ABC):
         same_device = render_set(f"{index} . {index}" for index, _ in socket.if_nameindex())
         rule = f"ip daddr {self.addresses} meta iif . meta oif {same_device} drop"
         return render_chain("loop_guard", [rule], "filter hook forward priority filter")
+
+    def render_handshake_watch(self, targets: Targets) -> str:
+        """Return the rules that record whether forwarding works. A UDP service need not answer."""
+        if self.protocol != "tcp":
+            return ""
+        return render_handshake_watch(self.from_client, has_targets=any(targets.values()))
 
     @property
     def protocol_number(self) -> int:

@@ -49,6 +49,7 @@ class AddressTranslation(Mechanism):
             + render_chain("remote_targets", from_address, "nat hook postrouting priority 90")
             + render_chain("local_targets", from_address, "nat hook input priority 90")
             + render_chain("strays", strays, "filter hook input priority -10")
+            + self.render_handshake_watch(targets)
             + self.render_loop_guard()
         )
 

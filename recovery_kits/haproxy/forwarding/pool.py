@@ -19,14 +19,17 @@ from recovery_kits.haproxy.forwarding.forwarder import (
     delete_table,
     release_timeout,
 )
+from recovery_kits.haproxy.forwarding.handshakes import Handshakes, read_handshakes
 from recovery_kits.haproxy.forwarding.host_checks import host_findings
 from recovery_kits.haproxy.forwarding.nat import AddressTranslation
+from recovery_kits.haproxy.forwarding.nftables import Table
 from recovery_kits.haproxy.members import AWAITING_CHECK, BackendStats, PoolStats, parse_stats
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.proxy import Proxy
 
 _TABLE = "forward"
 STALE_TARGETS_S = 2.0  # If the kit has not polled HAProxy for this long, `track` does.
+HANDSHAKE_INTERVAL_S = 5.0
 _WARN_USAGE, _CLEAR_USAGE = 0.8, 0.7  # Fractions of the connection tracking table.
 _REPAIR_GRACE_S = 3 * POLL_INTERVAL_S  # How long a quick check waits for the poll to install the rules.
 
@@ -51,6 +54,7 @@ class PoolForwarding:
         self._lock = asyncio.Lock()  # An operator's drain must not reopen the table during `remove`.
         self._is_serving, self._selected_s = False, 0.0
         self._listed_at_s: dict[Target, float] | None = None  # When each live target was last in the pool.
+        self._handshakes: Handshakes = "none"
 
     async def restore(self) -> None:
         """Start to forward, and continue the previous owner's flows. HAProxy must be running."""
@@ -77,7 +81,7 @@ class PoolForwarding:
 
     def step_down(self) -> None:
         """Stop updating the targets without waiting for a command. `stand_by` removes the rules later."""
-        self._is_serving, self._listed_at_s = False, None
+        self._is_serving, self._listed_at_s, self._handshakes = False, None, "none"
 
     async def stand_by(self) -> None:
         """Stop any forwarding that an interrupted action or an earlier agent has left."""
@@ -104,6 +108,8 @@ class PoolForwarding:
             return
         async with asyncio.TaskGroup() as group:
             group.create_task(forwarder.track())
+            if self._settings.protocol == "tcp":
+                group.create_task(self._watch_handshakes())
             while True:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 if self._is_serving and self._settings.forward == "nat":
@@ -111,6 +117,29 @@ class PoolForwarding:
                 if self._is_serving and time.monotonic() - self._selected_s >= STALE_TARGETS_S:
                     with suppress(OSError):  # The kit's own poll and its quick check report these errors.
                         await self._refresh_targets(forwarder)
+
+    async def _watch_handshakes(self) -> None:
+        """Keep a condition while clients or probes have tried to connect, and none has ever been answered."""
+        tools, table = self._tools, Table(_TABLE, self._tools)
+        while True:
+            await asyncio.sleep(HANDSHAKE_INTERVAL_S)
+            if not self._is_serving or self._handshakes == "answered":
+                continue
+            try:
+                found = await asyncio.to_thread(read_handshakes, table)
+            except OSError:  # The quick check reports a missing table.
+                continue
+            if not self._is_serving:
+                continue
+            if found == "answered":
+                tools.conditions.clear("forwarding-unanswered", _TABLE)
+            elif found == self._handshakes == "unanswered":  # The first reading may precede an answer.
+                text = (
+                    f"{tools.tag}: no connection that {tools.node} has forwarded has been answered. Check "
+                    "its firewall, and the backends' route to the virtual address."
+                )
+                tools.conditions.set("forwarding-unanswered", _TABLE, text)
+            self._handshakes = found
 
     def _check_table_usage(self) -> None:
         with suppress(OSError):  # An unknown usage neither raises nor ends the warning.

@@ -20,6 +20,7 @@ from recovery_kits.haproxy.forwarding import conntrack, pool
 from recovery_kits.haproxy.forwarding.buckets import Target
 from recovery_kits.haproxy.forwarding.direct import DirectRouting
 from recovery_kits.haproxy.forwarding.forwarder import Forwarder
+from recovery_kits.haproxy.forwarding.handshakes import read_handshakes
 from recovery_kits.haproxy.forwarding.host_checks import host_findings
 from recovery_kits.haproxy.forwarding.nftables import Table
 from recovery_kits.haproxy.gateways import gateway, reports, roster
@@ -184,6 +185,40 @@ def test_owner_warns_until_connection_tracking_table_has_room(
             monkeypatch.setattr(conntrack, "read_usage", Mock(return_value=usage))
             await asyncio.to_thread(wait_until, expected.call_args_list.copy)
             assert Kind(expected.call_args.args[0]) is Kind.CONNTRACK_FILLING
+        tracking.cancel()
+
+    hosts.node.run_action(scenario)
+
+
+@pytest.mark.parametrize(("mode", "hook"), [("nat", "forward"), ("direct", "output")])
+def test_owner_reports_forwarding_that_no_client_has_passed(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, mode: str, hook: str
+) -> None:
+    monkeypatch.setattr(pool, "HANDSHAKE_INTERVAL_S", 0.05)
+    hosts.tools = replace(hosts.tools, conditions=(conditions := Mock()))
+    forwarding, table = (
+        make_kit(hosts, replace(PROXY, forward=mode)).forwarding,
+        Table("forward", hosts.tools),
+    )
+    add_firewall(hosts, hook, "policy drop")
+    hosts.bind(BACKEND, PORT, socket.SOCK_STREAM).listen()
+    client = hosts.bind(CLIENT, 0, socket.SOCK_STREAM)
+
+    def was_called(method: Mock) -> bool:
+        return any(Kind(call.args[0]) is Kind.FORWARDING_UNANSWERED for call in method.call_args_list)
+
+    async def scenario() -> None:
+        await forwarding.restore()
+        assert read_handshakes(table) == "none"
+        tracking = asyncio.create_task(forwarding.track())
+        client.settimeout(0)
+        client.connect_ex((VIP, PORT))
+        await asyncio.to_thread(wait_until, lambda: was_called(conditions.set))
+        assert not was_called(conditions.clear)
+        if mode == "nat":  # With `direct`, the peer cannot be both the client and the backend.
+            hosts.node.sh("nft delete table ip firewall")
+            await asyncio.to_thread(hosts.bind(CLIENT, 0, socket.SOCK_STREAM).connect, (VIP, PORT))
+            await asyncio.to_thread(wait_until, lambda: was_called(conditions.clear))
         tracking.cancel()
 
     hosts.node.run_action(scenario)
