@@ -82,6 +82,10 @@ def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
     ]
     services = {hierarchy.name: hierarchy_health(status, hierarchy) for hierarchy in status.hierarchies}
     services |= {name: HEALTHY for name in status.pools if name not in services}
+    # The last report of an owner that does not answer is no evidence that its service is still healthy.
+    for hierarchy in status.hierarchies:
+        if hierarchy.owner in evidence.unreported:
+            services[hierarchy.name] = worst([services[hierarchy.name], DEGRADED])
     for problem in problems:
         if problem.service in services:
             services[problem.service] = worst([services[problem.service], problem.state])

@@ -234,6 +234,14 @@ def test_problem_lowers_only_the_state_of_its_own_service() -> None:
     assert health.services == {"groupware": "down", "shop": "healthy"}
 
 
+@pytest.mark.parametrize(("is_owner", "state"), [(True, "degraded"), (False, "healthy")])
+def test_service_is_not_healthy_once_its_owner_leaves_a_query_unanswered(is_owner: bool, state: str) -> None:
+    report = status()
+    (view,) = report.hierarchies
+    silent = next(node for node in view.nodes if (node == view.owner) == is_owner)
+    assert health_of(report, Evidence(unreported=[silent])).services == {"groupware": state}
+
+
 def test_each_lost_worker_has_one_next_step_even_if_its_pools_are_complete() -> None:
     (pool,) = instances("up", "up", "lost", "lost").pools
     report = with_health(
