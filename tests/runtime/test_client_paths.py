@@ -184,7 +184,7 @@ def test_load_balancer_is_probed_only_where_it_listens():
 
 
 @on_loop
-async def test_owner_reports_obstacle_in_account_unless_a_standby_has_reached_the_address(tmp_path):
+async def test_owner_reports_obstacle_in_account_whatever_a_standby_finds(tmp_path):
     async with health_server() as local, listening_at_vip(local.port):
         text = web_config(tmp_path, settings=health_check(local))
         async with running_node(tmp_path / "a", ME, text) as a:
@@ -195,16 +195,10 @@ async def test_owner_reports_obstacle_in_account_unless_a_standby_has_reached_th
             assert state_seen_by(a) == INTERRUPTED
             assert "eni-1 drops packets" in texts(a.agent, "client-path-failed")[0]
             async with running_node(tmp_path / "b", PEER, text):
-                await until(lambda: a.agent.client_paths._is_prober(PEER))
-                await asyncio.sleep(0.2)  # The owner probes ten times.
-                await until_paths(a, a="failed")  # The standby's path has never worked, so it proves nothing.
                 a.agent.client_paths.set_obstacles([])
                 await until_paths(a, a="ok", b="ok")
-                await until(lambda: len(a.agent.client_paths._verified.keys) == 2)
                 a.agent.client_paths.set_obstacles([obstacle])
-                await asyncio.sleep(0.2)
-                assert state_seen_by(a) != INTERRUPTED
-            await until_paths(a, a="failed")
+                await until_paths(a, a="failed")
             a.agent.client_paths.set_obstacles([replace(obstacle, unreachable="127.92.9.8/32")])
             await until_paths(a, a="ok")
             assert calls(tmp_path) == ["restore"]

@@ -196,16 +196,9 @@ class ClientPathMonitor:
         return next((node for node in nodes if node != owner and self._is_prober(node)), None)
 
     def _find_obstacle(self, path: _Path) -> str:
-        """Return a known fault that the owner's probe cannot see, because that probe never leaves the host.
-
-        Return "" while a standby probes a path that has worked, because its result is more recent.
-        """
+        """Return a known fault that the owner's probe cannot see, as that probe never leaves the host."""
         if not self._obstacles or path.key.remote:
             return ""
-        for spec in self._node.state.cluster.hierarchies:
-            standby = self._remote_prober(spec, path.owner) if spec.name == path.hierarchy else None
-            if standby and _path(spec, path.target, path.owner, standby).key in self._verified.keys:
-                return ""
         address = ip_address(path.target.endpoint.host)
         return next(
             (found.problem for found in self._obstacles if address in ip_network(found.unreachable)), ""
