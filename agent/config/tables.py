@@ -389,8 +389,8 @@ class HierarchyTable:
         tuple[str, ...],
         Meta(
             description="The tags of `generic` resources that standbys also probe periodically and at "
-            "startup, instead of only when maintenance ends. List a resource whose `quick_check` tests only "
-            "the local instance and changes nothing.",
+            "startup, instead of only after a boot and when maintenance ends. List a resource whose "
+            "`quick_check` tests only the local instance and changes nothing.",
             extra={"since": 4, "safe": True},
         ),
     ] = ()

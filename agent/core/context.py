@@ -258,6 +258,16 @@ class NodeContext:
                 for tag, record in hierarchy.resources.items()
                 if record.left_failed
             ),
+            boot_probes=self.pending_boot_probes(),
+        )
+
+    def pending_boot_probes(self) -> tuple[Tag, ...]:
+        """Return the resources that may have started at boot on this node without being noticed."""
+        return tuple(
+            spec.tag
+            for machine in self.machines.values()
+            for spec, record in machine.standby_entries
+            if record.needs_boot_probe
         )
 
     def _unverified_resources(self) -> tuple[Tag, ...]:

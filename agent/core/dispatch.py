@@ -20,6 +20,7 @@ from agent.core.events import (
     AddressChecked,
     ArbiterAnswered,
     Batch,
+    BootFinished,
     ClientPathsProbed,
     ClockRead,
     CommandGiven,
@@ -74,7 +75,7 @@ from agent.core.policy.reconcile import restart_in_place
 from agent.core.resources import standby_probes
 from agent.core.resources.action_results import apply_result
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import Goal
+from agent.core.state import Goal, ResourceRecord, RunHistory
 
 
 def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa: C901, PLR0912, PLR0915 (one case each)
@@ -153,6 +154,9 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
         case SelfFenceTimersReady():
             context.state.watchdog_ms = event.watchdog_ms
             shutdown.resume_unattended(context, event)
+        case BootFinished():
+            for machine in context.machines.values():
+                standby_probes.schedule_boot_probes(machine, event.at)
         case ClockRead():
             return maintenance_timers.handle_clock_read(context, event)
         case _:
@@ -223,19 +227,20 @@ def _handle_action_finished(context: NodeContext, event: ActionFinished) -> list
             is_routine = _is_routine_result(machine, event)
             context.deadlines.focus(machine.spec.name)
             record, history = machine.state.resources[tag], machine.state.past
-            flags_before, effects = (
-                (record.added, record.stopped, record.left_failed, history.untried),
-                apply_result(machine, tag, event),
-            )
+            flags_before, effects = _durable_flags(record, history), apply_result(machine, tag, event)
             if record.responds and machine.state.arrived:
                 shared_faults.mark_degraded(context, machine, tag, stays=False)
             history.untried = history.untried and not machine.all_active
-            has_changed = flags_before != (record.added, record.stopped, record.left_failed, history.untried)
+            has_changed = flags_before != _durable_flags(record, history)
             if effects or has_changed or not is_routine:
                 context.deadlines.mark_dirty()
             context.deadlines.focus(None)
             return [*effects, context.authority.persist()] if has_changed else effects
     return []  # A reload has removed the action's resource.
+
+
+def _durable_flags(record: ResourceRecord, history: RunHistory) -> tuple[bool, ...]:
+    return record.added, record.stopped, record.left_failed, record.needs_boot_probe, history.untried
 
 
 def _is_routine_result(machine: HierarchyMachine, event: ActionFinished) -> bool:

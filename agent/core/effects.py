@@ -102,6 +102,7 @@ class DurableState:
     removal: Removal | None = None
     maintenance_timers: tuple[MaintenanceTimer, ...] = ()
     definitions: tuple[KnownDefinition, ...] = ()
+    boot_probes: tuple[Tag, ...] = ()  # resources that may have started at boot; see `standby_probes`
 
 
 @dataclass(frozen=True)

@@ -336,6 +336,13 @@ class ClockRead:
 
 
 @dataclass(frozen=True)
+class BootFinished:
+    """The host has started the services that it starts at boot. Occurs at most once per run of the agent."""
+
+    at: Instant
+
+
+@dataclass(frozen=True)
 class Tick:
     """A timer event, delivered at `Node.next_deadline` if no other event has occurred by then."""
 
@@ -399,6 +406,7 @@ Event = (
     | ConfigLoaded
     | PeerConfigDiverged
     | ClockRead
+    | BootFinished
     | Tick
     | Departing
     | Stopping

@@ -71,6 +71,11 @@ def new_state(
         if same_boot and (register.owner == me or name in durable.unfinished):
             _mark_possibly_running(me, hierarchy, register, durable)
         hierarchy.past.unknown = learning is not None
+    for spec in cluster.hierarchies:
+        for resource in spec.resources:
+            is_due = not same_boot or resource.tag in durable.boot_probes
+            record = hierarchies[spec.name].resources[resource.tag]
+            record.needs_boot_probe = is_due and resource.is_probed_after_boot and me in spec.nodes
     for known in durable.definitions:
         if known.hierarchy in hierarchies:
             hierarchies[known.hierarchy].known_definition = known

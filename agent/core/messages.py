@@ -181,6 +181,7 @@ class HierarchyReport:
     reach: ReachabilityReport | None = None  # None if unknown, or if the hierarchy has no targets
     yielded: bool = False  # whether the node recently gave the hierarchy away; its reach is then ignored
     strays: tuple[Tag, ...] = ()  # resources that run on this standby; see `agent.core.policy.strays`
+    seen_at_boot: tuple[Tag, ...] = ()  # the strays that only a boot probe has found
     unswept: bool = False  # whether this standby has yet to rule out strays from the hierarchy's maintenance
     awaits_standbys: bool = False  # whether this owner delays a start because of a standby
     awaited: tuple[HierarchyId, ...] = ()  # the hierarchies for which this owner delays a start or a stop

@@ -74,6 +74,11 @@ class Resource:
         return self.probe_interval_ms > 0 or self.probed_on_demand
 
     @property
+    def is_probed_after_boot(self) -> bool:
+        """Return whether only a probe after the boot finds an instance that a standby has started itself."""
+        return self.probed_on_demand and self.untrusted_check
+
+    @property
     def is_detectable(self) -> bool:
         """Return whether a check can find out if the resource is running on this node."""
         return self.check_interval_ms > 0 and not self.health_check_only

@@ -102,6 +102,7 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (HierarchyReport, "ready"): FIRST_VERSION,  # It orders a takeover only from `READINESS_VERSION` on.
     # An older standby reports no strays, and an older owner does not wait for them to stop.
     (HierarchyReport, "strays"): FIRST_VERSION,
+    (HierarchyReport, "seen_at_boot"): FIRST_VERSION,  # An older agent shows a warning instead of a note.
     (HierarchyReport, "unswept"): FIRST_VERSION,
     (HierarchyReport, "awaits_standbys"): FIRST_VERSION,
     # An older agent cannot load a configuration with `waits_for`, so it has no order to observe or ignore.

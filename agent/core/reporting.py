@@ -82,6 +82,7 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         restart=machine.state.restart,
         yielded=reachability.has_yielded(context, name, context.state.me),
         strays=strays.to_report(context, machine),
+        seen_at_boot=machine.seen_at_boot,
         unswept=strays.is_unswept(machine),
         awaits_standbys=strays.awaits_standbys(machine),
         awaited=machine.state.candidacy.awaited,

@@ -90,11 +90,13 @@ class ProbeFinding(Enum):
     ABSENT = "absent"
     STRAY = "stray"  # it runs, although the cluster did not start it
     SUSPECTED = "suspected"  # its check passes, but may be reaching the owner's instance
+    SEEN_AT_BOOT = "seen-at-boot"  # the same, but only a boot probe has passed, which degrades no health
     UNTESTED = "untested"  # it was just stopped or changed, and the next probe tests whether its check fails
     ALWAYS_PASSES = "always-passes"  # its check passes although it is stopped, so probes prove nothing
 
 
-STRAY_FINDINGS = (ProbeFinding.STRAY, ProbeFinding.SUSPECTED)
+SUSPICIONS = (ProbeFinding.SUSPECTED, ProbeFinding.SEEN_AT_BOOT)
+STRAY_FINDINGS = (ProbeFinding.STRAY, *SUSPICIONS)
 
 
 @dataclass(slots=True)
@@ -144,6 +146,7 @@ class ResourceRecord:
         False  # whether other resources indicate that it runs; see `policy.initial_probes`
     )
     probe_at: Instant | None = None  # when the next probe on a standby is due; None if none is scheduled
+    needs_boot_probe: bool = False  # whether an instance that started at boot has yet to be ruled out
 
     @property
     def is_busy(self) -> bool:
@@ -272,6 +275,7 @@ class StrayState:
     announced: dict[Tag, bool] = field(default_factory=dict)
     in_maintenance: tuple[bool, bool] = (False, False)  # of the hierarchy and of this node, in the last step
     maintenance_ended_at: Instant | None = None
+    booted_at: Instant | None = None  # when this agent learned that the host's boot has finished
     # When the owner from which this node takes over was lost; None if the hierarchy was released instead.
     owner_lost_at: Instant | None = None
     owner_healthy_since: Instant | None = None  # since when another node has run every resource, if it does

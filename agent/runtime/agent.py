@@ -64,6 +64,7 @@ from agent.executor.usage import UsageMeter
 from agent.fencing.factory import ec2_checks
 from agent.notify.notifier import Notifier
 from agent.runtime import downtime
+from agent.runtime.boot import report_end_of_boot
 from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.context import ServiceContext
 from agent.runtime.driver import CoreDriver, PendingCommands, wait_for_goodbye
@@ -361,6 +362,7 @@ class Agent:
             critical("store", self._state_writer.run),
             critical("rpc", self.rpc.run),  # A failing handler affects only its own request.
             critical("self-fence timers", self.self_fence_timers.run),
+            restartable("boot", partial(report_end_of_boot, self.node, self.feed)),
             restartable("notices", self.notices.run),
             restartable("notify", self._notify),
             restartable("history", self.history.run),

@@ -64,6 +64,7 @@ _CLASSES: dict[str, type[Any]] = {
     "ConfigLoaded": events.ConfigLoaded,
     "PeerApart": events.PeerConfigDiverged,
     "ClockRead": events.ClockRead,
+    "BootFinished": events.BootFinished,
     "Batch": events.Batch,
     "Tick": events.Tick,
     "Departing": events.Departing,

@@ -4,7 +4,7 @@ Invariants:
 - (s4) No standby's action interrupts a healthy owner: a node destroys no shared object that works on the
   owner, unless that node is ending a run of its own.
 - (s5) Until an operator uses maintenance, a standby that reaches a healthy owner runs no check that starts a
-  second instance.
+  second instance, other than a boot probe. A resource in `probe_exclude` has none of those.
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ class UserChecks:
             return
         machine.strays.add(start.tag)
         world.counts["instances started by a check"] += 1
-        if context.state.maintenance or hierarchy.past.in_part:
+        is_boot_probe = hierarchy.goal is Goal.DOWN and hierarchy.resources[start.tag].needs_boot_probe
+        if context.state.maintenance or hierarchy.past.in_part or is_boot_probe:
             return
         for other in self._others(machine, start.tag):
             if context.peer_status(other) is PeerStanding.ALIVE:

@@ -30,6 +30,7 @@ from agent.core.effects import (
 )
 from agent.core.events import (
     Batch,
+    BootFinished,
     ClockRead,
     CommandGiven,
     ConfigLoaded,
@@ -96,6 +97,7 @@ class World(Machines):
         self.mirrors = dict[HierarchyId, Mirror]()
         self.counts = defaultdict[str, int](int)  # Event counters, which show what a run has covered.
         self.steps = 0
+        self.boot_ms = 2 * self.grant_ms  # The time in which a host starts all of its services.
         # The notices as the cores emitted them. Most have a message id but no rendered text.
         self.raw_notices: list[tuple[int, NodeId, Notice]] = []
         # Callbacks that run synchronously for each notice.
@@ -163,6 +165,13 @@ class World(Machines):
         self.step(machine, agent, self.self_fence_timers.ready_event(machine, protocol_version))
         self.step(machine, agent, ClockRead(at, self.now + 1))
         self.network.start_heartbeats(machine, agent)
+        if agent.node.context.pending_boot_probes():
+            call = ScheduledCall(self._finish_boot, (machine, agent))
+            self.put(max(self.now, machine.booted_at + self.boot_ms), Delivery(self, machine, agent, call))
+
+    def _finish_boot(self, machine: Machine, agent: Agent) -> None:
+        self.counts["boots that ended with probes"] += 1
+        self.step(machine, agent, BootFinished(machine.clock(self.now)))
 
     def depart(self, name: NodeId) -> None:
         """Notify the node's agent that its host is about to shut down."""

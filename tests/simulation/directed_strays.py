@@ -6,10 +6,12 @@ from dataclasses import replace
 
 from agent.core.enums import Action
 from agent.core.messages import Maintain, Maintenance
+from agent.core.policy.strays import describe_all
 from tests.simulated.script import ScriptedResult
 from tests.simulated.violation import ViolationError
 from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, Scenario, Schedule
 from tests.simulation.stray_faults import StrayChecker
+from tests.simulation.user_scripts import as_script
 
 RESOURCE = replace(CLUSTER.hierarchies[0].resources[0], probe_interval_ms=2 * GRANT_MS)
 PROBED = replace(CLUSTER, hierarchies=(replace(CLUSTER.hierarchies[0], resources=(RESOURCE,)),))
@@ -66,9 +68,25 @@ def owner_reboots_beside_stray() -> Scenario:
     return _expect_one_instance(scene)
 
 
+def standby_starts_script_at_boot() -> Scenario:
+    """Start a script's application with a standby's boot, and reboot the owner once that is reported."""
+    hierarchy = replace(CLUSTER.hierarchies[0], resources=(as_script(RESOURCE),))
+    scene = Scenario(cluster=replace(CLUSTER, hierarchies=(hierarchy,)))
+    scene.power_off(CANDIDATE)
+    scene.start_by_hand(CANDIDATE, RESOURCE.tag)
+    scene.boot(CANDIDATE)
+    scene.run(scene.boot_ms + GRANT_MS)
+    if not describe_all(scene.node(OWNER).context):
+        raise ViolationError(f"(s2) the instance that started at boot on {CANDIDATE} is not reported")
+    scene.power_off(OWNER)
+    scene.boot(OWNER)
+    return _expect_one_instance(scene)
+
+
 SCHEDULES: dict[str, Schedule] = {
     "owner_does_not_await_sweep": moved_by_hand_in_maintenance,
     "owner_ignores_strays": owner_fails_beside_known_stray,
     "rebooted_owner_awaits_no_peer": owner_reboots_beside_stray,
+    "standby_skips_boot_probes": standby_starts_script_at_boot,
     "strays_are_never_stopped": moved_by_hand_in_maintenance,
 }

@@ -35,6 +35,12 @@ def booting_standby_trusts_scripts() -> list[Patch]:
 
 
 @mutant
+def standby_skips_boot_probes() -> list[Patch]:
+    """Make a standby ignore the end of its boot, so that it misses an application that started with it."""
+    return [(standby_probes, "schedule_boot_probes", lambda machine, at: None)]
+
+
+@mutant
 def standby_stops_what_works_on_owner() -> list[Patch]:
     """Make a standby stop every resource whose check passes, whatever the owner reports."""
     return [(strays, "_stoppable", lambda machine, owner: list(machine.strays))]

@@ -85,6 +85,7 @@ EXPECTED_VIOLATIONS = {
     "owner_does_not_await_sweep": rf"\(s1\) .* run on {CANDIDATE}",
     "owner_ignores_strays": rf"\(s1\) .* run on {CANDIDATE}",
     "rebooted_owner_awaits_no_peer": rf"\(s1\) .* run on {CANDIDATE}",
+    "standby_skips_boot_probes": r"\(s2\) ",
     "strays_are_never_stopped": r"\(s3\) ",
     "forced_survivor_trusts_its_replica": rf"on {CANDIDATE}: \((3|4)\) ",
     "removal_notice_ignored": rf"\(1\) {SERVICE} is owned by .*'{CANDIDATE}'",

@@ -9,6 +9,8 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from msgspec import structs
+
 from agent.api.reports import ArbiterView
 from agent.api.views.quorum import describe_votes
 from agent.api.views.services import Services
@@ -35,10 +37,11 @@ def status_conditions(
     if removed := [view for view in views if view.kind == Kind.NODE_REMOVED.value]:
         return removed  # The fix for any other condition would not work on a removed node.
     views += [_view(agent.me, *found) for found in _observe(agent, services, arbiter)]
-    views += [
-        _view(node, Kind.STRAY_RESOURCE.value, tag, text, service=name)
-        for node, name, tag, text in strays.find_all(agent.node.context)
-    ]
+    for node, name, tag, text in strays.find_all(agent.node.context):
+        view = _view(node, Kind.STRAY_RESOURCE.value, tag, text, service=name)
+        # A check that tests something remote passes after every boot, which must not degrade the cluster.
+        is_note = strays.is_seen_at_boot(agent.node.context, node, name, tag)
+        views.append(structs.replace(view, state="healthy") if is_note else view)
     return list({(view.node, view.kind, view.subject): view for view in views}.values())
 
 

@@ -168,8 +168,11 @@ def _warnings(report: StatusReport) -> list[Row]:
     catalogue, phrases = texts(language()), {view.text: view.phrase for view in report.conditions}
     shown = [catalogue.render_event(phrases.get(text), text) for text in displayed_warnings(report)]
     rows = [Row((Cell(f"warning: {text}", "yellow"),)) for text in shown]
-    due = [view for view in report.conditions if view.kind == "restart-due"]
-    rows += [Row((Cell(f"note: {catalogue.render_event(view.phrase, view.text)}"),)) for view in due]
+    rows += [
+        Row((Cell(f"note: {catalogue.render_event(view.phrase, view.text)}"),))
+        for view in report.conditions
+        if view.kind == "restart-due" or (view.kind, view.state) == ("stray-resource", "healthy")
+    ]
     if len(shown) < len(report.warnings):
         rows.append(Row((Cell("`kage doctor` has advice on the configuration.", "dim"),)))
     return rows

@@ -84,7 +84,7 @@ function arbiterState({ trouble, pending }) {
 
 export function Nodes({ model }) {
   const { status } = model;
-  const notes = [...(status.conditions ?? []).filter(({ kind }) => kind === "restart-due").map(({ text }) => text), ...(status.notes ?? [])];
+  const notes = [...(status.conditions ?? []).filter(({ kind, state }) => kind === "restart-due" || (kind === "stray-resource" && state === "healthy")).map(({ text }) => text), ...(status.notes ?? [])];
   const warnings = status.warnings.filter((warning) => !notes.includes(warning));
   const votes = status.hierarchies.find((hierarchy) => hierarchy.authority)?.authority.votes ?? {};
   return html`<h1 class="screen">${t("nodes")}</h1><div class="body">

@@ -1,6 +1,6 @@
 """The response to *strays*: resources that run on a standby, for example because an operator started them.
 
-A standby probes its resources when maintenance ends, and most of them periodically
+A standby probes its resources after a boot and when maintenance ends, and most of them periodically
 (`resources.standby_probes`). It raises an alarm for a confirmed stray and a warning for a suspected one, and
 leaves both alone until the owner needs to start that resource.
 
@@ -34,7 +34,7 @@ from agent.core.phrases import Phrase, message
 from agent.core.policy import maintenance
 from agent.core.resources import standby_probes
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import Goal, ProbeFinding
+from agent.core.state import SUSPICIONS, Goal
 
 # The probe interval grows with the number of resources, so that a node runs at most two probes per second.
 PROBE_SPACING_MS = 500
@@ -129,7 +129,7 @@ def delays_own_start(context: NodeContext, machine: HierarchyMachine, at: Instan
     doubtful = [
         spec.tag
         for spec, record in machine.standby_entries
-        if (record.finding is ProbeFinding.SUSPECTED or record.is_assumed_absent)
+        if (record.finding in SUSPICIONS or record.is_assumed_absent)
         and any(machine.spec_of(tag).kit in MOUNT_KITS and tag not in running for tag in spec.depends_on)
     ]
     trusted = [spec.tag for spec, _ in machine.standby_entries if not spec.untrusted_check]
@@ -194,7 +194,16 @@ def find_all(context: NodeContext) -> Iterator[tuple[NodeId, HierarchyId, Tag, P
             if (report := live_report(context, node, name)) is not None:
                 running = {resource.tag for resource in report.resources if resource.state in RUNS}
                 for tag in report.strays:
-                    yield node, name, tag, _describe(node, name, tag, is_confirmed=tag in running)
+                    is_confirmed, at_boot = tag in running, tag in report.seen_at_boot
+                    text = _describe(node, name, tag, is_confirmed=is_confirmed, at_boot=at_boot)
+                    yield node, name, tag, text
+
+
+def is_seen_at_boot(context: NodeContext, node: NodeId, name: HierarchyId, tag: Tag) -> bool:
+    """Return whether only a boot probe has found this stray, as it would if the check were not local."""
+    if node == context.state.me:
+        return tag in context.machines[name].seen_at_boot
+    return (report := live_report(context, node, name)) is not None and tag in report.seen_at_boot
 
 
 def describe_delay(machine: HierarchyMachine) -> str:
@@ -320,14 +329,17 @@ def _is_healthy(machine: HierarchyMachine, owner: HierarchyReport | None) -> boo
     )
 
 
-def _describe(node: NodeId, name: HierarchyId, tag: Tag, *, is_confirmed: bool) -> Phrase:
+def _describe(node: NodeId, name: HierarchyId, tag: Tag, *, is_confirmed: bool, at_boot: bool) -> Phrase:
+    if at_boot:
+        return message("stray-after-boot", tag=tag, node=node, hierarchy=name)
     if is_confirmed:
         return message("stray-found", tag=tag, node=node, hierarchy=name)
     return message("stray-suspected", tag=tag, node=node, hierarchy=name)
 
 
 def _describe_own(context: NodeContext, machine: HierarchyMachine, tag: Tag) -> Phrase:
-    return _describe(context.state.me, machine.spec.name, tag, is_confirmed=tag in machine.confirmed_strays)
+    is_confirmed, at_boot = tag in machine.confirmed_strays, tag in machine.seen_at_boot
+    return _describe(context.state.me, machine.spec.name, tag, is_confirmed=is_confirmed, at_boot=at_boot)
 
 
 def _is_sweeping(machine: HierarchyMachine) -> bool:

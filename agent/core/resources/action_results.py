@@ -462,6 +462,6 @@ def _apply_remove(record: ResourceRecord, result: ActionFinished) -> None:
             False,
         )
         record.finding, record.probe_at, record.remove_error = ProbeFinding.UNTESTED, result.at, ""
-        record.is_assumed_absent = False
+        record.is_assumed_absent = record.needs_boot_probe = False
     else:
         record.activity = Activity.UNKNOWN

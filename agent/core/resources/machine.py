@@ -158,6 +158,12 @@ class HierarchyMachine:
         return tuple([tag for tag in self.strays if self.state.resources[tag].finding is ProbeFinding.STRAY])
 
     @property
+    def seen_at_boot(self) -> tuple[Tag, ...]:
+        """Return the suspected strays that only a boot probe has found."""
+        records = self.state.resources
+        return tuple([tag for tag in self.strays if records[tag].finding is ProbeFinding.SEEN_AT_BOOT])
+
+    @property
     def phase(self) -> Phase:
         """Return the hierarchy's lifecycle phase on this node."""
         if self.state.stuck:
@@ -202,6 +208,7 @@ class HierarchyMachine:
             self.state.past.was_up = self.state.past.was_up or goal is Goal.UP
             for spec, record in self._entries:
                 record.check_at = self.next_check(spec, at)
+                record.needs_boot_probe = record.needs_boot_probe and goal is not Goal.UP
                 if goal is Goal.UP and record.finding in STRAY_FINDINGS:
                     # The cluster is now responsible for it, and must remove it even if it is never restored.
                     record.finding, record.activity, record.started = (

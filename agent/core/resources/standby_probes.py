@@ -3,6 +3,10 @@
 A probe is the resource's ordinary check. A *sweep* probes several resources at once, and may then stop those
 whose check passes. `policy.strays` decides when to sweep, and what may be stopped.
 
+*Boot probes* find a script's application that the host has started at boot. One runs when the boot has
+finished, and a last one when the resource's restore timeout has passed, because a start may take that long.
+While they pass, they are repeated, so that the report ends when the instance does.
+
 Invariants:
 - No action of this module makes the hierarchy count as running, failed or stuck on this node. The node
   therefore stays eligible, needs no lease and never self-fences because of a stray.
@@ -11,7 +15,10 @@ Invariants:
 - A stray is only *suspected* unless its check has failed on this node while the owner was healthy, or passes
   while the owner waits to start the resource. Otherwise the check may be reaching the owner's instance, for
   example through the virtual IP address.
-- A resource without periodic probes is probed only in a sweep, and while it is a confirmed stray.
+- A resource without periodic probes is probed only in a sweep, while it is a confirmed stray, and by boot
+  probes. A restart of the agent resumes the boot probes, but never starts them again.
+- A boot probe confirms no stray and rules none out for a takeover, because a host that has just booted may
+  not reach what a remote check tests, and may start the application later still.
 - A sweep stops its resources in reverse dependency order, and tries each of them once.
 """
 
@@ -27,7 +34,7 @@ from agent.core.ids import FOREVER, ActionId, Instant, Tag, later
 from agent.core.model import Resource
 from agent.core.phrases import message
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import STRAY_FINDINGS, Goal, ProbeFinding, RunningAction
+from agent.core.state import STRAY_FINDINGS, Goal, ProbeFinding, ResourceRecord, RunningAction
 
 
 def start_due_probes(
@@ -37,7 +44,7 @@ def start_due_probes(
     effects, next_at = list[Effect](), FOREVER
     for spec, record in machine.standby_entries:
         is_watched = spec.probe_interval_ms > 0 or record.finding is ProbeFinding.STRAY
-        if not is_watched and spec.tag not in machine.state.strays.to_check:
+        if not (is_watched or spec.tag in machine.state.strays.to_check or _is_boot_probed(machine, record)):
             continue
         if record.probe_at is not None and record.probe_at > at:
             next_at = min(next_at, record.probe_at)
@@ -48,6 +55,14 @@ def start_due_probes(
             record.probe_at = machine.next_slot(spec, max(interval_ms, min_interval_ms), at)
     deadlines.passed(next_at, at)
     return effects
+
+
+def schedule_boot_probes(machine: HierarchyMachine, at: Instant) -> None:
+    """Record that the host's boot has finished, and make the pending boot probes due."""
+    machine.state.strays.booted_at = at
+    for _, record in machine.standby_entries:
+        if record.needs_boot_probe:
+            record.probe_at = at
 
 
 def is_routine_probe(machine: HierarchyMachine, action: ActionId, at: Instant) -> bool:
@@ -61,7 +76,7 @@ def is_routine_probe(machine: HierarchyMachine, action: ActionId, at: Instant) -
         and record.running.action is Action.CHECK
         and not (record.running.outdated or record.running.cancelled)
         and record.finding is ProbeFinding.ABSENT
-        and not record.is_assumed_absent
+        and not (record.is_assumed_absent or record.needs_boot_probe)
         and record.check_is_local is not None
         and not (machine.state.strays.to_check or machine.state.strays.to_stop)
         and record.probe_at is not None
@@ -80,7 +95,8 @@ def track_owner(machine: HierarchyMachine, at: Instant, *, is_healthy: bool) -> 
             if record.finding is ProbeFinding.STRAY and not record.check_is_local:
                 record.finding = ProbeFinding.SUSPECTED
             is_idle = record.finding is ProbeFinding.ABSENT and spec.tag not in strays.to_check
-            if record.check_is_local is None and is_idle and not record.is_assumed_absent:
+            is_unprobed = record.is_assumed_absent or record.needs_boot_probe
+            if record.check_is_local is None and is_idle and not is_unprobed:
                 record.probe_at = _reachable_at(spec, at)
 
 
@@ -144,6 +160,7 @@ def apply_reload(machine: HierarchyMachine, altered: Collection[Tag], at: Instan
     """Forget the findings for resources that are no longer probed, and review those whose check changed."""
     for spec, record in machine.resources():
         is_stray = record.finding in STRAY_FINDINGS
+        record.needs_boot_probe = record.needs_boot_probe and spec.is_probed_after_boot
         if is_stray and not spec.is_probed:
             record.finding = ProbeFinding.ABSENT
         elif spec.tag in altered and not spec.probe_interval_ms and record.finding is not ProbeFinding.STRAY:
@@ -165,11 +182,41 @@ def apply_result(
     if finished.outdated or finished.cancelled or machine.state.goal is not Goal.DOWN or not spec.is_probed:
         record.probe_at = result.at
         return []
-    if finished.action is Action.CHECK:
+    effects = list[Effect]()
+    if finished.action is not Action.CHECK:
+        _apply_removal(machine, spec, result)
+    elif record.needs_boot_probe and spec.tag not in machine.state.strays.to_check:
+        _apply_boot_probe(machine, spec, finished.since, result)
+    else:
         _classify_check(machine, spec, finished.since, result.outcome)
-        return _apply_probe(machine, spec, result)
-    _apply_removal(machine, spec, result)
-    return []
+        effects = _apply_probe(machine, spec, result)
+    return effects
+
+
+def _is_boot_probed(machine: HierarchyMachine, record: ResourceRecord) -> bool:
+    """Return whether boot probes run now. In maintenance, they only follow what is already reported."""
+    strays = machine.state.strays
+    return (
+        record.needs_boot_probe
+        and strays.booted_at is not None
+        and (record.finding in STRAY_FINDINGS or not any(strays.in_maintenance))
+    )
+
+
+def _apply_boot_probe(
+    machine: HierarchyMachine, spec: Resource, started_at: Instant, result: ActionFinished
+) -> None:
+    """Record the finding of a boot probe, and schedule the next one unless this was the last."""
+    record, booted_at = machine.state.resources[spec.tag], machine.state.strays.booted_at
+    if result.outcome is Outcome.FAILED:
+        record.finding = ProbeFinding.ABSENT
+    elif result.outcome is Outcome.OK and record.finding not in STRAY_FINDINGS:
+        record.finding = ProbeFinding.SEEN_AT_BOOT
+    if record.finding in STRAY_FINDINGS:
+        record.probe_at = machine.next_check(spec, result.at)
+    elif booted_at is not None:
+        record.probe_at = later(booted_at, spec.limits.restore_ms)
+        record.needs_boot_probe = started_at < record.probe_at
 
 
 def _reachable_at(spec: Resource, healthy_since: Instant) -> Instant:
@@ -217,4 +264,4 @@ def _apply_removal(machine: HierarchyMachine, spec: Resource, result: ActionFini
     strays.to_check = [tag for tag in strays.to_check if tag not in spared]
     record.probe_at = result.at
     if is_stray and has_stopped:  # Only a failed remove postpones the next sweep.
-        record.finding, strays.swept_at = ProbeFinding.UNTESTED, None
+        record.finding, record.needs_boot_probe, strays.swept_at = ProbeFinding.UNTESTED, False, None

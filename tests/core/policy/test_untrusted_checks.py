@@ -134,9 +134,8 @@ def test_former_owner_does_not_remove_added_resource(probes: dict[str, Any]) -> 
     assert bool(start_times(world, Action.CHECK, A, added)) == (probes is INCLUDED)
 
 
-@pytest.mark.parametrize("probes", [DEFAULT, EXCLUDED])
-def test_repairing_check_starts_nothing_on_standby(probes: dict[str, Any]) -> None:
-    world = World(cluster(scripts(probes)))
+def test_excluded_repairing_check_starts_nothing_on_standby() -> None:
+    world = World(cluster(scripts(EXCLUDED)))
     world.kits.user_checks.repairing = frozenset({CYDE})
     world.start()
     world.run(2 * PROBE_MS)
