@@ -116,6 +116,11 @@ def test_application_keeps_running_through_failed_and_repeated_upgrades(
     till, agent = node.sh("cat /run/till.pid"), node.agent_pid()
     identity = node.sh("cd /etc/kagemusha; sha256sum *")
 
+    # The unpacked package plans the upgrade with its own code, beside the released agent.
+    node.sh("cd /opt; dpkg-deb --extract new.deb new")
+    plan = node.sh("cd /opt; new/opt/kagemusha/bin/python -I new/opt/kagemusha/bin/kage upgrade --plan")
+    assert "probe_include" in plan
+
     # With a corrupt package, dpkg rolls back to the released version and restarts its agent.
     node.sh("head -c 9000000 /opt/new.deb >/opt/damaged.deb")
     node.sh("dpkg --install /opt/damaged.deb", code=1)

@@ -53,10 +53,11 @@ def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
 def package_release(package: str) -> tuple[int, ...]:
     """Return the release in a package's file name, such as (0, 3, 0), or () if the name has none."""
     match = _VERSION.search(package.rpartition("/")[2])
-    return _parse_release(match["version"]) if match else ()
+    return parse_release(match["version"]) if match else ()
 
 
-def _parse_release(version: str) -> tuple[int, ...]:
+def parse_release(version: str) -> tuple[int, ...]:
+    """Return the release of a version, such as (0, 3, 0), or () if it is unknown."""
     if re.match(r"0\.1[.~]+dev", version):
         return _RELEASES_BY_COMMIT.get(version.partition("+g")[2][:7], ())
     numbers = re.match(r"(\d{1,9})\.(\d{1,9})(?:\.(\d{1,9}))?", version)
@@ -66,7 +67,7 @@ def _parse_release(version: str) -> tuple[int, ...]:
 def _commands(node: NodeView, package: str, checks: list[str]) -> list[str]:
     path = package if "/" in package else f"./{package}"
     release = package_release(package)
-    is_downgrade = bool(release) and release < _parse_release(node.version)
+    is_downgrade = bool(release) and release < parse_release(node.version)
     apt = "apt install --allow-downgrades" if is_downgrade else "apt install"
     install = f"{'dnf install' if package.endswith('.rpm') else apt} {path}"
     # An older agent may load a setting with which it cannot start a resource. 0.1.0 has no `kage ready`.

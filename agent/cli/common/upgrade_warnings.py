@@ -1,47 +1,164 @@
-"""Warns during an upgrade about settings that earlier releases accept, but apply rarely or never.
+"""The changelog's required actions, and the detection of those that apply to a cluster.
 
-The warnings end once every node is upgraded, because the settings then do what the file says.
+`REQUIRED_ACTIONS` has an entry for each row under "Action required" in CHANGELOG.md, from release 0.4.0 on.
+An action applies only to an upgrade that crosses its release, so its warning ends with that upgrade.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
+from agent.api.reports import StatusReport
 from agent.api.reports.balancers import BALANCERS
+from agent.api.views.upgrade_plan import parse_release
+from agent.aws.metadata import DISABLED_VARIABLE
 from agent.config.model import Config
+from agent.core.model import Resource
+from agent.doctor.checks import uses_aws
 from agent.pools.health import PolicyMode
+from agent.system.environment_file import environment_path, read_variables
 from recovery_kits.contract import Finding
 
-# Releases up to 0.3.0 report 0.1.devN unless they were built from a tag, or 0.0 without a git history.
-_EARLIER_VERSIONS = ("0.0", "0.1.", "0.2.", "0.3.")
+Release = tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class Undetectable:
+    """The reason why neither the configuration nor the host shows whether an action applies."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class RequiredAction:
+    """One row of the changelog's tables of required actions."""
+
+    release: Release
+    condition: str  # The row's first cell, without the targets of its links.
+    detector: Callable[[Config], Iterable[Finding]] | Undetectable
+    is_due_afterwards: bool = False  # Whether it is due once every node is upgraded, instead of before.
+
+    def find(self, config: Config) -> list[Finding]:
+        """Return the distinct findings of the detector, if the action has one."""
+        return [] if isinstance(self.detector, Undetectable) else list(dict.fromkeys(self.detector(config)))
+
+
+def crossed_actions(status: StatusReport, target: Release = ()) -> list[RequiredAction]:
+    """Return the actions of the releases after that of the oldest node, up to `target` if it is known."""
+    installed = [parse_release(node.version) for node in status.nodes if node.version]
+    return [
+        action
+        for action in REQUIRED_ACTIONS
+        if any(release < action.release for release in installed) and (not target or action.release <= target)
+    ]
 
 
 def find_upgrade_warnings(config: Config, socket: Path) -> list[Finding]:
-    """Return a warning for each such setting, if the agent at `socket` knows a node of an earlier release."""
-    warnings = list(dict.fromkeys(_affected_settings(config)))
+    """Return the detected actions that are due before the remaining nodes of the cluster are upgraded."""
     try:
-        nodes = AgentClient(socket).status().nodes if warnings else []
+        actions = crossed_actions(AgentClient(socket).status())
     except ApiError:
         return []
-    return warnings if any(node.version.startswith(_EARLIER_VERSIONS) for node in nodes) else []
+    return [found for action in actions if not action.is_due_afterwards for found in action.find(config)]
 
 
-def _affected_settings(config: Config) -> Iterator[Finding]:
-    balancers = [
+def find_scripts_without_probes(config: Config) -> Iterator[Finding]:
+    """Yield a note about the `generic` resources that are in neither `probe_include` nor `probe_exclude`."""
+    yield from _finding(
+        _resources(config, lambda resource: resource.is_probed_after_boot),
+        "standbys run the quick_check of {} only after a boot and after maintenance, and leave a second "
+        "instance running",
+        "do not start such an application at boot. If its check tests something remote or starts the "
+        "application, list the resource in the hierarchy's probe_exclude. Otherwise, list it in "
+        "probe_include for periodic probes, once no node is older than 0.4.0",
+    )
+
+
+def _finding(tags: Iterable[str], problem: str, remedy: str) -> Iterator[Finding]:
+    """Yield one finding whose `problem` names all `tags` in place of "{}", or none if there are no tags."""
+    if names := ", ".join(tags):
+        yield Finding(problem.format(names), remedy, note=True)
+
+
+def _resources(config: Config, matches: Callable[[Resource], bool]) -> list[str]:
+    """Return the tags of the hierarchies' resources that match."""
+    return [item.tag for spec in config.cluster.hierarchies for item in spec.resources if matches(item)]
+
+
+def _of_kit(config: Config, kit: str, matches: Callable[[Any], object]) -> list[str]:
+    """Return the tags of the hierarchies' resources of `kit` whose parameters match on some node."""
+    return _resources(
+        config,
+        lambda item: item.kit == kit and any(map(matches, config.resources[item.tag].parameters.values())),
+    )
+
+
+def _disabled_metadata(config: Config) -> Iterator[Finding]:
+    variables = dict[str, str]()
+    with suppress(OSError):  # `kage doctor` reports an unreadable file.
+        variables, _ = read_variables()
+    if variables.get(DISABLED_VARIABLE, "").lower() == "true" and uses_aws(config):
+        yield Finding(
+            f"{environment_path()} sets {DISABLED_VARIABLE}=true, which now applies to every request",
+            "remove the line on every node",
+            note=True,
+        )
+
+
+def _slow_warm_up(config: Config) -> Iterator[Finding]:
+    tracked = _resources(config, lambda resource: resource.tracked)
+    tags = [
+        setup.tag
+        for setup in config.resources.values()
+        if not setup.has_start_timeouts
+        and setup.tag not in tracked
+        and any(
+            check.check not in ("tcp", "command") and not check.command and check.start_timeout_ms is None
+            for check in setup.health_checks.values()
+        )
+    ]
+    return _finding(
+        tags,
+        "a start of {} can now fail if its health check gets HTTP errors other than 503 for over 30 s",
+        "if the application warms up for that long, set its timeouts.restore, or "
+        "health-check.start_timeout once no node is older than 0.4.0",
+    )
+
+
+def _only_reported(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _resources(config, lambda resource: resource.notify_only),
+        "a failure of {} is now only reported, because local_recovery and failover are both false",
+        "enable local_recovery if the resource must be restarted",
+    )
+
+
+def _asynchronous_mirrors(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _of_kit(config, "mirror", lambda mirror: mirror.mode == "async"),
+        "the relay of the asynchronous mirror {} now locks its memory",
+        "allow max_lag_bytes of RAM for each target",
+    )
+
+
+def _balancer_pools(config: Config) -> list[tuple[str, Any]]:
+    return [
         (setup.tag, parameters.pool)
         for setup in config.resources.values()
         if setup.kit in BALANCERS
         for parameters in setup.parameters.values()
     ]
-    timed = set[str]()  # The managed pools whose response time a load balancer measures.
-    for tag, pool in balancers:
-        if pool.settings.protocol == "http":
-            timed.update(served.name for served in pool.with_others if served.is_placed)
-            continue
-        for rule in pool.rules:
+
+
+def _tcp_rules(config: Config) -> Iterator[Finding]:
+    for tag, pool in _balancer_pools(config):
+        for rule in pool.rules if pool.settings.protocol != "http" else ():
             yield Finding(
                 f"the rule {rule.name} names the TCP load balancer {tag}, which ignores it up to release "
                 "0.3.0. On an upgraded node, the enabled rule closes the connections that match it",
@@ -49,6 +166,16 @@ def _affected_settings(config: Config) -> Iterator[Finding]:
                 f"{tag} moves to an upgraded node",
                 note=True,
             )
+
+
+def _response_time_policies(config: Config) -> Iterator[Finding]:
+    timed = {  # The managed pools whose response time a load balancer measures.
+        served.name
+        for _, pool in _balancer_pools(config)
+        if pool.settings.protocol == "http"
+        for served in pool.with_others
+        if served.is_placed
+    }
     for policy in (setup.policy for setup in config.health):
         pools = ", ".join(sorted(timed.intersection(policy.of)))
         if pools and policy.slower_than_ms is not None and policy.mode is PolicyMode.AUTOMATIC:
@@ -59,3 +186,88 @@ def _affected_settings(config: Config) -> Iterator[Finding]:
                 'mode = "monitor" if they exceed it in normal operation',
                 note=True,
             )
+
+
+def _tagged_route_tables(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _of_kit(config, "route", lambda route: route.tag),
+        "a route table of {} that loses its tag now counts as drift",
+        "to exclude a table, give the tag another value, such as off, and delete the route",
+    )
+
+
+def _prepared_account(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _of_kit(config, "route", lambda route: route.setup_tag),
+        "the role from an earlier `kage aws setup` may not delete the routes of {}",
+        "repeat `kage aws setup` with the new release",
+    )
+
+
+def _slow_resyncs(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _of_kit(config, "mirror", lambda mirror: not mirror.fast_resync),
+        "the resyncs of {} can be shortened",
+        "set fast_resync if the kernel supports it",
+    )
+
+
+def _unguarded_units(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _of_kit(config, "systemd", lambda service: not service.guard),
+        "nothing prevents a start of {} on a standby",
+        "to add a start guard, set guard = true, and then enable the unit on every node",
+    )
+
+
+def _scripts_at_boot(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _resources(config, lambda resource: resource.is_probed_after_boot),
+        "a standby no longer stops {} if the application starts at boot",
+        "disable that start. For periodic probes, add the resource to the hierarchy's probe_include once "
+        "every node is upgraded",
+    )
+
+
+_V4, _V5 = (0, 4, 0), (0, 5, 0)
+_OUTSIDE = Undetectable("the cluster does not know the programs that call it")
+
+REQUIRED_ACTIONS = (
+    RequiredAction(_V4, "`AWS_EC2_METADATA_DISABLED=true` on a node that uses AWS", _disabled_metadata),
+    RequiredAction(_V4, "A `generic` application that starts at boot", _scripts_at_boot),
+    RequiredAction(
+        _V4,
+        "An application that answers its health check with errors other than 503 for over 30 s while it "
+        "warms up",
+        _slow_warm_up,
+    ),
+    RequiredAction(
+        _V4,
+        "A resource with `local_recovery = false` and `failover = false` that must be restarted",
+        _only_reported,
+    ),
+    RequiredAction(_V4, "An asynchronous mirror", _asynchronous_mirrors),
+    RequiredAction(_V4, "A monitor that runs `kage status --check`", _OUTSIDE),
+    RequiredAction(_V4, "A script that must leave or switch over regardless of the risk", _OUTSIDE),
+    RequiredAction(_V4, "A rule that names a TCP load balancer in `balancers`", _tcp_rules),
+    RequiredAction(_V4, "A health policy with `slower_than`", _response_time_policies),
+    RequiredAction(
+        _V4,
+        "A script in a container that restarts a protected application with `kill -9`",
+        Undetectable("the configuration does not name such a script"),
+    ),
+    RequiredAction(_V4, "A procedure that excludes a route table by removing its tag", _tagged_route_tables),
+    RequiredAction(
+        _V4,
+        "A cluster deployed from the Terraform example `efs` or `existing-vpc`",
+        Undetectable("the nodes do not have the Terraform code"),
+    ),
+    RequiredAction(_V4, "An account prepared by `kage aws setup`", _prepared_account, is_due_afterwards=True),
+    RequiredAction(_V4, "A mirror", _slow_resyncs, is_due_afterwards=True),
+    RequiredAction(_V4, "A `systemd` resource", _unguarded_units, is_due_afterwards=True),
+    RequiredAction(
+        _V5,
+        "A `generic` resource whose `quick_check` starts the application or tests something remote",
+        find_scripts_without_probes,
+    ),
+)

@@ -7,18 +7,20 @@ import tomllib
 from argparse import Namespace
 from pathlib import Path
 
+from agent import version
 from agent.api.client import AgentClient
 from agent.api.reports import ConfigReport, StatusReport, UpgradeStep
 from agent.api.reports.balancers import BALANCERS
-from agent.api.views.upgrade_plan import package_release, upgrade_blockers, upgrade_steps
+from agent.api.views.upgrade_plan import package_release, parse_release, upgrade_blockers, upgrade_steps
 from agent.cli import exits
 from agent.cli.common.proxy_warnings import find_proxy_warnings
-from agent.cli.common.upgrade_warnings import find_upgrade_warnings
+from agent.cli.common.upgrade_warnings import Undetectable, crossed_actions
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.additions import RELEASED_VERSIONS, find_additions
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.system.text import sanitize
+from recovery_kits.contract import Finding
 from recovery_kits.registry import kits
 
 
@@ -27,7 +29,7 @@ def show_plan(options: Namespace) -> int:
     client = AgentClient(options.socket)
     status, active = client.status(), client.config()
     warnings = _downgrade_warnings(active, str(options.package))
-    warnings += _balancer_warnings(status, active, options.socket)
+    warnings += _upgrade_warnings(status, active, str(options.package), options.socket)
     steps = list(upgrade_steps(status, str(options.package)))
     if options.json:
         print_json(steps)
@@ -43,28 +45,53 @@ def _downgrade_warnings(active: ConfigReport, package: str) -> list[str]:
     if not (release := package_release(package)):
         is_placeholder = "VERSION" in package
         return [] if is_placeholder else ["To check a downgrade, give the package its original file name."]
-    version = RELEASED_VERSIONS.get(release[:2])
-    if version is None:
+    protocol_version = RELEASED_VERSIONS.get(release[:2])
+    if protocol_version is None:
         return []
     additions = find_additions(tomllib.loads(active.text))
     warnings = [
         f"Resolve before downgrading: the older release does not support {setting}"
         for setting, since in additions.items()
-        if since > version
+        if since > protocol_version
     ]
     advice = "These settings can stop the agent or the service. See docs/how-to/upgrade.md."
     return [*warnings, advice] if warnings else []
 
 
-def _balancer_warnings(status: StatusReport, active: ConfigReport, socket: Path) -> list[str]:
-    if not any(resource.kit in BALANCERS for view in status.hierarchies for resource in view.resources):
-        return []
+def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str, socket: Path) -> list[str]:
+    """Return the required actions of the releases that the upgrade crosses, and what cannot be checked."""
+    target, lines = package_release(package), list[str]()
+    if target[:2] > parse_release(version())[:2]:
+        lines.append(
+            f"This command is from version {version()}, and does not know the required actions of the "
+            "package's release. Run the package's own command, as docs/how-to/upgrade.md describes."
+        )
+    actions = crossed_actions(status, target)
+    kinds = {resource.kit for view in status.hierarchies for resource in view.resources}
+    if not actions and kinds.isdisjoint(BALANCERS):
+        return lines
     try:
         config = parse(active.text, Path(active.source), kits(), None)
     except ConfigError:  # The text may be masked, or come from a later release.
-        return ["Run `kage doctor` as root, to check how the upgrade affects the load balancers."]
-    findings = [*find_proxy_warnings(config, socket), *find_upgrade_warnings(config, socket)]
-    return [f"{found.problem}. Remedy: {found.remedy}." for found in findings]
+        return [
+            *lines,
+            "The required actions cannot be checked. Run this command as root on the newest node.",
+        ]
+    lines += map(_describe, find_proxy_warnings(config, socket))
+    for action in sorted(actions, key=lambda action: action.is_due_afterwards):
+        when = "After every node has" if action.is_due_afterwards else "Before you install"
+        heading = f"{when} {'.'.join(map(str, action.release))}"
+        lines += [f"{heading}: {_describe(finding)}" for finding in action.find(config)]
+    undetectable = [action.condition for action in actions if isinstance(action.detector, Undetectable)]
+    if undetectable:
+        lines.append(
+            'See "Action required" in the changelog if you have any of these, which cannot be detected:'
+        )
+    return [*lines, *(f"- {condition}" for condition in undetectable)]
+
+
+def _describe(finding: Finding) -> str:
+    return f"{finding.problem}. Remedy: {finding.remedy}."
 
 
 def _format_plan(steps: list[UpgradeStep], warnings: list[str]) -> str:

@@ -56,6 +56,15 @@ def checked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> CheckRunner:
     return CheckRunner(tmp_path, capsys)
 
 
+def test_check_notes_script_that_standbys_do_not_probe_periodically(checked: CheckRunner) -> None:
+    script = '[hierarchy.app.resource.shop]\nkit = "generic"\nid = "shop"\n'
+    script += "".join(f'{key} = "/bin/true"\n' for key in ("restore", "remove", "quick_check"))
+    assert checked.findings(script, 'quorum = "none"') == []
+    (note,) = [line for line in checked.text.splitlines() if "probe_include" in line]
+    assert note.startswith("note: ")
+    assert "shop" in note
+
+
 def test_check_finds_missing_arbiter_table_and_cluster_name_collision(
     checked: CheckRunner, aws_server: AwsServer
 ) -> None:

@@ -1,0 +1,137 @@
+"""Tests that `kage upgrade --plan` names the changelog's required actions."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from msgspec import structs
+
+from agent.api.views.upgrade_plan import parse_release
+from agent.cli.common.upgrade_warnings import REQUIRED_ACTIONS, Undetectable
+from tests.api.example_reports import status
+from tests.machines.settings import overlay
+
+CHANGELOG = Path(__file__).parents[3] / "CHANGELOG.md"
+BASE = """
+[cluster]
+name = "garoon"
+key_file = "/etc/kagemusha/cluster.key"
+quorum = "none"
+[comm_path.main]
+priority = 1
+db-01 = "10.0.1.1"
+db-02 = "10.0.1.2"
+[hierarchy.app]
+nodes = ["db-01", "db-02"]
+"""
+SCRIPT = {"kit": "generic", "id": "shop"} | dict.fromkeys(("restore", "remove", "quick_check"), "/bin/true")
+UNIT = {"kit": "systemd", "unit": "shop.service"}
+WEB = UNIT | {"health-check": {"port": 8080}}
+MIRROR = {"kit": "mirror", "name": "data", "port": 10809, "disk": "/dev/sdb"}
+ROUTE = {"kit": "route", "destination": "10.1.0.10/32", "device": "eth0", "route_tables_by": "vip"}
+TAGGED = ROUTE | {"route_tables_by": "tag:cluster=garoon"}
+BEFORE, AFTER = "Before you install 0.4.0: ", "After every node has 0.4.0: "
+
+
+def changelog_rows():
+    """Yield the release, the condition and the timing of each required action from release 0.4.0 on."""
+    for version, section in re.findall(r"(?ms)^## (\S+)(.*?)(?=^## |\Z)", CHANGELOG.read_text()):
+        actions = re.search(r"(?ms)^### Action required$(.*?)(?=^#|\Z)", section)
+        if actions is None or parse_release(version) < (0, 4):
+            continue
+        is_afterwards = False
+        for line in filter(None, actions[1].splitlines()):
+            if not line.startswith("|"):
+                assert line in {"Before you install the package:", "After you have upgraded every node:"}
+                is_afterwards = line.startswith("After")
+            elif not line.startswith(("| If you have |", "|---")):
+                condition = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", line.split(" | ")[0].removeprefix("| "))
+                yield parse_release(version), condition, is_afterwards
+
+
+def test_every_required_action_has_detector_or_reason():
+    rows = set(changelog_rows())
+    entries = {(action.release, action.condition, action.is_due_afterwards) for action in REQUIRED_ACTIONS}
+    assert not rows - entries, "Add these rows to REQUIRED_ACTIONS in agent/cli/common/upgrade_warnings.py."
+    documented = {release for release, _, _ in rows}
+    assert not {entry for entry in entries - rows if entry[0] in documented}, "The changelog lacks these."
+    for action in REQUIRED_ACTIONS:
+        assert (
+            action.detector.reason if isinstance(action.detector, Undetectable) else callable(action.detector)
+        )
+
+
+@pytest.fixture
+def plan(kage, agent, capsys, monkeypatch):
+    """Provide a function that returns the plan for a cluster with one resource, `shop`."""
+
+    def run(resource, installed=("0.3.0", "0.4.0"), target="0.4.0", **hierarchy):
+        changes = {f"hierarchy.app.{key}": value for key, value in hierarchy.items()}
+        text = overlay(BASE, {"hierarchy.app.resource.shop": resource, **changes})
+        monkeypatch.setattr("tests.api.fake_agent.TEXT", text)
+        nodes = zip(status().nodes, installed, strict=True)
+        views = [structs.replace(node, version=version) for node, version in nodes]
+        agent.statuses = [structs.replace(status(), nodes=views)]
+        assert kage("upgrade", "--plan", f"kagemusha_{target}-1+py3.11_amd64.deb") == 0
+        output = capsys.readouterr().out
+        assert "cannot be checked" not in output
+        return output
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("affected", "unaffected", "expected"),
+    [
+        (SCRIPT, UNIT, f"{BEFORE}.*shop.*probe_include"),
+        (WEB, WEB | {"timeouts": {"restore": "90s"}}, f"{BEFORE}.*shop.*timeouts.restore.*start_timeout"),
+        (WEB, UNIT | {"health-check": {"port": 8080, "start_timeout": "90s"}}, "start_timeout"),
+        (WEB, UNIT | {"health-check": {"port": 8080, "check": "tcp"}}, "start_timeout"),
+        (WEB, {"kit": "track", "health-check": {"port": 8080}}, "start_timeout"),
+        (UNIT | {"failover": False, "local_recovery": False}, UNIT | {"failover": False}, "local_recovery"),
+        (MIRROR | {"mode": "async"}, MIRROR, f"{BEFORE}.*max_lag_bytes"),
+        (TAGGED, ROUTE, f"{BEFORE}.*drift"),
+        (ROUTE | {"route_tables_by": "tag:kagemusha-garoon=vip"}, TAGGED, f"{AFTER}.*kage aws setup"),
+        (MIRROR, MIRROR | {"fast_resync": True}, f"{AFTER}.*fast_resync"),
+        (UNIT, UNIT | {"guard": True}, f"{AFTER}.*guard = true"),
+    ],
+)
+def test_plan_names_action_only_for_affected_resource(plan, affected, unaffected, expected):
+    assert re.search(expected, plan(affected))
+    assert not re.search(expected, plan(unaffected))
+
+
+@pytest.mark.parametrize("key", ["probe_include", "probe_exclude"])
+def test_plan_ignores_script_in_a_probe_list(plan, key):
+    assert "probe_" not in plan(SCRIPT, target="0.5.0", **{key: ["shop"]})
+
+
+def test_plan_names_disabled_metadata_only_if_cluster_uses_aws(plan, monkeypatch, tmp_path):
+    (tmp_path / "environment").write_text("AWS_EC2_METADATA_DISABLED=True\n")
+    assert "METADATA" not in plan(ROUTE)
+    monkeypatch.setenv("KAGE_ENVIRONMENT_FILE", str(tmp_path / "environment"))
+    assert ("METADATA" in plan(ROUTE), "METADATA" in plan(UNIT)) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("installed", "target", "releases"),
+    [
+        (("0.1.dev1500+g6b329d11", "0.5.0"), "0.5.0", ["0.4.0", "0.5.0"]),
+        (("0.3.0", "0.3.0"), "0.4.0", ["0.4.0"]),
+        (("0.4.0", ""), "0.5.0~~dev7", ["0.5.0"]),
+        (("0.5.0.dev7", "0.5.0"), "0.5.0", []),
+        (("0.5.0", "0.4.0"), "0.4.0", []),
+    ],
+)
+def test_plan_names_only_releases_that_upgrade_crosses(plan, installed, target, releases):
+    output = plan(SCRIPT, installed, target)
+    assert re.findall(r"Before you install (\S+): .*probe_include", output) == releases
+    assert ("# - A monitor that runs" in output) == ("0.4.0" in releases)
+
+
+def test_plan_for_later_release_refers_to_command_of_package(plan, monkeypatch):
+    monkeypatch.setattr("agent.cli.setup.upgrade.version", lambda: "0.5.0")
+    assert "package's own command" in plan(UNIT, target="0.6.0")
+    assert "package's own command" not in plan(UNIT, target="0.5.1")
