@@ -29,14 +29,16 @@ exec unshare --cgroup --mount --pid --fork --kill-child --mount-proc bash -euc '
 if [ "$2" ]; then mount --bind "$2" /mnt/box; else mount -t tmpfs tmpfs /mnt/box; fi
 mkdir -p /mnt/box/work /mnt/box/new
 test -e /mnt/box/booted || cp -a "$0" /mnt/box/upper
-mount -t overlay -o lowerdir=/,upperdir=/mnt/box/upper,workdir=/mnt/box/work overlay /mnt/box/new
+layers=lowerdir=/,upperdir=/mnt/box/upper,workdir=/mnt/box/work
+mount -t overlay -o "$layers${{2:+,redirect_dir=on}}" overlay /mnt/box/new # allows renaming a directory
 cd /mnt/box/new
 mount -t proc proc proc
 mount -t sysfs sysfs sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 tmpfs dev
 for each in null zero full random urandom tty; do touch dev/$each; mount --bind /dev/$each dev/$each; done
-mkdir dev/shm; ln -s /proc/self/fd dev/fd
+mkdir dev/shm dev/pts; ln -s /proc/self/fd dev/fd; ln -s pts/ptmx dev/ptmx
+mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts # units with PrivateDevices= need it
 for each in run mnt tmp var/tmp; do mount -t tmpfs tmpfs $each; done
 test -e ".$1" || {{ mkdir -p ".$1"; mount --bind "$1" ".$1"; }}
 test -e /mnt/box/booted || rm -rf etc/systemd/system/*.wants
