@@ -157,6 +157,7 @@ nav:
       - Cluster simulation: docs/development/simulation.md
       - Virtual machine lab: docs/development/lab.md
       - Soak tests: docs/development/soak.md
+      - Application tests: docs/development/applications.md
       - Long tests: docs/development/long-tests.md
       - Releasing: docs/development/releasing.md
   - Design decisions: []

@@ -1,0 +1,1 @@
+"""Tests unmodified Debian applications, and whether `kage ready` names the damage to their standbys."""

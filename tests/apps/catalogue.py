@@ -1,0 +1,301 @@
+"""The applications: their Debian packages, what an administrator sets up, and a real client of each."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, kw_only=True)
+class Application:
+    """An application and its client. All scripts are for `sh -e`.
+
+    The client's scripts run on another host, with the server's address in $HOST. All hosts share /mnt/disk.
+    """
+
+    packages: tuple[str, ...]
+    debconf: str = ""  # The answers to the packages' questions.
+    files: Mapping[str, str] = field(default_factory=dict)  # Written on both nodes, by path.
+    setup: str = ""  # Runs on both nodes before the units start.
+    units: tuple[str, ...]  # `check` applies to the first one.
+    data: tuple[str, ...] = ()  # The directories for `kage protect --data`.
+    port: int
+    check: str = "tcp://:{port}"
+    initialize: str = ""  # Runs once on the first node, after the units have started.
+    write: str  # Stores $VALUE, which is one word, and exits with 0 once the server has acknowledged it.
+    read: str  # Prints all stored values.
+    smoke_damages: tuple[str, ...] = ()  # The damages that `--smoke` applies, as KIND:TARGET.
+
+
+CURL = "curl --silent --show-error --fail --max-time 30"
+# Both nodes get the same certificate, as they would from a certificate authority.
+CERTIFICATE = """
+test -e /mnt/disk/site.crt || openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 \
+    -subj /CN=site.test -keyout /mnt/disk/site.key -out /mnt/disk/site.crt
+install -m 644 /mnt/disk/site.crt /etc/ssl/certs; install -m 600 /mnt/disk/site.key /etc/ssl/private
+"""
+
+_REDIS_CLI = "redis-cli -e -h $HOST -a secret --no-auth-warning"
+REDIS = Application(
+    packages=("redis-server", "redis-tools"),
+    setup="printf '%s\\n' 'bind 0.0.0.0' 'requirepass secret' 'appendonly yes' 'appendfsync always' "
+    ">>/etc/redis/redis.conf",
+    units=("redis-server",),
+    data=("/var/lib/redis",),
+    port=6379,
+    write=f"{_REDIS_CLI} rpush values $VALUE",
+    read=f"{_REDIS_CLI} lrange values 0 -1",
+    smoke_damages=("remove:/etc/redis/redis.conf",),
+)
+
+_HTTPS = f"{CURL} --cacert /mnt/disk/site.crt --resolve site.test:443:$HOST https://site.test/"
+NGINX = Application(
+    packages=("nginx", "php-fpm", "curl", "openssl"),
+    files={
+        "/etc/nginx/sites-available/site": """server {
+    listen 443 ssl;
+    ssl_certificate /etc/ssl/certs/site.crt;
+    ssl_certificate_key /etc/ssl/private/site.key;
+    root /var/www/site;
+    index index.php;
+    location ~ \\.php$ {
+        include snippets/fastcgi-php.conf;
+        fastcgi_pass unix:/run/php/php8.2-fpm.sock;
+    }
+}""",
+        "/var/www/site/index.php": """<?php
+$file = '/var/lib/site/values';
+if ($_POST && !file_put_contents($file, $_POST['value'] . PHP_EOL, FILE_APPEND)) http_response_code(500);
+if (file_exists($file)) readfile($file);""",
+    },
+    setup=f"{CERTIFICATE}ln -s ../sites-available/site /etc/nginx/sites-enabled\n"
+    "install -d -o www-data /var/lib/site",
+    units=("nginx", "php8.2-fpm"),
+    data=("/var/lib/site",),
+    port=443,
+    write=f"{_HTTPS} --data value=$VALUE",
+    read=_HTTPS,
+)
+
+_BLOG = f"{CURL} --resolve blog.test:80:$HOST http://blog.test"
+_NEW_POST = (
+    "<methodCall><methodName>wp.newPost</methodName><params>"
+    + "".join(f"<param><value>{value}</value></param>" for value in ("1", "admin", "secret"))
+    + "<param><value><struct><member><name>post_title</name><value>$VALUE</value></member>"
+    "<member><name>post_status</name><value>publish</value></member></struct></value></param>"
+    "</params></methodCall>"
+)
+WORDPRESS = Application(
+    packages=(
+        *("wordpress", "wordpress-theme-twentytwentythree"),
+        *("apache2", "libapache2-mod-php", "mariadb-server", "curl"),
+    ),
+    files={
+        "/etc/apache2/sites-available/blog.conf": """<VirtualHost *:80>
+    DocumentRoot /usr/share/wordpress
+    Alias /wp-content /var/lib/wordpress/wp-content
+    <Directory /var/lib/wordpress/wp-content>
+        Require all granted
+    </Directory>
+</VirtualHost>""",
+        "/etc/wordpress/config-default.php": """<?php
+define('DB_NAME', 'wordpress');
+define('DB_USER', 'wordpress');
+define('DB_PASSWORD', 'secret');
+define('DB_HOST', 'localhost');
+define('WP_CONTENT_DIR', '/var/lib/wordpress/wp-content');
+define('WP_HTTP_BLOCK_EXTERNAL', true);
+define('DISABLE_WP_CRON', true);""",
+    },
+    setup="a2dissite 000-default; a2ensite blog",
+    units=("apache2", "mariadb"),
+    data=("/var/lib/wordpress",),
+    port=80,
+    check="http://:{port}/wp-login.php",
+    initialize=f"""
+mariadb -e "CREATE DATABASE wordpress; GRANT ALL ON wordpress.* TO wordpress@localhost IDENTIFIED BY 'secret'"
+HOST=127.0.0.1
+{_BLOG}/wp-admin/install.php?step=2 --max-time 200 -d weblog_title=Blog -d user_name=admin -d pw_weak=1 \
+    -d admin_password=secret -d admin_password2=secret -d admin_email=admin@example.test | grep Success
+mariadb wordpress -e "UPDATE wp_options SET option_value = 1000 WHERE option_name = 'posts_per_page'"
+""",
+    write=f'{_BLOG}/xmlrpc.php --data "{_NEW_POST}" | grep "<string>[0-9]*</string>"',
+    read=f"{_BLOG}/ | grep -o 'value[0-9]*x' | sort -u",
+)
+
+_IMAP = f"{CURL} --user alice:secret imap://$HOST/INBOX"
+MAIL = Application(
+    packages=("postfix", "dovecot-imapd", "curl"),
+    debconf="postfix postfix/main_mailer_type select Internet Site\n"
+    "postfix postfix/mailname string mail.test",
+    files={
+        "/etc/dovecot/local.conf": "mail_location = maildir:/srv/mail/%u/Maildir\ndisable_plaintext_auth = no"
+    },
+    setup="""
+mkdir /srv/mail; useradd --uid 2000 --create-home --home-dir /srv/mail/alice alice
+echo alice:secret | chpasswd
+postconf home_mailbox=Maildir/ myhostname=mail.test mydestination=mail.test smtpd_peername_lookup=no
+""",
+    units=("postfix@-", "dovecot"),
+    data=("/srv/mail", "/var/spool/postfix"),
+    port=25,
+    write=f"""printf 'Subject: %s\\r\\n\\r\\nHello\\r\\n' $VALUE >/tmp/mail
+{CURL} smtp://$HOST --mail-from bob@example.test --mail-rcpt alice@mail.test --upload-file /tmp/mail""",
+    read=f"""{_IMAP} --verbose --request 'FETCH 1:* ENVELOPE' 2>&1 | grep -o 'value[0-9]*x' | sort -u""",
+)
+
+_AMQP = """/usr/bin/python3 -c "import pika
+channel = pika.BlockingConnection(pika.URLParameters('amqp://app:secret@$HOST')).channel()
+channel.queue_declare('values', durable=True)
+"""
+RABBITMQ = Application(
+    packages=("rabbitmq-server", "python3-pika"),
+    # By default, the broker keeps its data in a directory that is named after the host.
+    setup="echo NODENAME=rabbit@localhost >>/etc/rabbitmq/rabbitmq-env.conf",
+    units=("rabbitmq-server",),
+    data=("/var/lib/rabbitmq",),
+    port=5672,
+    initialize="rabbitmqctl add_user app secret; rabbitmqctl set_permissions app '.*' '.*' '.*'",
+    write=f"{_AMQP}channel.confirm_delivery()\n"
+    "channel.basic_publish('', 'values', '$VALUE', pika.BasicProperties(delivery_mode=2))\"",
+    # The broker requeues the messages, because the client does not acknowledge them.
+    read=f"{_AMQP}while body := channel.basic_get('values')[2]: print(body.decode())\" | sort -u",
+)
+
+_SMB = "smbclient //$HOST/share --user alice%secret --command"
+SAMBA = Application(
+    packages=("samba", "smbclient"),
+    setup="""useradd --uid 2000 alice; install -d -o alice /srv/share
+printf '%s\\n' '[share]' 'path = /srv/share' 'read only = no' >>/etc/samba/smb.conf
+sed -i 's/^.global.$/&\\nnetbios name = files/' /etc/samba/smb.conf""",
+    units=("smbd",),
+    data=("/srv/share", "/var/lib/samba"),
+    port=445,
+    initialize="printf 'secret\\nsecret\\n' | smbpasswd -s -a alice",
+    write=f'echo $VALUE >/tmp/file; {_SMB} "put /tmp/file $VALUE"',
+    read=f"cd $(mktemp -d); {_SMB} 'prompt; mget *' >&2; cat *",
+)
+
+CONTAINER = Application(
+    packages=("podman", "busybox-static", "curl"),
+    files={
+        # The kernel cannot put an overlay on the node's overlay, and the node has no cgroup controllers.
+        "/etc/containers/storage.conf": '[storage]\ndriver = "vfs"\n'
+        'graphroot = "/var/lib/containers/storage"\nrunroot = "/run/containers/storage"',
+        "/etc/containers/containers.conf": '[containers]\ncgroups = "disabled"\n'
+        'default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]\n[engine]\ncgroup_manager = "cgroupfs"',
+        "/etc/notes.env": "FILE=/data/values",
+        "/etc/systemd/system/notes.service": """[Service]
+ExecStart=podman run --rm --replace --name notes --network host --env-file /etc/notes.env \
+--volume /srv/notes:/data localhost/notes:1 /bin/busybox httpd -f -p 8080 -h /www
+ExecStop=podman stop --time 0 notes
+SuccessExitStatus=137
+[Install]
+WantedBy=multi-user.target""",
+        "/tmp/image/www/cgi-bin/notes": """#!/bin/busybox sh
+[ -z "$QUERY_STRING" ] || echo "$QUERY_STRING" >>"$FILE"
+printf 'Content-Type: text/plain\\r\\n\\r\\n'; /bin/busybox cat "$FILE"
+""",
+    },
+    setup="""mkdir /srv/notes
+if [ -e /mnt/disk/image.tar ]; then podman load --input /mnt/disk/image.tar; exit; fi
+install -D /bin/busybox /tmp/image/bin/busybox; tar -C /tmp/image -cf /tmp/image.tar .
+podman import /tmp/image.tar localhost/notes:1; podman save --output /mnt/disk/image.tar localhost/notes:1""",
+    units=("notes",),
+    data=("/srv/notes",),
+    port=8080,
+    write=f"{CURL} http://$HOST:8080/cgi-bin/notes?$VALUE",
+    read=f"{CURL} http://$HOST:8080/cgi-bin/notes",
+)
+
+_PSQL = "psql postgresql://app:secret@$HOST/app?connect_timeout=10 -XAtc"
+POSTGRESQL = Application(
+    packages=("postgresql",),
+    # The host may already have the package, with or without a database cluster.
+    setup="""rm -rf /etc/postgresql/15 /var/lib/postgresql/15; pg_createcluster 15 main -- --no-sync
+pg_conftool set listen_addresses '*'
+echo host app app 10.0.0.0/8 scram-sha-256 >>/etc/postgresql/15/main/pg_hba.conf""",
+    units=("postgresql@15-main",),
+    port=5432,
+    check="",
+    initialize=f"""runuser -u postgres -- psql -c "CREATE USER app PASSWORD 'secret'" \
+    -c 'CREATE DATABASE app OWNER app'
+HOST=127.0.0.1; {_PSQL} 'CREATE TABLE stored (value text)'""",
+    write=f"{_PSQL} \"INSERT INTO stored VALUES ('$VALUE')\"",
+    read=f"{_PSQL} 'SELECT value FROM stored ORDER BY 1'",
+)
+
+_MQTT = "-h $HOST -u app -P secret -q 1"
+MOSQUITTO = Application(
+    packages=("mosquitto", "mosquitto-clients"),
+    files={
+        "/etc/mosquitto/conf.d/site.conf": "listener 1883\npassword_file /etc/mosquitto/passwords\n"
+        "autosave_interval 1\nautosave_on_changes true"
+    },
+    setup="""test -e /mnt/disk/passwords || mosquitto_passwd -b -c /mnt/disk/passwords app secret
+install -m 600 -o mosquitto /mnt/disk/passwords /etc/mosquitto""",
+    units=("mosquitto",),
+    data=("/var/lib/mosquitto",),
+    port=1883,
+    write=f"mosquitto_pub {_MQTT} --retain -t values/$VALUE -m $VALUE",
+    read=f"mosquitto_sub {_MQTT} -t 'values/#' -W 1 | sort",
+    smoke_damages=("alter:/etc/mosquitto/passwords",),
+)
+
+BIND = Application(
+    packages=("bind9", "bind9-dnsutils"),
+    files={
+        "/etc/bind/named.conf.options": 'options { directory "/var/cache/bind"; recursion no; '
+        "dnssec-validation no; notify no; };",
+        "/etc/bind/named.conf.local": 'include "/etc/bind/update.key";\nzone "site.test" { type primary; '
+        'file "/var/lib/bind/site.test"; allow-update { key update; }; };',
+        "/var/lib/bind/site.test": "$TTL 60\n@ SOA ns admin 1 60 60 60 60\n@ NS ns\nns A 10.1.0.10",
+    },
+    setup="""test -e /mnt/disk/update.key || tsig-keygen update >/mnt/disk/update.key
+install -m 640 -g bind /mnt/disk/update.key /etc/bind""",
+    units=("named",),
+    data=("/var/lib/bind",),
+    port=53,
+    write="printf 'server %s\\nzone site.test\\nupdate add values.site.test 60 TXT %s\\nsend\\n' $HOST $VALUE"
+    " | nsupdate -v -k /mnt/disk/update.key",
+    read="dig +short +tcp @$HOST values.site.test TXT | sort",
+)
+
+_LDAP = "-x -H ldap://$HOST -D cn=admin,dc=site,dc=test -w secret"
+OPENLDAP = Application(
+    packages=("slapd", "ldap-utils"),
+    debconf="slapd slapd/domain string site.test\nslapd slapd/password1 password secret\n"
+    "slapd slapd/password2 password secret",
+    units=("slapd",),
+    data=("/var/lib/ldap", "/etc/ldap/slapd.d"),
+    port=389,
+    write=f"printf 'dn: ou=%s,dc=site,dc=test\\nobjectClass: organizationalUnit\\n' $VALUE | ldapadd {_LDAP}",
+    read=f"ldapsearch {_LDAP} -LLL -b dc=site,dc=test ou",
+)
+
+_FTP = f"{CURL} --user alice:secret ftp://$HOST/values"
+VSFTPD = Application(
+    packages=("vsftpd", "curl"),
+    setup="""useradd --uid 2000 --create-home --home-dir /srv/alice alice; echo alice:secret | chpasswd
+echo write_enable=YES >>/etc/vsftpd.conf""",
+    units=("vsftpd",),
+    data=("/srv/alice",),
+    port=21,
+    write=f"echo $VALUE | {_FTP} --append --upload-file -",
+    read=_FTP,
+)
+
+APPLICATIONS = {
+    "redis": REDIS,
+    "nginx": NGINX,
+    "wordpress": WORDPRESS,
+    "mail": MAIL,
+    "rabbitmq": RABBITMQ,
+    "samba": SAMBA,
+    "container": CONTAINER,
+    "postgresql": POSTGRESQL,
+    "mosquitto": MOSQUITTO,
+    "bind": BIND,
+    "openldap": OPENLDAP,
+    "vsftpd": VSFTPD,
+}

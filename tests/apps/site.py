@@ -1,0 +1,216 @@
+"""Two nodes with an application, and a witness on which its client runs.
+
+Each host is a systemd container with its own ext4 root disk. A directory that the nodes share stands in for
+the mirror, and a route that follows the virtual IP address stands in for the VPC's route table.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shlex
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Interface
+from pathlib import Path
+from typing import TextIO
+
+from tests.apps import layers
+from tests.apps.catalogue import Application
+from tests.machines.machine import POWER_OFF_COMMAND, PROJECT, Machine
+from tests.machines.network import Device, Network
+from tests.support.reset_guard import PROGRAM
+from tests.systemd.systemd_container import SystemdContainer
+
+OWNER, STANDBY, WITNESS = "db-01", "db-02", "client"
+ADDRESSES = {OWNER: "10.0.1.4", STANDBY: "10.0.2.4", WITNESS: "10.0.3.4"}
+VIP, HIERARCHY = "10.1.0.10", "app"
+ROOT_DISK = "/mnt/DIR1"  # The mount point of a container's disk on its `Machine`.
+COMMAND_TIMEOUT_S = 600
+TIMED_OUT = 124  # The exit code of timeout(1).
+_DRIVER = PROJECT / "tests/systemd/protect_driver.py"
+_CONFIG = f"""[cluster]
+name = "apps"
+witnesses = ["{WITNESS}"]
+dead_after = "10s"
+key_file = "/etc/kagemusha/cluster.key"
+
+[self_fence]
+command = {json.dumps(POWER_OFF_COMMAND)}
+
+[comm_path.eni-0]
+priority = 1
+""" + "\n".join(f'{node} = "{address}"' for node, address in ADDRESSES.items())
+
+
+class StepError(Exception):
+    """A step of the test has failed."""
+
+
+@dataclass(frozen=True)
+class Result:
+    """The exit code of a script, and its standard output and error."""
+
+    code: int
+    output: str
+
+
+def eventually(condition: Callable[[], object], timeout_s: float, interval_s: float = 1.0) -> bool:
+    """Return whether `condition` becomes true within the timeout."""
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(interval_s)
+    return True
+
+
+class Site:
+    """The hosts of one application. `product` is the source tree whose agent and commands they run."""
+
+    def __init__(self, application: Application, product: Path, log: TextIO, cleanup: ExitStack) -> None:
+        self.application, self._product, self._log, self._cleanup = application, product, log, cleanup
+        self.boxes = dict[str, SystemdContainer]()
+        self._folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kage-apps-")))
+        self._vpc = Machine("vpc", Path(log.name).parent)
+        self._key = secrets.token_hex(32)
+        self.layers = layers.install(application.packages, application.debconf, (OWNER, STANDBY))
+
+    def start(self) -> None:
+        """Boot the hosts, and set up the application on both nodes. Nothing runs yet."""
+        self._vpc.boot()
+        self._cleanup.callback(self._stop)
+        self._network = Network(self._vpc, ())
+        for directory in ("shared/mirror", "shared/unused", "images"):
+            (self._folder / directory).mkdir(parents=True)
+        self._vpc.run("mount", "-t", "tmpfs", "tmpfs", str(self._folder / "images"))
+        for number, (node, address) in enumerate(ADDRESSES.items(), start=1):
+            device = Device("eth0", IPv4Interface(f"{address}/24"), f"02:00:00:00:00:{number:02x}")
+            self._network.add(node, (device,))
+            self._vpc.run("mkfs.ext4", "-q", "-m", "0", str(self._folder / "images" / node), "8G")
+            machine = Machine(node, self._vpc.logs, parent=self._vpc, disk=self._folder / "shared")
+            self.boxes[node] = SystemdContainer(machine, self.layers.get(node, self.layers[OWNER]), ROOT_DISK)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(self.boot, ADDRESSES))
+        self._write_files(WITNESS, {"/etc/hostname": WITNESS})
+        self.require(WITNESS, f"hostname {WITNESS}")
+        for node in (OWNER, STANDBY):
+            self._write_files(node, self.application.files)
+            self.require(node, self.application.setup or "true")
+            self.require(node, f"SYSTEMCTL_SKIP_SYSV=1 systemctl enable {self.units}")
+
+    @property
+    def units(self) -> str:
+        """Return the application's units as arguments of a command."""
+        return " ".join(f"{unit}.service" for unit in self.application.units)
+
+    def start_agents(self) -> None:
+        """Install the product on every host, and start it."""
+        stop = threading.Event()
+        self._cleanup.enter_context(ThreadPoolExecutor()).submit(self._follow_address, stop)
+        self._cleanup.callback(stop.set)
+        environment = f"PYTHONPATH={self._product}"
+        files = {
+            "/usr/bin/kage": f'#!/bin/sh\n{environment} exec {Path(sys.executable).with_name("kage")} "$@"',
+            "/etc/kagemusha/cluster.toml": _CONFIG,
+            "/etc/kagemusha/cluster.key": self._key,
+        }
+        for unit in (self._product / "systemd").glob("kagemusha*"):
+            files[f"/usr/lib/systemd/system/{unit.name}"] = unit.read_text()
+        for node in ADDRESSES:
+            self._write_files(node, files)
+        script = f"chmod 400 /etc/kagemusha/cluster.key; {shlex.join(PROGRAM)} /etc/kagemusha/cluster.toml\n"
+        script += "systemctl enable --now kagemusha"
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda node: self.require(node, script), ADDRESSES))
+        if not eventually(lambda: self.run(OWNER, "kage nodes --json").output.count('"alive"') > 1, 180, 3):
+            raise StepError("the agents have not formed a cluster")
+
+    def guided(self, arguments: str) -> Result:
+        """Run `kage protect` or `kage unprotect` on the first node, with the substitute for the mirror."""
+        return self.run(OWNER, f"PYTHONPATH={self._product} {sys.executable} {_DRIVER} '' {arguments}")
+
+    def boot(self, node: str) -> None:
+        """Power on a host."""
+        box = self.boxes[node]
+        box.machine.boot()
+        box.machine.run("mount", "-o", "loop", str(self._folder / "images" / node), ROOT_DISK)
+        self._network.plug_in(box.machine)
+        box.boot()
+        self.require(node, f"chmod 1777 /dev/shm; mkdir -p /srv/mirror /mnt/{HIERARCHY}")
+        self.require(node, "systemctl log-target journal")
+
+    def cut_power(self, node: str) -> None:
+        """Power off a host without a shutdown."""
+        self.note(f"{node}: power cut")
+        self.boxes[node].machine.power_off()
+
+    def reboot(self, node: str) -> None:
+        """Shut down a host, and boot it again."""
+        self.note(f"{node}: reboot")
+        self.boxes[node].shut_down("reboot")
+        self.boxes[node].machine.power_off()
+        self.boot(node)
+
+    def address_holder(self) -> str | None:
+        """Return the node that has the virtual IP address, if exactly one has it."""
+        holders = []
+        for node, box in self.boxes.items():
+            with suppress(OSError, IndexError):  # The host is losing power, or has not booted yet.
+                if box.is_running and f" {VIP}\n" in Path(f"/proc/{box.init_pid}/net/fib_trie").read_text():
+                    holders.append(node)
+        return holders[0] if len(holders) == 1 else None
+
+    def _follow_address(self, stop: threading.Event) -> None:
+        routed = None
+        while not stop.wait(0.1):
+            if (holder := self.address_holder()) and holder != routed:
+                self._vpc.run("ip", "route", "replace", VIP, "via", ADDRESSES[routed := holder])
+
+    def run(self, node: str, script: str, timeout_s: int = COMMAND_TIMEOUT_S) -> Result:
+        """Run a script on a host, and log it with its result."""
+        wrapper = f'cd /; HOME=/root timeout --kill-after 5 {timeout_s} sh -ec "$0" 2>&1; printf "\\n$?"'
+        started = time.monotonic()
+        text = self.boxes[node].run("sh", "-c", wrapper, script, timeout_s=timeout_s + 60)
+        output, _, code = text.rpartition("\n")
+        self.note(f"{node}$ {script}\n{output}[exit code {code} after {time.monotonic() - started:.1f} s]")
+        return Result(int(code), output.strip())
+
+    def require(self, node: str, script: str) -> str:
+        """Run a script on a host, and return its output. Raise StepError if it fails."""
+        result = self.run(node, script)
+        if result.code:
+            raise StepError(f"`{script.strip()}` exited with {result.code} on {node}: {result.output}")
+        return result.output
+
+    def note(self, text: str) -> None:
+        """Append to the log."""
+        print(time.strftime("%H:%M:%S"), text, file=self._log, flush=True)
+
+    def _write_files(self, node: str, files: Mapping[str, str]) -> None:
+        for path, text in files.items():
+            (file := self.boxes[node].path(path)).parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(f"{text}\n")
+            file.chmod(0o755 if text.startswith("#!") else 0o644)
+
+    def _stop(self) -> None:
+        try:
+            for node, box in self.boxes.items():
+                if box.is_running:
+                    journal = box.run("journalctl", "--no-pager", check=False)
+                    (self._vpc.logs / f"{node}.journal.log").write_text(journal)
+        except subprocess.TimeoutExpired as error:
+            self.note(f"a journal was not saved: {error}")
+        finally:
+            for box in self.boxes.values():
+                box.machine.power_off()
+            self._vpc.power_off()
+            for box in self.boxes.values():
+                box.close()
