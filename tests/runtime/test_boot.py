@@ -71,6 +71,8 @@ def test_status_notes_instance_from_boot_on_every_node_and_stays_healthy(monkeyp
             assert note in printed
             assert "Health: healthy" in printed
         cluster["b"].running.clear()
+        for word in ("on", "off"):
+            await cluster["b"].kage("maintenance", word, "b")
         await asyncio.sleep(15)
         assert cluster["a"].status().conditions == []
 

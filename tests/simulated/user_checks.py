@@ -4,7 +4,7 @@ Invariants:
 - (s4) No standby's action interrupts a healthy owner: a node destroys no shared object that works on the
   owner, unless that node is ending a run of its own.
 - (s5) Until an operator uses maintenance, a standby that reaches a healthy owner runs no check that starts a
-  second instance, other than a boot probe. A resource in `probe_exclude` has none of those.
+  second instance, other than the first boot probe that passes. A resource in `probe_exclude` has none.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from agent.core.effects import StartAction
 from agent.core.enums import REMOVALS, Action, Outcome, PeerStanding, Phase
 from agent.core.ids import NodeId, Tag
-from agent.core.state import Goal
+from agent.core.state import STRAY_FINDINGS, Goal
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.rule import raise_violation
 
@@ -65,7 +65,9 @@ class UserChecks:
             return
         machine.strays.add(start.tag)
         world.counts["instances started by a check"] += 1
-        is_boot_probe = hierarchy.goal is Goal.DOWN and hierarchy.resources[start.tag].needs_boot_probe
+        record = hierarchy.resources[start.tag]
+        is_unreported = record.needs_boot_probe and record.finding not in STRAY_FINDINGS
+        is_boot_probe = hierarchy.goal is Goal.DOWN and is_unreported
         if context.state.maintenance or hierarchy.past.in_part or is_boot_probe:
             return
         for other in self._others(machine, start.tag):

@@ -5,7 +5,7 @@ whose check passes. `policy.strays` decides when to sweep, and what may be stopp
 
 *Boot probes* find a script's application that the host has started at boot. One runs when the boot has
 finished, and a last one when the resource's restore timeout has passed, because a start may take that long.
-While they pass, they are repeated, so that the report ends when the instance does.
+None follows a probe that has passed, because a check that starts the application would undo its stop.
 
 Invariants:
 - No action of this module makes the hierarchy count as running, failed or stuck on this node. The node
@@ -194,12 +194,13 @@ def apply_result(
 
 
 def _is_boot_probed(machine: HierarchyMachine, record: ResourceRecord) -> bool:
-    """Return whether boot probes run now. In maintenance, they only follow what is already reported."""
+    """Return whether boot probes run now, which they do neither in maintenance nor after one has passed."""
     strays = machine.state.strays
     return (
         record.needs_boot_probe
         and strays.booted_at is not None
-        and (record.finding in STRAY_FINDINGS or not any(strays.in_maintenance))
+        and record.finding not in STRAY_FINDINGS
+        and not any(strays.in_maintenance)
     )
 
 
@@ -212,7 +213,7 @@ def _apply_boot_probe(
         record.finding = ProbeFinding.ABSENT
     elif result.outcome is Outcome.OK and record.finding not in STRAY_FINDINGS:
         record.finding = ProbeFinding.SEEN_AT_BOOT
-    if record.finding in STRAY_FINDINGS:
+    if record.finding in STRAY_FINDINGS:  # `needs_boot_probe` remains, so the next agent finds it again.
         record.probe_at = machine.next_check(spec, result.at)
     elif booted_at is not None:
         record.probe_at = later(booted_at, spec.limits.restore_ms)

@@ -38,6 +38,12 @@ def probes_since(world, since):
     return [at for at in start_times(world, Action.CHECK, B, CYDE) if at >= since]
 
 
+def sweep(world):
+    maintain(world, node=B, lasts_ms=60_000)
+    maintain(world, node=B, lasts_ms=0)
+    world.run(SETTLE_MS)
+
+
 def restart_agent(world):
     world.crash(B)
     world.start(B)
@@ -45,7 +51,7 @@ def restart_agent(world):
 
 
 @pytest.mark.parametrize("delay_ms", [0, BOOT_MS - 500, BOOT_MS + RESTORE_MS - 500])
-def test_instance_that_starts_at_boot_is_reported_until_it_is_gone(delay_ms):
+def test_instance_that_starts_at_boot_is_reported_and_not_probed_again_until_a_sweep(delay_ms):
     world = running(scripts(DEFAULT))
     reboot(world, B, run_ms=delay_ms)
     world.start_by_hand(B, CYDE)
@@ -53,7 +59,10 @@ def test_instance_that_starts_at_boot_is_reported_until_it_is_gone(delay_ms):
     assert is_noted(world)
     assert (severities(world), changes(world)) == ([Severity.WARNING], [])
     world.stop_by_hand(B, CYDE)
-    world.run(SETTLE_MS)
+    stopped_at = world.now
+    world.run(RESTORE_MS + SETTLE_MS)
+    assert probes_since(world, stopped_at) == [], "such a probe may start the application again"
+    sweep(world)
     assert (describe_all(world.node(A).context), severities(world)[1:]) == ([], [Severity.INFO])
 
 
@@ -70,12 +79,15 @@ def test_probes_follow_the_boot_and_are_not_repeated_by_a_later_agent(probes, co
     assert severities(world) == []
 
 
-def test_report_survives_restart_of_agent():
+def test_restart_of_agent_repeats_the_report_unless_the_instance_is_gone():
     world = running(scripts(DEFAULT))
     reboot(world, B, CYDE)
     world.run(RESTORE_MS)
     restart_agent(world)
     assert is_noted(world)
+    world.stop_by_hand(B, CYDE)
+    restart_agent(world)
+    assert describe_all(world.node(A).context) == []
 
 
 def test_probe_waits_for_end_of_maintenance_and_then_warns_until_instance_is_gone():
@@ -88,7 +100,7 @@ def test_probe_waits_for_end_of_maintenance_and_then_warns_until_instance_is_gon
     assert describe_all(world.node(A).context)
     assert not is_noted(world)
     world.stop_by_hand(B, CYDE)
-    world.run(SETTLE_MS)
+    sweep(world)
     assert describe_all(world.node(A).context) == []
 
 
