@@ -94,7 +94,8 @@ class AccountMonitor:
                 for finding in findings
                 if not finding.note and not provider_of(config.cluster, kits, tag, finding, active=active)
             ]
-            obstacles += [finding for finding in findings if finding.unreachable]
+            # A standby's fault may have been repaired by the time that the resource moves here.
+            obstacles += [finding for finding in findings if finding.unreachable and tag in active]
             if self._get_kits().get(tag) is kit and self._record(tag, findings):
                 self._recheck_readiness(hierarchy)
                 self._publish()

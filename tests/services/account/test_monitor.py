@@ -95,6 +95,9 @@ def test_source_dest_check_is_obstacle_only_while_latest_round_has_found_it(node
     node.configure(node.hierarchy(10))
     _set_source_dest_check(node, enabled=True)
     node.run(monitor.check())
+    assert obstacles[-1] == [], "a standby's finding may be outdated after a move"
+    node.context.cluster.resources_in_service = lambda: node.kits
+    node.run(monitor.check())
     assert [found.unreachable for found in obstacles[-1]] == [
         str(kit.parameters.destination) for kit in node.kits.values()
     ]
