@@ -67,7 +67,8 @@ def find_leftovers(config: Config, node: NodeId) -> Leftovers:
         [leftovers.MAIN_DIRECTORY],
         _Walk(time.monotonic() + WALK_TIMEOUT_S, MAX_SEARCHED_PER_DIRECTORY),
     )
-    if _has_moved_data():
+    is_readable = not os.path.lexists(STATE_DIR) or os.access(STATE_DIR, os.X_OK)
+    if has_moved_data():
         for point in sorted(points):  # The search may end before it gets there.
             with suppress(OSError):
                 paths += [Path(f"{point}.before-kagemusha"), leftovers.private_directory(point)]
@@ -79,7 +80,7 @@ def find_leftovers(config: Config, node: NodeId) -> Leftovers:
             info = path.lstat()  # A bind mount shows the same entry under a second path.
             if (key := (info.st_dev, info.st_ino)) not in found:
                 found[key] = _describe(path, deadline)
-    return Leftovers(tuple(found.values()), walk.is_complete and len(paths) <= MAX_FINDINGS)
+    return Leftovers(tuple(found.values()), is_readable and walk.is_complete and len(paths) <= MAX_FINDINGS)
 
 
 def check_leftovers(facts: Leftovers | FactUnavailableError) -> Iterator[DoctorVerdict]:
@@ -110,9 +111,9 @@ def check_leftovers(facts: Leftovers | FactUnavailableError) -> Iterator[DoctorV
         else:
             yield ok(f"only root can enter {item.path}, which holds copies of application data ({item.size})")
     if not facts.is_complete:
-        yield ok(
-            "the search has reached its limit; `find / -name '*.before-kagemusha*' -o -name "
-            "'*.before-unprotect*'` searches everywhere"
+        yield warning(
+            "the search for copies of application data has reached its limit, or lacks the permission",
+            "run `sudo find / -name '*.before-kagemusha*' -o -name '*.before-unprotect*'`",
         )
 
 
@@ -152,7 +153,7 @@ def _search(walk: _Walk, points: Collection[Path]) -> Iterator[Path]:
                 yield Path(entry.path)
 
 
-def _has_moved_data() -> bool:
+def has_moved_data() -> bool:
     """Return whether `kage protect` or `kage unprotect` has run here, also in a destroyed cluster."""
     with suppress(OSError):
         states = (STATE_DIR, *STATE_DIR.glob("destroyed-*"))

@@ -21,6 +21,7 @@ from agent.aws.metadata import DISABLED_VARIABLE
 from agent.config.model import Config
 from agent.core.model import Resource
 from agent.doctor.checks import uses_aws
+from agent.doctor.leftovers import has_moved_data
 from agent.pools.health import PolicyMode
 from agent.system.environment_file import environment_path, read_variables
 from recovery_kits.contract import Finding
@@ -229,6 +230,16 @@ def _scripts_at_boot(config: Config) -> Iterator[Finding]:
     )
 
 
+def _exposed_originals(_config: Config) -> Iterator[Finding]:
+    if has_moved_data():
+        yield Finding(
+            "`kage protect` or `kage unprotect` may have left a copy beside the data, where a web server can "
+            "publish it",
+            "run `sudo kage doctor` on every node, and then the commands that it prints",
+            note=True,
+        )
+
+
 _V4, _V5 = (0, 4, 0), (0, 5, 0)
 _OUTSIDE = Undetectable("the cluster does not know the programs that call it")
 
@@ -269,5 +280,11 @@ REQUIRED_ACTIONS = (
         _V5,
         "A `generic` resource whose `quick_check` starts the application or tests something remote",
         find_scripts_without_probes,
+    ),
+    RequiredAction(
+        _V5,
+        "Data that `kage protect` or `kage unprotect` has moved",
+        _exposed_originals,
+        is_due_afterwards=True,
     ),
 )

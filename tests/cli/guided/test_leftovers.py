@@ -205,6 +205,11 @@ def test_doctor_stops_at_its_limits_without_failing(data: Path, monkeypatch: pyt
     monkeypatch.setattr(doctor, "MAX_ENTRIES", 2)
     original, limit = examine(data)
     assert "(at least " in original.text
-    assert (limit.outcome, "reached its limit" in limit.text) == (DoctorOutcome.OK, True)
+    assert (limit.outcome, "reached its limit" in limit.text) == (DoctorOutcome.WARNING, True)
     (timeout,) = doctor.check_leftovers(FactUnavailableError("timed out"))
     assert timeout.outcome is DoctorOutcome.WARNING
+
+
+def test_doctor_warns_a_user_who_cannot_read_the_state(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor.os, "access", lambda *_: False)
+    assert "sudo find" in examine(data)[-1].remedy
