@@ -46,7 +46,8 @@ class StoreCheck:
     async def check(self) -> list[Shortfall]:
         """Test the disk now, update the condition, and return the problem if there is one."""
         if error := await self._write():
-            await asyncio.sleep(RETRY_S)
+            # The runner accepts no write while the first one hangs, so that one gets a second timeout.
+            await asyncio.sleep(SAVE_TIMEOUT_S if self._disk.pending_count else RETRY_S)
             error = await self._write() and error
         if not error:
             self._conditions.clear(Kind.STORE_FAILED, _SUBJECT, message("store-works"))

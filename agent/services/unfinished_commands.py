@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Container
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from agent.config.records import RECEIPTS
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId
 from agent.core.phrases import message
@@ -34,6 +35,17 @@ class _Journal(msgspec.Struct, frozen=True):
     command: str
 
 
+class _Receipt(msgspec.Struct, frozen=True):
+    id: str
+
+
+class _Handover(msgspec.Struct, frozen=True):
+    """The part of the journal of `kage unprotect` that identifies the attempt."""
+
+    receipt: _Receipt
+    term: int = 0
+
+
 class UnfinishedCommands:
     """Keeps a condition for each hierarchy whose command must be repeated on this node."""
 
@@ -52,7 +64,10 @@ class UnfinishedCommands:
         """Read the journals once, and update the conditions. Raise OSError if the disk fails."""
         context = self._context
         configured = {spec.name for spec in context.config.cluster.hierarchies}
-        found = await self._disk.run(lambda: _find_commands(context.state_dir, configured))
+        found, handovers = await self._disk.run(lambda: _read_journals(context.state_dir))
+        for name, handover in handovers.items():
+            if self._is_unfinished(HierarchyId(name), handover):
+                found[name] = shlex.join(["kage", "unprotect", name])
         for name in self._found.keys() - found.keys():
             text = message("command-resumed", name=name, node=context.me)
             context.conditions.clear(Kind.COMMAND_UNFINISHED, name, text)
@@ -62,19 +77,29 @@ class UnfinishedCommands:
             context.conditions.set(Kind.COMMAND_UNFINISHED, name, text, hierarchy=hierarchy)
         self._found = found
 
+    def _is_unfinished(self, name: HierarchyId, handover: _Handover) -> bool:
+        """Return whether a handover is that of the latest attempt. A rollback leaves its file behind."""
+        config, cluster = self._context.config, self._context.cluster
+        if (register := cluster.register(name)) is not None:  # The attempt has not reached its commit.
+            return register.held and register.term == handover.term
+        receipt = config.records.get(f"{RECEIPTS}.{name}")
+        return isinstance(receipt, Mapping) and receipt["id"] == handover.receipt.id
 
-def _find_commands(state_dir: Path, configured: Container[str]) -> dict[str, str]:
-    """Return the command that finishes each abandoned journal, by the name of its hierarchy."""
-    found = dict[str, str]()
-    # Before its commit, `unprotect` acts only through the agents, and a rollback leaves its file behind.
-    for path in (state_dir / removal.DIRECTORY).glob("*.json"):
-        if path.stem not in configured and not is_locked(path.parent):
-            found[path.stem] = shlex.join(["kage", "unprotect", path.stem])
-    pattern = move_journal_path(state_dir, "*")
-    for path in pattern.parent.glob(pattern.name):
-        if not is_locked(path.parent):
-            try:
-                found[path.stem] = decode_json(path.read_bytes(), type=_Journal).command
-            except msgspec.DecodeError:
-                found[path.stem] = "kage protect …"  # The command explains how to repair its journal.
-    return found
+
+def _read_journals(state_dir: Path) -> tuple[dict[str, str], dict[str, _Handover]]:
+    """Return the abandoned commands of `protect` and handovers of `unprotect`, by hierarchy."""
+    commands, handovers, pattern = dict[str, str](), dict[str, _Handover](), move_journal_path(state_dir, "*")
+    for path in _abandoned(pattern):
+        try:
+            commands[path.stem] = decode_json(path.read_bytes(), type=_Journal).command
+        except msgspec.DecodeError:
+            commands[path.stem] = "kage protect …"  # The command explains how to repair its journal.
+    for path in _abandoned(state_dir / removal.DIRECTORY / "*.json"):
+        with suppress(msgspec.DecodeError):
+            handovers[path.stem] = decode_json(path.read_bytes(), type=_Handover)
+    return commands, handovers
+
+
+def _abandoned(pattern: Path) -> list[Path]:
+    paths = list(pattern.parent.glob(pattern.name))
+    return [] if paths and is_locked(pattern.parent) else paths

@@ -13,6 +13,7 @@ import pytest
 from agent.i18n import in_english
 from agent.runtime import store_check
 from agent.runtime.store_check import StoreCheck
+from agent.system.blocking import DiskRunner
 from tests.support.services import make_conditions
 from tests.support.waiting import on_loop, until
 
@@ -60,3 +61,23 @@ async def test_hung_disk_is_reported_and_occupies_one_thread(
     released.set()
     assert "did not respond within 0.05 s" in first[0].problem
     assert (len(second), write.call_count) == (1, 1)
+
+
+@on_loop
+async def test_write_that_completes_just_after_its_timeout_is_repeated(
+    write: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released, sleep, pauses = threading.Event(), asyncio.sleep, []
+    write.side_effect = lambda *_: released.wait(60)
+    monkeypatch.setattr(store_check, "SAVE_TIMEOUT_S", 0.05)
+    check = StoreCheck("a", Path("/state"), make_conditions())
+
+    async def pause(duration_s: float) -> None:
+        pauses.append(duration_s)
+        released.set()
+        while check._disk.pending_count:
+            await sleep(0.01)
+        check._disk = DiskRunner(60)
+
+    monkeypatch.setattr(store_check, "asyncio", Mock(sleep=pause))
+    assert (await check.check(), pauses) == ([], [0.05])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -52,23 +53,37 @@ async def test_journal_of_protect_makes_the_service_unknown_only_while_no_comman
             assert unfinished(node) == []
 
 
-@pytest.mark.parametrize(("name", "is_reported"), [("removed", True), (NAME, False)])
+RECEIPT = '[unprotected.removed]\nid = "second"\nnode = "a"\nstandbys = []\nunits = []\nhas_data = false\n'
+
+
+@pytest.mark.parametrize(
+    ("name", "attempt", "held", "term", "is_reported"),
+    [
+        ("removed", "second", False, 1, True),
+        ("removed", "first", False, 1, False),  # Another attempt has succeeded since.
+        ("deleted-by-hand", "first", False, 1, False),
+        (NAME, "first", True, 1, True),
+        (NAME, "first", False, 1, False),  # The attempt was rolled back.
+        (NAME, "first", True, 2, False),  # An operator has stopped the hierarchy since.
+    ],
+)
 @on_loop
-async def test_handover_of_unprotect_counts_once_its_hierarchy_is_removed(
-    tmp_path, text, name, is_reported
+async def test_handover_of_unprotect_counts_only_if_its_attempt_is_unfinished(
+    tmp_path, text, monkeypatch, name, attempt, held, term, is_reported
 ) -> None:
-    async with running_node(tmp_path, ME, text) as node:
-        watcher = UnfinishedCommands(node.agent.context)
-        path = write(node.agent.state_dir / "unprotect" / f"{name}.json", "{}")
+    async with running_node(tmp_path / "a", ME, text + RECEIPT) as node:
+        context = node.agent.context
+        monkeypatch.setattr(context.cluster, "register", {NAME: Mock(held=held, term=term)}.get)
+        watcher, handover = UnfinishedCommands(context), {"receipt": {"id": attempt}, "term": 1}
+        path = write(node.agent.state_dir / "unprotect" / f"{name}.json", json.dumps(handover))
         with lock_directories([path.parent]):
             await watcher.check()
             await watcher.check()
             assert unfinished(node) == []
         await watcher.check()
         await watcher.check()
-        assert [view.text.rpartition(": ")[2] for view in unfinished(node)] == [
-            "sudo kage unprotect removed"
-        ] * is_reported
+        commands = [view.text.rpartition(": ")[2] for view in unfinished(node)]
+        assert commands == [f"sudo kage unprotect {name}"] * is_reported
         path.unlink()
         await watcher.check()
         assert unfinished(node) == []

@@ -125,6 +125,10 @@ def _observe_serving(
         state = State.PLANNED if states and "down" not in states else State.FAILED  # All may be drained.
         why = message("incident-no-backends", pool=empty.values["pool"])
         return Observation(state, why, grace_s=BACKEND_GRACE_S)
+    for problem in problems:
+        if problem.service == hierarchy.name and problem.state == UNKNOWN and (view := problem.condition):
+            why = view.phrase or message("about", what=view.node, why=view.text)
+            return Observation(State.UNEXPLAINED, why, is_certain=False)
     if "backends-unknown" in own or any(path.state == "pending" for path in hierarchy.client_paths):
         return _PENDING
     return Observation(State.OK, nodes=owner)

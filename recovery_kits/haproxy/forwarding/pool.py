@@ -132,7 +132,8 @@ class PoolForwarding:
             if not self._is_serving:
                 continue
             if found == "answered":
-                tools.conditions.clear("forwarding-unanswered", _TABLE)
+                text = f"{tools.tag}: a connection that {tools.node} has forwarded has been answered."
+                tools.conditions.clear("forwarding-unanswered", _TABLE, text)
             elif found == self._handshakes == "unanswered":  # The first reading may precede an answer.
                 text = (
                     f"{tools.tag}: no connection that {tools.node} has forwarded has been answered. Check "

@@ -6,8 +6,13 @@ import pytest
 
 from agent.api.analysis.health import with_health
 from agent.api.incidents.observations import State, observe
+from agent.api.reports.evidence import Evidence
+from agent.core.conditions import Condition
+from agent.core.effects import Kind
 from agent.notify.incident import Subject, Topic
+from agent.system.conditions import condition_view
 from tests.api.analysis.test_health import BALANCED, CASES, backends
+from tests.api.example_reports import status
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -38,3 +43,16 @@ def test_balancer_without_backends_has_failed_unless_all_are_drained(
     states: tuple[str, ...], expected: State
 ) -> None:
     assert observe(BALANCED, backends(*states))[Subject("groupware", Topic.OUTAGE)].state is expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        (Kind.COMMAND_UNFINISHED, State.UNEXPLAINED),
+        (Kind.FORWARDING_UNANSWERED, State.UNEXPLAINED),
+        (Kind.CLASS_LATE, State.OK),
+    ],
+)
+def test_condition_under_which_a_service_may_be_down_opens_an_incident(kind: Kind, expected: State) -> None:
+    evidence = Evidence(conditions=[condition_view(Condition(kind, "it", "the cause", "groupware"), "db-02")])
+    assert observe(status(), evidence)[Subject("groupware", Topic.OUTAGE)].state is expected
