@@ -24,6 +24,7 @@ class Application:
     initialize: str = ""  # Runs once on the first node, after the units have started.
     write: str  # Stores $VALUE, which is one word, and exits with 0 once the server has acknowledged it.
     read: str  # Prints all stored values.
+    images: tuple[str, ...] = ()  # The container images that it runs.
     smoke_damages: tuple[str, ...] = ()  # The damages that `--smoke` applies, as KIND:TARGET.
 
 
@@ -34,6 +35,8 @@ test -e /mnt/disk/site.crt || openssl req -x509 -newkey ec -pkeyopt ec_paramgen_
     -subj /CN=site.test -keyout /mnt/disk/site.key -out /mnt/disk/site.crt
 install -m 644 /mnt/disk/site.crt /etc/ssl/certs; install -m 600 /mnt/disk/site.key /etc/ssl/private
 """
+# If the host already has the package ssl-cert, the installation generates no certificate for the node.
+OWN_CERTIFICATE = "make-ssl-cert generate-default-snakeoil --force-overwrite"
 
 _REDIS_CLI = "redis-cli -e -h $HOST -a secret --no-auth-warning"
 REDIS = Application(
@@ -78,13 +81,6 @@ if (file_exists($file)) readfile($file);""",
 )
 
 _BLOG = f"{CURL} --resolve blog.test:80:$HOST http://blog.test"
-_NEW_POST = (
-    "<methodCall><methodName>wp.newPost</methodName><params>"
-    + "".join(f"<param><value>{value}</value></param>" for value in ("1", "admin", "secret"))
-    + "<param><value><struct><member><name>post_title</name><value>$VALUE</value></member>"
-    "<member><name>post_status</name><value>publish</value></member></struct></value></param>"
-    "</params></methodCall>"
-)
 WORDPRESS = Application(
     packages=(
         *("wordpress", "wordpress-theme-twentytwentythree"),
@@ -119,7 +115,10 @@ HOST=127.0.0.1
     -d admin_password=secret -d admin_password2=secret -d admin_email=admin@example.test | grep Success
 mariadb wordpress -e "UPDATE wp_options SET option_value = 1000 WHERE option_name = 'posts_per_page'"
 """,
-    write=f'{_BLOG}/xmlrpc.php --data "{_NEW_POST}" | grep "<string>[0-9]*</string>"',
+    write=f"""{_BLOG}/wp-login.php --cookie-jar /tmp/cookies -d log=admin -d pwd=secret
+nonce=$({_BLOG}/wp-admin/admin-ajax.php?action=rest-nonce --cookie /tmp/cookies)
+{_BLOG}/?rest_route=/wp/v2/posts --cookie /tmp/cookies -d _wpnonce=$nonce -d title=$VALUE -d status=publish \
+    --output /dev/null""",
     read=f"{_BLOG}/ | grep -o 'value[0-9]*x' | sort -u",
 )
 
@@ -131,7 +130,9 @@ MAIL = Application(
     files={
         "/etc/dovecot/local.conf": "mail_location = maildir:/srv/mail/%u/Maildir\ndisable_plaintext_auth = no"
     },
-    setup="""
+    setup=f"""{OWN_CERTIFICATE}
+ln -sf /etc/ssl/certs/ssl-cert-snakeoil.pem /etc/dovecot/private/dovecot.pem
+ln -sf /etc/ssl/private/ssl-cert-snakeoil.key /etc/dovecot/private/dovecot.key
 mkdir /srv/mail; useradd --uid 2000 --create-home --home-dir /srv/mail/alice alice
 echo alice:secret | chpasswd
 postconf home_mailbox=Maildir/ myhostname=mail.test mydestination=mail.test smtpd_peername_lookup=no
@@ -201,6 +202,7 @@ printf 'Content-Type: text/plain\\r\\n\\r\\n'; /bin/busybox cat "$FILE"
 if [ -e /mnt/disk/image.tar ]; then podman load --input /mnt/disk/image.tar; exit; fi
 install -D /bin/busybox /tmp/image/bin/busybox; tar -C /tmp/image -cf /tmp/image.tar .
 podman import /tmp/image.tar localhost/notes:1; podman save --output /mnt/disk/image.tar localhost/notes:1""",
+    images=("localhost/notes:1",),
     units=("notes",),
     data=("/srv/notes",),
     port=8080,
@@ -210,9 +212,10 @@ podman import /tmp/image.tar localhost/notes:1; podman save --output /mnt/disk/i
 
 _PSQL = "psql postgresql://app:secret@$HOST/app?connect_timeout=10 -XAtc"
 POSTGRESQL = Application(
-    packages=("postgresql",),
+    packages=("postgresql", "postgresql-15"),
     # The host may already have the package, with or without a database cluster.
-    setup="""rm -rf /etc/postgresql/15 /var/lib/postgresql/15; pg_createcluster 15 main -- --no-sync
+    setup=f"""{OWN_CERTIFICATE}
+rm -rf /etc/postgresql/15 /var/lib/postgresql/15; pg_createcluster 15 main -- --no-sync
 pg_conftool set listen_addresses '*'
 echo host app app 10.0.0.0/8 scram-sha-256 >>/etc/postgresql/15/main/pg_hba.conf""",
     units=("postgresql@15-main",),

@@ -22,7 +22,8 @@ _SYSTEM_FILES = re.compile(
     r"/etc/(passwd|group|g?shadow|nsswitch\.conf|ld\.so\..*|hosts|host\.conf|hostname|resolv\.conf|machine-id)"
 )
 _VOLATILE = ("/run/", "/tmp/", "/var/tmp/", "/var/cache/", "/var/log/", "/mnt/", "/var/lib/mysql/")
-_VOLATILE += ("/var/lib/postgresql/", "/var/lib/dpkg/")
+_VOLATILE += ("/var/lib/postgresql/", "/var/lib/dpkg/", "/var/lib/containers/")
+_VOLATILE += ("/bin/",)  # On Debian, only a process in a container has such a path.
 _SAVED = "/var/lib/undamaged"
 # These scripts apply and repair each kind of damage. $T is the target, and $SAVED keeps the original.
 _SAVE, _RESTORE = 'cp -a "$T" $SAVED', 'rm -rf "$T"; mv $SAVED "$T"'
@@ -39,6 +40,7 @@ _SCRIPTS = {
         'cp -a /etc/passwd $SAVED; sed -i -E "s/^($T:[^:]*):[0-9]+/\\1:4242/" /etc/passwd',
         "mv $SAVED /etc/passwd",
     ),
+    "untag": ('podman tag "$T" kept; podman untag kept "$T"', 'podman tag kept "$T"; podman untag "$T" kept'),
     "occupy": (
         "systemd-run --collect --unit squatter --socket-property ListenStream=0.0.0.0:$T sleep infinity",
         "systemctl stop squatter.socket; systemctl stop squatter.service || true",
@@ -115,6 +117,7 @@ def candidates(site: Site, opened: Iterable[str], users: Iterable[str]) -> dict[
         *(Damage(kind, "/") for kind in ("read-only", "full")),
         *(Damage(kind, str(application.port)) for kind in ("occupy", "firewall")),
         *(Damage("mask", unit) for unit in site.units.split()),
+        *(Damage("untag", image) for image in application.images),
         *(Damage("renumber", user) for user in sorted(users) if user not in {"root", "nobody"}),
         *(Damage("remove", directory) for directory in sorted(logs) if standby.path(directory).exists()),
     ]

@@ -104,7 +104,7 @@ class Site:
         for node in (OWNER, STANDBY):
             self._write_files(node, self.application.files)
             self.require(node, self.application.setup or "true")
-            self.require(node, f"SYSTEMCTL_SKIP_SYSV=1 systemctl enable {self.units}")
+            self.require(node, f"systemctl enable {self.units}")
 
     @property
     def units(self) -> str:
