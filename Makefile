@@ -2,7 +2,7 @@
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-python test-long test-fresh \
-	lab lab-database lab-mariadb providers mysql python terraform lint bench soak soak-leaks soak-client \
+	test-apps lab lab-database lab-mariadb providers mysql python terraform lint bench soak soak-leaks soak-client \
 	ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
@@ -86,6 +86,9 @@ else
 	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) -m lab $(GUESTS) --ignore $(ALONE); \
 	status=$$?; $(PYTEST) --durations $(SLOWEST) -m lab $(ALONE) && exit $$status
 endif
+
+test-apps: setup-test+slow ## Damage the standbys of real applications, and check `kage ready` (as root; ARGS="redis --seed 2")
+	$(PYTHON) -m tests.apps $(ARGS)
 
 test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.4
 	$(PYTEST) -m long $(or $(ONLY),tests/kits/databases)
