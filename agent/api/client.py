@@ -309,9 +309,10 @@ class AgentClient:
             f"/v1/hierarchies/{_path_segment(name)}/restart", msgspec.json.encode({"tag": tag})
         )
 
-    def recover(self, tag: str) -> AnswerReport:
-        """Recover a resource and clear the recorded failures of its hierarchy."""
-        return self._command(f"/v1/resources/{_path_segment(tag)}/recover")
+    def recover(self, tag: str, *, keep_trials: bool = False) -> AnswerReport:
+        """Recover a resource, and clear the recorded failures and failed trials of its hierarchy."""
+        query = "?keep_trials=1" if keep_trials else ""
+        return self._command(f"/v1/resources/{_path_segment(tag)}/recover{query}")
 
     def stop_alone(self, tag: str, *, above: bool) -> AnswerReport:
         """Stop one resource while the rest of its hierarchy keeps running.

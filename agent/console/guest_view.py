@@ -24,6 +24,7 @@ HIDDEN = "(hidden from guests)"
 FREE_TEXT = frozenset(
     {"why", "why_not", "why_unknown", "text", "progress", "trouble", "troubles", "problem", "remedy"}
     | {"shortfalls", "unproved", "warnings", "remarks", "rolling", "returned", "question", "error"}
+    | {"changed_files"}
 )
 # The fields that map a configured name to a string. Such a name may equal the name of a field.
 NAMED_STRINGS = frozenset({"services", "troubles", "silent"})

@@ -137,6 +137,7 @@ class Agent:
             platform=platform,
         )
         await agent.readiness.records.load()
+        await agent.readiness.service.load()
         # Rewrite the first release's state file, so that the next start trusts the saved configuration.
         if loaded.is_from_first_release:
             with suppress(StoreError):
@@ -229,10 +230,16 @@ class Agent:
             emit=self.notices.add,
             find_obstacles=self._obstacles.find,
             redact=self.redact,
+            failed_trials=self.readiness.service.shortfalls,
         )
         self.context = self._make_context()
         self.client_paths = ClientPathMonitor(
-            self.context, self.node, lambda: self.kits, feed=self.feed, redact=self.redact
+            self.context,
+            self.node,
+            lambda: self.kits,
+            feed=self.feed,
+            redact=self.redact,
+            service=self.readiness.service,
         )
 
     def _make_context(self) -> ServiceContext:
@@ -247,6 +254,8 @@ class Agent:
             submit=self.command,
             get_config=lambda: self.config,
             check_target=self._move_targets.rejection,
+            awaits_client_path=lambda name: self.client_paths.is_pending(name),  # noqa: PLW0108 (created later)
+            clear_trials=self.readiness.service.clear_everywhere,
             find_obstacles=self._obstacles.find,
         )
 

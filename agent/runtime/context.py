@@ -52,6 +52,10 @@ class ServiceContext:
     check_target: Callable[[HierarchyId, NodeId | None], Awaitable[str]]
     # Returns the obstacles to stopping hierarchies of one owner together; see `stop_obstacles`.
     find_obstacles: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]] = find_none
+    # Returns whether a client path of a hierarchy that has worked before still lacks a result.
+    awaits_client_path: Callable[[HierarchyId], bool] = lambda _name: False
+    # Clears the failed trials of a hierarchy, and returns the nodes that had one; see `service_records`.
+    clear_trials: Callable[[HierarchyId], Awaitable[list[NodeId]]] = lambda _name: asyncio.sleep(0, [])
 
     @property
     def config(self) -> Config:

@@ -1,5 +1,7 @@
 """Shares the problems that each standby's last readiness check found, so that every node's status has them.
 
+The same announcement says when the node last served each hierarchy's clients.
+
 Whether a standby is ready travels in its report. The texts do not, because they would make the report too
 long for a heartbeat, and a failover would then depend on a further connection.
 
@@ -16,6 +18,7 @@ from itertools import chain, repeat
 from typing import NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.comm.rpc import EMPTY, Method, PeerRpc, json_of
 from agent.core.enums import PeerStanding
@@ -23,6 +26,7 @@ from agent.core.ids import NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, map_values
 from agent.core.protocol_version import TAKEOVER_NEEDS_VERSION
+from agent.system.service_view import ServiceView
 
 MAX_PROBLEMS, MAX_PROBLEM_CHARS = 3, 300  # The limits for each hierarchy. `kage ready` shows everything.
 
@@ -42,6 +46,7 @@ class _Announcement(msgspec.Struct, frozen=True, omit_defaults=True):
     node: str
     problems: dict[str, list[str]]
     phrases: dict[str, list[Phrase | None]] = msgspec.field(default_factory=dict)  # parallel to `problems`
+    service: dict[str, ServiceView] = msgspec.field(default_factory=dict)
 
 
 ANNOUNCE = Method("shortfalls", json_of(_Announcement), EMPTY, 4.0)
@@ -70,7 +75,19 @@ class KnownShortfalls:
     ) -> None:
         """Replace this node's problems, and have `run` send them to the peers."""
         me = self._node.state.me
-        self._by_node[me] = _Announcement(me, _abridge(problems), _abridge(phrases or {}))
+        self._by_node[me] = replace(
+            self._by_node[me], problems=_abridge(problems), phrases=_abridge(phrases or {})
+        )
+        self.send_missing()
+
+    def service_of(self, node: str, hierarchy: str) -> ServiceView | None:
+        """Return when `node` last served the clients of `hierarchy`, or None if it has not reported that."""
+        return self._by_node[node].service.get(hierarchy) if node in self._by_node else None
+
+    def publish_service(self, views: dict[str, ServiceView]) -> None:
+        """Replace this node's records of service, and have `run` send them to the peers."""
+        me = self._node.state.me
+        self._by_node[me] = replace(self._by_node[me], service=views)
         self.send_missing()
 
     def send_missing(self) -> None:

@@ -2,7 +2,7 @@
 
 If the move then stalls, the same check on both nodes shows whether a rollback would help. An automatic
 switchback waits for this check, for the owner's search for obstacles (`stop_obstacles`), and until the
-target's kits find nothing that would make the start fail.
+target's kits find nothing that would make the start fail, and the target has no failed trial on record.
 
 Invariants:
 - The target calls AWS for every check; no earlier result is used. No response counts as no access.
@@ -34,6 +34,7 @@ from agent.core.protocol_version import START_CHECK_VERSION, TARGET_CHECK_VERSIO
 from agent.core.state import Activity, PlannedArrival
 from agent.executor.check_runner import CHECK_TIMEOUT_S, MAX_CHECK_S
 from agent.executor.preflight import blocking_findings, validation_findings
+from agent.runtime.readiness_records import Shortfall
 from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
 from agent.runtime.view import running_owner
 from agent.system.clock import boottime_ms
@@ -62,7 +63,9 @@ class MoveTargets:
         emit: Callable[[Notice], None],
         find_obstacles: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]] = find_none,
         redact: Callable[[str], str] = str,
+        failed_trials: Callable[[HierarchyId], Sequence[Shortfall]] = lambda _name: (),
     ) -> None:
+        self._failed_trials = failed_trials
         self._node, self._kits, self._rpc, self._feed, self._emit = node, kits, rpc, feed, emit
         self._aws, self._find_obstacles, self._redact = aws, find_obstacles, redact
         self._retry_at = dict[HierarchyId, float]()  # for each postponed switchback
@@ -190,7 +193,8 @@ class MoveTargets:
         local = [tag for tag in tags if tag in kits and not kits[tag].aws_services]
         active = {tag for tag in kits if self._node.context.resource_is_active(tag)}
         found = await blocking_findings(cluster, kits, local, active)
-        return [self._redact(f"{tag}: {finding.problem}") for tag, finding in found]
+        problems = [self._redact(f"{tag}: {finding.problem}") for tag, finding in found]
+        return problems + [trial.problem for trial in self._failed_trials(HierarchyId(name))]
 
     def _may_call_aws(self, spec: Hierarchy) -> bool:
         """Return whether a hierarchy may use AWS. A node that cannot run it has no kits to find that out."""

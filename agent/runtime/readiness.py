@@ -47,8 +47,10 @@ from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left, diffe
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.readiness_records import ReadinessRecords, Shortfall
 from agent.runtime.readiness_schedule import CheckSchedule
+from agent.runtime.service_records import ServiceRecords
 from agent.runtime.view import running_owner
 from agent.system.blocking import DiskRunner
+from agent.system.service_view import ServiceView
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Kit, Part, ProvidesStorage, Run, Same, VerifiesTakeover
 
@@ -95,6 +97,7 @@ class StandbyCheck(msgspec.Struct, frozen=True, omit_defaults=True):
     why_not: str = ""  # the reason why the check was inconclusive
     unproved: list[str] = msgspec.field(default_factory=list)  # the permissions that no dry run has proved
     notes: list[str] = msgspec.field(default_factory=list)  # the differences that do not affect readiness
+    service: ServiceView | None = None
 
 
 class _Basis(NamedTuple):
@@ -176,6 +179,9 @@ class Readiness:
         self.upgrades = Upgrades(self.packages, rpc)
         self.known = KnownShortfalls(node, rpc)
         self.records = ReadinessRecords(node, self.known, state_dir=state_dir, feed=feed, emit=emit)
+        self.service = ServiceRecords(
+            node, rpc, state_dir=state_dir, config_digest=config_digest, on_cleared=self.check_soon
+        )
         rpc.register(GET_NEEDS, self._handle_needs_request)
         rpc.register(GET_FINGERPRINTS, self._handle_fingerprints_request)
         rpc.register(CHECK_READINESS, self._handle_check_request)
@@ -194,6 +200,10 @@ class Readiness:
                     checking = group.create_task(self._check_and_record(due, is_requested=False))
                 self.records.publish()
                 await self.records.save()
+                await self.service.save()
+                self.known.publish_service(
+                    {name: self.service.view(name) for name in self._own_hierarchies()}
+                )
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def check(self) -> list[StandbyCheck]:
@@ -238,13 +248,17 @@ class Readiness:
             await self._handle_needs_request(name)
         return self._served[name][1]
 
+    def _own_hierarchies(self) -> list[HierarchyId]:
+        state = self._node.state
+        return [spec.name for spec in state.cluster.hierarchies if state.me in spec.nodes]
+
     def _update_schedules(self) -> dict[HierarchyId, CheckSchedule]:
         """Return the schedules of the hierarchies for which this node stands by, and renew outdated ones."""
         node, previous, self._schedules = self._node, self._schedules, {}
         for spec in node.state.cluster.hierarchies:
             basis = _Basis(running_owner(node.context, spec.name), self._config_digest())
             if basis.owner == node.state.me:
-                self.records.mark_running(spec.name)
+                self.records.mark_running(spec.name, self.service.shortfalls(spec.name))
             elif node.state.me in spec.nodes and self._owner(node, spec) != node.state.me:
                 entry = previous.get(spec.name)
                 if entry is None or entry[0] != basis:
@@ -360,6 +374,8 @@ class Readiness:
         if spec.name in node.context.machines:  # The configuration may have changed during the check.
             shortfalls += _connectivity_shortfalls(node, spec.name, owner)
             shortfalls += map(_stray_shortfall, node.context.machines[spec.name].confirmed_strays)
+        service = await self.service.find_changes(spec.name)
+        shortfalls += self.service.shortfalls(spec.name)
         doubts = [
             _describe_doubt(about, finding)
             for about, finding in found
@@ -373,6 +389,7 @@ class Readiness:
             why_not=self._redact("; ".join(doubts)),
             unproved=list(starmap(_describe_doubt, unproved)),
             notes=sorted({finding.problem for _, finding in compared if finding.note}),
+            service=service,
         )
         return result, reached_owner
 
@@ -390,6 +407,8 @@ class Readiness:
         except PeerUnavailableError as error:
             return [("", _doubt(f"cannot compare this standby with {owner}: {error}"))], False
         kits = self._kits()
+        paths = (fact.name for fact in needs.fingerprints if fact.kind in {"file", "program"})
+        self.service.rely_on(name, [*paths, *(needs.tree_files or ())])
 
         async def verify(tag: str, needed: Expectations) -> list[tuple[str, Finding]]:
             gets_data = not {"files", "disks"}.isdisjoint(arriving.get(tag, ()))

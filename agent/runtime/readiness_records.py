@@ -117,12 +117,11 @@ class ReadinessRecords:
         ):
             self._feed(ReadinessChecked(at, changed))
 
-    def mark_running(self, name: HierarchyId) -> None:
-        """Record that this node runs the hierarchy, which supersedes its comparison with a former owner."""
+    def mark_running(self, name: HierarchyId, remaining: Sequence[Shortfall] = ()) -> None:
+        """Record that this node runs the hierarchy, which supersedes all problems except `remaining`."""
         previous = self._records.get(name)
-        self._records[name] = ReadinessRecord(
-            ReadinessState.READY, [], previous.announced if previous else []
-        )
+        state = ReadinessState.NOT_READY if remaining else ReadinessState.READY
+        self._records[name] = ReadinessRecord(state, list(remaining), previous.announced if previous else [])
 
     def add_problems(self, name: HierarchyId, shortfalls: Sequence[Shortfall]) -> None:
         """Add the problems about new subjects that a check has found without a running owner."""

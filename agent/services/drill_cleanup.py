@@ -132,7 +132,8 @@ class DrillCleanup:
             return True
         if now - pending.started_s >= undo.expiry_s:
             return await self._abandon(undo, message("drill-undo-expired"))
-        has_moved = is_running and register.owner != context.me
+        # An earlier switchback would end the trial before a failure of the address is confirmed.
+        has_moved = is_running and register.owner != context.me and not context.awaits_client_path(name)
         pending.moved_s = (now if pending.moved_s is None else pending.moved_s) if has_moved else None
         # The client measures all hierarchies of a drill before it undoes any.
         if any(

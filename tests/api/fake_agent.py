@@ -124,6 +124,9 @@ class FakeAgent:
             raise self.status_error
         return self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
 
+    async def clear_trials(self, name: str) -> list[str]:
+        return []
+
     def protocol_version(self) -> int:
         return self.lowest_protocol_version
 

@@ -9,6 +9,7 @@ import msgspec
 from agent.api.reports.commands import TaskView
 from agent.pools.reports import PolicyStatus, PoolShown
 from agent.system.condition_view import ConditionView
+from agent.system.service_view import ServiceView
 
 Values = dict[str, str | list[str]]  # Placeholder values of a message, by placeholder name.
 
@@ -139,6 +140,7 @@ class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
     # The translatable forms of `why_not` and of each entry of `shortfalls`, where they have one.
     why_not_phrase: dict[str, Any] | None = None
     shortfall_phrases: list[dict[str, Any] | None] = msgspec.field(default_factory=list)
+    service: ServiceView | None = None  # None on the owner, and if the node has not reported it.
 
 
 class Saying(msgspec.Struct, frozen=True, kw_only=True):
@@ -373,6 +375,7 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     # The AWS permissions that no dry run can prove. They do not affect `ready`.
     unproved: list[str] = msgspec.field(default_factory=list)
     remarks: list[str] = msgspec.field(default_factory=list)  # The differences that do not affect `ready`.
+    service: ServiceView | None = None  # None if the node has not reported it.
 
 
 class ReadyView(msgspec.Struct, frozen=True, kw_only=True):

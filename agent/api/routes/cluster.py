@@ -215,7 +215,7 @@ class ClusterEndpoints:
                 f"{hierarchy}/confirm", self.confirm, "Confirm or decline a failover", body=ConfirmationBody
             ),
             post(f"{hierarchy}/restart", self.restart, "Restart a hierarchy or a resource", body=RestartBody),
-            console_post(f"{resource}/recover", self.recover, "Recover a resource"),
+            console_post(f"{resource}/recover", self.recover, "Recover a resource", query=("keep_trials",)),
             post(f"{resource}/stop", with_timeout(self.stop), "Stop a single resource", body=AloneBody),
             post(f"{resource}/start", with_timeout(self.start), "Start a stopped resource"),
             post(
@@ -367,9 +367,11 @@ class ClusterEndpoints:
 
     async def recover(self, request: Request) -> Response:
         hierarchy, tag = self._require_resource(request)
-        return command_response(
-            await self._await_with_timeout(self._core.command(Recover(hierarchy=hierarchy, tag=tag)))
-        )
+        keeps_trials = read_number(request, "keep_trials", default=0, minimum=0, maximum=1)
+        answer = await self._await_with_timeout(self._core.command(Recover(hierarchy=hierarchy, tag=tag)))
+        if answer.accepted and not keeps_trials and (nodes := await self._core.clear_trials(hierarchy)):
+            answer = replace(answer, text=f"{answer.text}; cleared the failed trial of {', '.join(nodes)}")
+        return command_response(answer)
 
     async def stop(self, request: Request) -> Response:
         above = decode(await read_body(request), AloneBody, 'send {"above": true} or {}').above

@@ -28,6 +28,10 @@ class CoreCommands:
         answer = await self._context.submit(command, current_caller())
         return AnswerReport(accepted=answer.accepted, text=answer.text, timed_out=answer.timed_out or UNSET)
 
+    async def clear_trials(self, name: HierarchyId) -> list[NodeId]:
+        """Clear the failed trials of a hierarchy on all reachable nodes, and return those that had one."""
+        return await self._context.clear_trials(name)
+
     def protocol_version(self) -> int:
         """Return the lowest protocol version among the voting nodes, including those that are down."""
         return self._context.protocol_version

@@ -171,6 +171,7 @@ def _hierarchy_on(
     at = boottime_ms()
     silence = UNREACHABLE_PHRASES.get(node.context.peer_status(name), message("unfit-unreported"))
     readiness, problems = _readiness_of(agent, node, spec, name, report=report)
+    is_owner = name == node.context.authority.register(spec.name).owner
     return HierarchyOnNode(
         priority=spec.rank(name) + 1,
         phase=report.phase.value if report else "unknown",
@@ -185,6 +186,7 @@ def _hierarchy_on(
         readiness=readiness.value if readiness else "",
         shortfalls=[problem.text for problem in problems],
         shortfall_phrases=[problem.phrase for problem in problems],
+        service=None if is_owner else agent.readiness.known.service_of(name, spec.name),
         awaits_check=report is not None and _awaits_check(agent.config, spec, name, report),
         lacks_quorum=takeover_quorum_problem(node, spec.name, name, at) if report else "",
     )

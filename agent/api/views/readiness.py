@@ -72,7 +72,9 @@ def _standby_view(
             else f"{node} has not checked its readiness yet; try again later"
         )
         ready = False if shortfalls else None
-        return StandbyView(node=node, ready=ready, why_unknown=unknown, shortfalls=shortfalls)
+        return StandbyView(
+            node=node, ready=ready, why_unknown=unknown, shortfalls=shortfalls, service=node_status.service
+        )
     shortfalls += [
         ShortfallView(about=shortfall.about, problem=shortfall.problem, remedy=shortfall.remedy)
         for shortfall in check.shortfalls
@@ -85,5 +87,6 @@ def _standby_view(
         looked_time=check.time,
         unproved=check.unproved,
         remarks=check.notes,
+        service=check.service,
         shortfalls=shortfalls,
     )

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from agent.api.analysis.lookup import find_hierarchy, require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, StandbyView, StatusReport
+from agent.system.service_view import TRIAL
 
 RECHECK_DELAY_S = 1.1  # Longer than the time for which an agent caches the result of its readiness check.
 
@@ -38,18 +39,30 @@ def choose_standby(client: AgentClient, status: StatusReport, name: str) -> str 
 def find_ready_standby(client: AgentClient, name: str) -> tuple[str | None, list[StandbyView]]:
     """Return the best standby of a hierarchy that passes the readiness check, or None, and all results.
 
-    The check is repeated once, because a cached result may predate a switchover or a repair.
+    The check is repeated once, because a cached result may predate a switchover or a repair. If no standby
+    is ready, one that has only failed its last trial is returned, because the move is its next trial.
     """
     best, standbys = _check_standbys(client, name)
     if best is not None:
         return best, standbys
     time.sleep(RECHECK_DELAY_S)
-    return _check_standbys(client, name)
+    return _check_standbys(client, name, accepts=is_ready_for_trial)
 
 
-def _check_standbys(client: AgentClient, name: str) -> tuple[str | None, list[StandbyView]]:
+def is_ready_for_trial(standby: StandbyView) -> bool:
+    """Return whether a standby is ready, or has no other problem than a failed trial."""
+    topics = {shortfall.about for shortfall in standby.shortfalls}
+    return bool(standby.ready or (standby.compared_with and topics == {TRIAL}))
+
+
+def _check_standbys(
+    client: AgentClient, name: str, *, accepts: Callable[[StandbyView], bool] = lambda _standby: False
+) -> tuple[str | None, list[StandbyView]]:
     standbys = [standby for view in client.ready() if view.hierarchy == name for standby in view.standbys]
-    ready, status = {standby.node for standby in standbys if standby.ready}, client.status()
+    ready = {item.node for item in standbys if item.ready} or {
+        item.node for item in filter(accepts, standbys)
+    }
+    status = client.status()
     ranked = ranked_standbys(status, require_hierarchy(status, name))
     return next((node for node in ranked if node in ready), None), standbys
 

@@ -14,7 +14,7 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 
 from msgspec.structs import replace
 
@@ -64,6 +64,28 @@ CONFIRMATION_WARNINGS = {
 
 def drill(options: Namespace) -> int:
     """Run `kage drill`: show the plan, ask for confirmation, run the drill, and save and show its report."""
+    report = run_drill(options)
+    if not isinstance(report, DrillReport):
+        return report
+    if options.json:
+        print_json(report)
+    else:
+        screen = Screen.for_stdout()
+        screen.show(drill_page(report, width=screen.width, bar="█" if screen.terminal else "#"))
+    if not report.picture:
+        print_error(
+            "cannot save the drill report; `kage events` still shows the measurements",
+            "look for the cause in the agent's log: kage logs",
+        )
+    return (
+        exits.OK
+        if all(result.reached and not result.returned for result in report.hierarchies)
+        else exits.REFUSED
+    )
+
+
+def run_drill(options: Namespace) -> DrillReport | int:
+    """Run a drill and return its saved report. If it does not start, print why and return the exit code."""
     client, screen = AgentClient(options.socket), Screen.for_stdout()
     status = client.status()
     node = options.node or (
@@ -84,16 +106,19 @@ def drill(options: Namespace) -> int:
         return exits.REFUSED
     before = client.status()
     start_time, goals = before.time, _goals(MoveWatcher(client, before), plan)
-    with probe or nullcontext():
+    with ExitStack() as probing:
+        probing.enter_context(probe or nullcontext())
         response = client.drill(_drill_request(options, node))
         if not response.accepted:
             print_error(describe_refusal(response), "`kage status` shows the current state")
             return exits.REFUSED
         results = _await_results(client, options, plan, before, goals=goals)
-        if probe is not None:
-            probe.wait_until_reachable(options.timeout / 1_000)
-    if options.back:
-        results = [replace(result, returned=_switch_back(client, options, result)) for result in results]
+        results = _await_test_client(probe, options, results)
+        if all(result.reached for result in results):
+            probing.close()  # Only the outage of a failed drill lasts until the end of the switchback.
+        if options.back:
+            results = [replace(result, returned=_switch_back(client, options, result)) for result in results]
+            results = [_with_whole_outage(client, plan.event, result, start_time) for result in results]
     report = DrillReport(
         event=plan.event,
         name=plan.name,
@@ -101,17 +126,33 @@ def drill(options: Namespace) -> int:
         hierarchies=results,
         client_out_ms=probe.longest_gap_ms if probe is not None else None,
     )
-    report = client.keep_drill(report)
-    if options.json:
-        print_json(report)
-    else:
-        screen.show(drill_page(report, width=screen.width, bar="█" if screen.terminal else "#"))
-    if not report.picture:
-        print_error(
-            "cannot save the drill report; `kage events` still shows the measurements",
-            "look for the cause in the agent's log: kage logs",
-        )
-    return exits.OK if all(result.reached and not result.returned for result in results) else exits.REFUSED
+    return client.keep_drill(report)
+
+
+def _await_test_client(
+    probe: OutageProbe | None, options: Namespace, results: list[DrilledHierarchy]
+) -> list[DrilledHierarchy]:
+    """Wait until the test client connects after a successful move, and fail the results if it does not."""
+    has_failed = not all(result.reached for result in results)
+    if probe is None or has_failed or probe.wait_until_reachable(options.timeout / 1_000):
+        return results
+    fault = f"but the test client cannot connect to {options.client}"
+    return [replace(result, reached=False, text=f"{result.text}, {fault}") for result in results]
+
+
+def _with_whole_outage(
+    client: AgentClient, event: str, result: DrilledHierarchy, start_time: float
+) -> DrilledHierarchy:
+    """Measure the outage of a failed drill again, because it has lasted until the switchback."""
+    if result.reached:
+        return result
+    query = HistoryQuery(since=start_time - LOOKBACK_S)
+    views = (
+        view for view in client.availability(query).hierarchies if view.hierarchy == result.planned.hierarchy
+    )
+    return replace(
+        result, out_ms=max([result.out_ms, *(_outage_ms(event, view, start_time) for view in views)])
+    )
 
 
 def _drill_request(options: Namespace, node: str | None) -> DrillWanted:
@@ -201,7 +242,8 @@ def _await_results(
     path_error = _await_path_recovery(waiter, client, plan.name) if plan.event == "path-lost" else ""
     results = [await_hierarchy(waiter, client, name, goal) for name, goal in goals.items()]
     if plan.event == "resource-failed":
-        client.recover(plan.name)  # Clear the injected failure, so that the node is eligible again.
+        # Clear the injected failure, so that the node is eligible again.
+        client.recover(plan.name, keep_trials=True)
     since = start_time - LOOKBACK_S
     availability = {
         view.hierarchy: view for view in client.availability(HistoryQuery(since=since)).hierarchies

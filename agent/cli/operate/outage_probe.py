@@ -29,11 +29,12 @@ class OutageProbe:
             return False
         return True
 
-    def wait_until_reachable(self, timeout_s: float) -> None:
-        """Block until the service accepts a connection or `timeout_s` has passed."""
+    def wait_until_reachable(self, timeout_s: float) -> bool:
+        """Block until the service accepts a connection or `timeout_s` has passed. Return whether it did."""
         deadline = time.monotonic() + timeout_s
-        while not self.can_connect() and time.monotonic() < deadline:
+        while not (is_reachable := self.can_connect()) and time.monotonic() < deadline:
             time.sleep(PROBE_INTERVAL_S)
+        return is_reachable
 
     @property
     def longest_gap_ms(self) -> int:
@@ -49,6 +50,7 @@ class OutageProbe:
     def __exit__(self, *_: object) -> None:
         self._stop_requested.set()
         self._thread.join()
+        self._success_times.append(time.monotonic())  # An outage that has not ended counts too.
 
     def _run(self) -> None:
         while not self._stop_requested.wait(PROBE_INTERVAL_S):

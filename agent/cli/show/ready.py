@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 
@@ -16,6 +17,7 @@ from agent.cli.common.config_files import describe_difference, differs_inside
 from agent.cli.ui.screen import Cell, Page, Row, Screen
 from agent.cli.ui.terminal import print_json
 from agent.services.config_files.messages import FileReport, FileRequest
+from agent.system.service_view import ServiceView
 
 MAX_FILE_NOTES = 10
 _READINESS_LABELS = {True: ("ready", "green"), False: ("not ready", "bold red"), None: ("unknown", "yellow")}
@@ -80,11 +82,30 @@ def ready_page(report: Sequence[ReadyView]) -> Page:
 def _standby_rows(standby: StandbyView) -> list[Row]:
     label, style = _READINESS_LABELS[standby.ready]
     lines = [Row((Cell(f"{standby.node}  "), Cell(label, style)), indent=2)]
+    if standby.service is not None:
+        lines.append(Row((Cell(_describe_service(standby.service), "dim"),), indent=4))
     lines += _shortfall_rows(standby.shortfalls)
     lines += [
         Row((Cell(f"note: {note}", "dim"),), indent=4) for note in (*standby.remarks, *standby.unproved)
     ]
     return lines + ([Row((Cell(standby.why_unknown),), indent=4)] if standby.why_unknown else [])
+
+
+def _describe_service(service: ServiceView) -> str:
+    def format_time(at: float) -> str:
+        return time.strftime("%Y-%m-%d %H:%M", time.localtime(at))
+
+    if service.served_time is None:
+        if service.since_time is None:
+            return "has never served clients"
+        return f"has not served clients since its record began on {format_time(service.since_time)}"
+    names = {
+        "configuration": "cluster configuration",
+        "files": f"files such as {', '.join(service.changed_files)}",
+    }
+    changes = ", ".join(names.get(change, change) for change in service.changes)
+    text = f"last served clients on {format_time(service.served_time)}"
+    return f"{text}; changed since then: {changes}" if changes else text
 
 
 def _shortfall_rows(shortfalls: Sequence[ShortfallView]) -> Iterator[Row]:

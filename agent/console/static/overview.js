@@ -46,6 +46,14 @@ function quorumText({ quorum: mode, health }) {
   return quorum && (quorum.reachable >= quorum.needed ? t("quorum-held", quorum) : html`${shape("osf")} <b>${t("quorum-lost", quorum)}</b>`);
 }
 
+/** Describe when a standby last served clients, and what has changed on it since. */
+function servedText(node, { served_time: served, since_time: since, changes, changed_files: files }, now) {
+  if (!served) return since ? t("served-not-since", { node, time: moment(since, now) }) : t("served-never", { node });
+  const names = { kernel: t("changed-kernel"), packages: t("changed-packages"), configuration: t("changed-configuration"), files: t("changed-files", { files: [...new Set(files)] }) };
+  const values = { node, time: moment(served, now), changes: changes.map((change) => names[change] ?? change) };
+  return changes.length ? t("served-changed", values) : t("served-last", values);
+}
+
 /** Return the rows about one hierarchy, as [catalogue id, value]. */
 function serviceFacts(model, hierarchy, history) {
   const isDown = model.status.health?.services[hierarchy.name] === "down" || !["ok", "warning"].includes(hierarchy.verdict.tone);
@@ -60,6 +68,7 @@ function serviceFacts(model, hierarchy, history) {
     ...legs.map((leg) => ["fact-resync", leg]),
     ["fact-address", hierarchy.addresses?.join(t("comma"))],
     ...clientPathTexts(hierarchy).map((text) => ["fact-client-path", text]),
+    ...Object.entries(hierarchy.nodes).map(([node, { service }]) => ["fact-standby", service && servedText(node, service, history.end)]),
   ];
 }
 

@@ -36,6 +36,8 @@ from agent.runtime.client_paths.probes import build_probe
 from agent.runtime.client_paths.targets import Target, find_targets
 from agent.runtime.client_paths.verified import PathKey, VerifiedPaths
 from agent.runtime.context import ServiceContext
+from agent.runtime.service_records import ServiceRecords
+from agent.runtime.view import running_owner
 from recovery_kits.contract import Check, Finding, Kit, ServesClients
 
 OK, FAILED, UNKNOWN, UNVERIFIED, PENDING = "ok", "failed", "unknown", "unverified", "pending"
@@ -79,9 +81,10 @@ class ClientPathMonitor:
         *,
         feed: Callable[[ClientPathsProbed], None],
         redact: Callable[[str], str],
+        service: ServiceRecords | None = None,
     ) -> None:
         self._context, self._node, self._get_kits = context, node, get_kits
-        self._feed, self._redact = feed, redact
+        self._feed, self._redact, self._service = feed, redact, service
         self._verified = VerifiedPaths(context.state_dir)
         self._results = dict[_Path, ClientPathReport]()
         self._changed, self._start_lock = asyncio.Event(), asyncio.Lock()
@@ -98,7 +101,13 @@ class ClientPathMonitor:
         peers = [(peer.standing, peer.report) for peer in state.peers.values()]
         if (inputs := (self._context.config.digest, state.published, peers)) != self._inputs:
             self._changed.set()
+            self._record_failed_trials()  # The next step may already move the hierarchy away.
         self._inputs = inputs
+
+    def is_pending(self, name: HierarchyId) -> bool:
+        """Return whether a path of a hierarchy has worked before, and has no result since the last start."""
+        specs = (spec for spec in self._node.state.cluster.hierarchies if spec.name == name)
+        return any(report.result == PENDING for spec in specs for _, report in self.results(spec))
 
     def results(self, spec: Hierarchy) -> list[tuple[NodeId, ClientPathReport]]:
         """Return each current result for a hierarchy together with its prober, the owner's first."""
@@ -126,8 +135,45 @@ class ClientPathMonitor:
                 self._results = {path: result for path, result in self._results.items() if path in wanted}
                 self._publish()
                 self._remember(specs)
+                self._record_service()
                 await asyncio.sleep(BATCH_S)
                 await self._changed.wait()
+
+    def _running_here(self) -> Iterator[Hierarchy]:
+        specs, me = self._node.state.cluster.hierarchies, self._context.me
+        return (spec for spec in specs if running_owner(self._node.context, spec.name) == me)
+
+    def _record_failed_trials(self) -> None:
+        reports = (report for node in self._node.state.cluster.nodes for report in self._reported_by(node))
+        if self._service is None or all(report.result != FAILED for report in reports):
+            return
+        for spec in self._running_here():
+            for node, report in self.results(spec):
+                if report.result == FAILED:
+                    address = str(HostPort(report.host, report.port))
+                    text = message(
+                        "shortfall-trial", tag=report.tag, node=node, address=address, why=report.why
+                    )
+                    self._service.record_failure(spec.name, text)
+
+    def _record_service(self) -> None:
+        """Report the hierarchies that answer on this node, and whether every kind of path has been tested."""
+        if self._service is None:
+            return
+        answering = dict[HierarchyId, bool]()
+        for spec in self._running_here():
+            results, tags = self.results(spec), {resource.tag for resource in spec.resources}
+            # The owner's own probe does not pass its firewall, so it cannot replace that of a standby.
+            expected = {key.remote for key in self._verified.keys if key.tag in tags}
+            tested = {node != self._context.me for node, report in results if report.result == OK}
+            # Once it has passed, a node counts as serving until a failure is confirmed.
+            has_passed = self._service.has_passed(spec.name)
+            faults = {FAILED} if has_passed else {FAILED, UNKNOWN, PENDING}
+            if (has_passed or tested or not expected) and all(
+                item.result not in faults for _, item in results
+            ):
+                answering[spec.name] = expected <= tested
+        self._service.record_service(answering)
 
     def _announce_drop(self, path: _Path) -> None:
         """Log that a faulty path is no longer probed, which ends its outage in the availability report."""

@@ -6,12 +6,15 @@ from __future__ import annotations
 
 import json
 import socket
+import time
 
 import pytest
 from msgspec import structs
 
-from agent.api.reports import MaintenanceView, PlanReport, PlanWanted
+from agent.api.reports import ClientPathView, MaintenanceView, PlanReport, PlanWanted
 from agent.cli.common import polling
+from agent.cli.operate import drill, port_probe
+from agent.config.toml.host_port import HostPort
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
 from tests.api.example_reports import hierarchy, move_plan, resources, status
@@ -122,3 +125,44 @@ def test_agent_rejects_drill_during_maintenance(
     assert kage("drill", "in-service", "groupware", "--yes") == 1
     assert "refused: groupware is in maintenance" in capsys.readouterr().err
     assert not agent.drills
+
+
+def test_failed_drill_counts_outage_until_end_of_switchback(agent, kage, monkeypatch) -> None:
+    path = ClientPathView(tag="ip-vip", address="10.1.0.10:80", node="db-01", state="failed", why="timed out")
+    agent.statuses = [*([status()] * 4), status(structs.replace(ON_DB_02, client_paths=[path]))]
+    outages = [20_000]
+    monkeypatch.setattr(drill, "_outage_ms", lambda *_: outages[-1])
+    monkeypatch.setattr(drill, "_switch_back", lambda *_: outages.append(23_000) or "")
+    assert kage("drill", "in-service", "groupware", "--back", "--yes") == 1
+    (result,) = agent.drill_reports[0].hierarchies
+    assert (result.reached, result.out_ms) == (False, 23_000)
+
+
+def test_drill_fails_if_its_client_never_connects_again(agent, kage, monkeypatch) -> None:
+    agent.statuses = [status(), status(), status(), status(ON_DB_02)]
+    monkeypatch.setattr(port_probe.PortProbe, "can_connect", lambda _: not agent.drills)
+    monkeypatch.setattr(port_probe.PortProbe, "wait_until_reachable", lambda *_: False)
+    assert kage("drill", "node-lost", "db-02", "--client", "127.0.0.1:9", "--yes") == 1
+    assert "the test client cannot connect to 127.0.0.1:9" in agent.drill_reports[0].hierarchies[0].text
+
+
+def test_probe_counts_outage_that_has_not_ended(monkeypatch) -> None:
+    monkeypatch.setattr(port_probe.PortProbe, "can_connect", lambda _: False)
+    with port_probe.PortProbe(HostPort("127.0.0.1", 9)) as probe:
+        probe._success_times.append(time.monotonic() - 10)
+    assert probe.longest_gap_ms >= 10_000
+
+
+def test_only_operators_recover_clears_failed_trials(agent, kage, monkeypatch) -> None:
+    cleared = []
+
+    async def clear_trials(name):
+        cleared.append(name)
+        return ["db-02"]
+
+    monkeypatch.setattr(agent, "clear_trials", clear_trials)
+    agent.statuses = [status(), status(), status(), status(ON_DB_02)]
+    kage("drill", "resource-failed", "cyde_5_0", "--yes")
+    assert (len(agent.commands), cleared) == (1, [])
+    kage("recover", "cyde_5_0", "--no-wait")
+    assert cleared == ["groupware"]

@@ -13,6 +13,7 @@ from agent.api.views.readiness import ready_view
 from agent.cli.show.ready import ready_page
 from agent.core.ids import NodeId
 from agent.runtime.readiness import Shortfall, StandbyCheck
+from agent.system.service_view import ServiceView
 from tests.api.example_reports import hierarchy
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
@@ -86,3 +87,32 @@ def test_ready_rejects_unknown_name(agent: FakeAgent, kage: Kage, capsys: pytest
     assert agent.ready_views == []
     assert kage("ready", "nothing") == 1
     assert 'no hierarchy or resource is named "nothing"' in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("service", "expected"),
+    [
+        (ServiceView(), "has never served clients"),
+        (
+            ServiceView(since_time=1_795_000_000.0),
+            "has not served clients since its record began on 2026-11-1",
+        ),
+        (
+            ServiceView(served_time=1.0, changes=["kernel", "files"], changed_files=["/etc/app.conf"]),
+            "changed since then: kernel, files such as /etc/app.conf",
+        ),
+    ],
+)
+def test_ready_says_when_standby_last_served(agent, kage, capsys, service, expected) -> None:
+    agent.ready_views = [make_ready_view([StandbyCheck("groupware", 1.0, [], "db-01", service=service)])]
+    assert kage("ready") == 0
+    assert expected in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("topics", "moves"), [(["trial"], True), (["trial", "disk"], False)])
+def test_failed_trial_alone_does_not_refuse_switchover(agent, kage, monkeypatch, topics, moves) -> None:
+    monkeypatch.setattr("agent.cli.common.standby.RECHECK_DELAY_S", 0)
+    shortfalls = [Shortfall(topic, "problem", "remedy") for topic in topics]
+    agent.ready_views = [make_ready_view([StandbyCheck("groupware", 1.0, shortfalls, "db-01")])]
+    kage("switchover", "groupware", "--no-wait")
+    assert bool(agent.commands) == moves

@@ -33,6 +33,7 @@ from agent.runtime import (
     readiness,
     readiness_records,
     result,
+    service_records,
     stop_obstacles,
 )
 from agent.runtime.client_paths.verified import PathKey
@@ -69,6 +70,7 @@ FORMATS: dict[str, Any] = {
     "waiting.json": PendingVersion,
     "accepted.json": SavedConfig,
     "routed-addresses.json": list[RoutedAddress],
+    "service-records.json": dict[str, service_records.ServiceRecord],
     "readiness.json": dict[str, readiness_records.ReadinessRecord],
     "pools.json": messages.DesiredState,
     "errand-POOL.json": HookRecord,
@@ -118,6 +120,8 @@ FORMATS: dict[str, Any] = {
     "check-access response": list[str],
     "check-start request": str,
     "check-start response": list[str],
+    "clear-trial request": str,
+    "clear-trial response": bool,
     "connections response": bool,
     "drill-undo request": drill_cleanup._UndoRequest,
     "flows response": bool,

@@ -1,0 +1,225 @@
+"""Records when this node last served each hierarchy's clients, and whether it failed its last trial.
+
+Every start of a hierarchy is a trial of its owner. The owner passes once the client paths that have worked
+before answer again, and fails if one of them is found to have failed first.
+
+Invariants:
+- A failed trial stays on record until the node passes a trial or an operator clears it.
+- A failed trial is only a readiness problem, so it never prevents a failover.
+- A node claims that it has never served a hierarchy only if its record covers all of the hierarchy's terms.
+- A missing or damaged file never keeps the agent from starting.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from agent.comm.rpc import Method, PeerRpc, json_of
+from agent.core.enums import PeerStanding
+from agent.core.ids import HierarchyId, NodeId
+from agent.core.node import Node
+from agent.core.phrases import Phrase
+from agent.core.protocol_version import TRIAL_VERSION
+from agent.decoding import decode_json
+from agent.i18n import in_english
+from agent.runtime.comparison.packages import DATABASES
+from agent.runtime.readiness_records import DISK_TIMEOUT_S, SAVE_RETRY_S, Shortfall
+from agent.system.atomic_file import replace_file
+from agent.system.blocking import DiskRunner
+from agent.system.service_view import TRIAL, ServiceView
+
+FILE_NAME = "service-records.json"
+REFRESH_INTERVAL_S = 300.0  # After a crash, the recorded time of service is early by up to this much.
+MAX_LISTED_FILES = 5
+
+# The request is the name of a hierarchy, and the response is whether a failed trial was on record.
+CLEAR_TRIAL = Method("clear-trial", json_of(str), json_of(bool), 2.0)
+
+_log = logging.getLogger(__name__)
+
+
+class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The stored evidence of this node for one hierarchy."""
+
+    since_time: float | None = None  # See `ServiceView`.
+    term: int = 0  # The latest term that the record covers.
+    served_time: float | None = None
+    kernel: str = ""  # The kernel's release at `served_time`.
+    config_digest: str = ""  # The configuration at `served_time`.
+    passed_term: int = 0  # The latest term in which this node passed its trial.
+    failure: Phrase | None = None  # The description of a failed trial.
+
+
+class ServiceRecords:
+    """Stores the results of this node's trials, and finds what has changed since it served clients."""
+
+    def __init__(
+        self,
+        node: Node,
+        rpc: PeerRpc,
+        *,
+        state_dir: Path,
+        config_digest: Callable[[], str],
+        on_cleared: Callable[[HierarchyId], None],
+    ) -> None:
+        self._node, self._rpc, self._config_digest, self._on_cleared = node, rpc, config_digest, on_cleared
+        self._path, self._disk = state_dir / FILE_NAME, DiskRunner(DISK_TIMEOUT_S)
+        self._records, self._saved = dict[HierarchyId, ServiceRecord](), dict[HierarchyId, ServiceRecord]()
+        self._serving = frozenset[HierarchyId]()
+        self._relied_on, self._views = dict[HierarchyId, list[str]](), dict[HierarchyId, ServiceView]()
+        self._refresh_at_s = self._save_at_s = 0.0
+        rpc.register(CLEAR_TRIAL, self._handle_clear_request)
+
+    async def load(self) -> None:
+        """Restore the records of the agent's previous run. Call this before the core's first step."""
+        try:
+            content = await self._disk.run(self._path.read_bytes)
+            self._saved = decode_json(content, type=dict[HierarchyId, ServiceRecord])
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            _log.warning("Cannot read %s, so this node's earlier trials are unknown: %s", self._path, error)
+        for name in self._node.context.machines:
+            record = self._saved.get(name, ServiceRecord())
+            # An earlier release, which keeps no record, may have run in the missing terms.
+            has_gap = self._term(name) > record.term
+            self._records[name] = replace(record, since_time=time.time()) if has_gap else record
+
+    async def save(self) -> None:
+        """Bring the records up to date, and write them if they have changed. A failure is retried later."""
+        names = self._node.context.machines
+        for table in (self._records, self._relied_on, self._views):
+            for name in table.keys() - names.keys():
+                del table[name]
+        for name in names:
+            if name not in self._records or self._records[name].term != self._term(name):
+                self._update(name, term=self._term(name))
+        if time.monotonic() >= self._refresh_at_s:
+            self._refresh_at_s = time.monotonic() + REFRESH_INTERVAL_S
+            self._stamp(self._serving)
+        if self._records == self._saved or time.monotonic() < self._save_at_s:
+            return
+        records = dict(self._records)
+        try:
+            await self._disk.run(lambda: replace_file(self._path, msgspec.json.encode(records)))
+        except OSError as error:
+            _log.warning("Cannot write %s for the agent's next run: %s", self._path, error.strerror)
+            self._save_at_s = time.monotonic() + SAVE_RETRY_S
+        else:
+            self._saved = records
+
+    def record_failure(self, name: HierarchyId, failure: Phrase) -> None:
+        """Record that a client path to this owner has failed, unless the owner has passed its trial."""
+        if not self.has_passed(name):
+            self._update(name, failure=failure)
+
+    def record_service(self, answering: Mapping[HierarchyId, bool]) -> None:
+        """Replace the hierarchies that answer on this node, each with whether all of its paths are tested."""
+        for name, is_complete in answering.items():
+            if is_complete and not self.has_passed(name):
+                self._update(name, passed_term=self._term(name), failure=None)
+        serving = frozenset(name for name in answering if self._record(name).failure is None)
+        self._stamp(serving ^ self._serving)
+        self._serving = serving
+
+    def has_passed(self, name: HierarchyId) -> bool:
+        """Return whether this node has passed its trial in the hierarchy's current term."""
+        return self._record(name).passed_term == self._term(name)
+
+    def shortfalls(self, name: HierarchyId) -> list[Shortfall]:
+        """Return the readiness problem for a failed trial, if one is on record."""
+        machine = self._node.context.machines.get(name)
+        if machine is None or (failure := self._record(name).failure) is None:
+            return []
+        remedy = (
+            f"repair the cause, such as a firewall, and then repeat the trial with `kage switchover {name} "
+            f"--node {self._node.state.me}`, or clear it with `kage recover {machine.spec.resources[-1].tag}`"
+        )
+        return [Shortfall(TRIAL, in_english(failure), remedy, failure)]
+
+    async def clear_everywhere(self, name: HierarchyId) -> list[NodeId]:
+        """Clear the failed trials of a hierarchy on all reachable nodes, and return those that had one."""
+        state = self._node.state
+        peers = [
+            node
+            for node, peer in state.peers.items()
+            if peer.standing is PeerStanding.ALIVE and peer.vocabulary >= TRIAL_VERSION
+        ]
+        cleared, _ = await self._rpc.call_all(peers, CLEAR_TRIAL, name)
+        cleared[state.me] = await self._handle_clear_request(name)
+        return sorted(node for node in cleared if cleared[node])
+
+    def rely_on(self, name: HierarchyId, paths: Iterable[str]) -> None:
+        """Replace the files and programs that a hierarchy is known to rely on."""
+        self._relied_on[name] = sorted(set(paths))
+
+    def view(self, name: HierarchyId) -> ServiceView:
+        """Return the record of a hierarchy, with the changes that `find_changes` last found."""
+        record, found = self._record(name), self._views.get(name)
+        if found is not None and found.served_time == record.served_time:
+            return found
+        return ServiceView(served_time=record.served_time, since_time=record.since_time)
+
+    async def find_changes(self, name: HierarchyId) -> ServiceView:
+        """Determine what has changed on this node since it last served a hierarchy, and return the view."""
+        record, paths = self._record(name), self._relied_on.get(name, [])
+        if (since := record.served_time) is None:
+            return self.view(name)
+        with suppress(OSError):  # The readiness check reports a disk that does not respond.
+            files, databases = await self._disk.run(
+                lambda: (list(_changed_files(paths, since)), list(_changed_files(DATABASES, since)))
+            )
+            changes = {
+                "kernel": record.kernel != os.uname().release,
+                "packages": bool(databases),
+                "configuration": record.config_digest != self._config_digest(),
+                "files": bool(files),
+            }
+            self._views[name] = ServiceView(
+                served_time=since,
+                since_time=record.since_time,
+                changes=[change for change in changes if changes[change]],
+                changed_files=files[:MAX_LISTED_FILES],
+            )
+        return self.view(name)
+
+    async def _handle_clear_request(self, name: str) -> bool:
+        hierarchy = HierarchyId(name)
+        if self._record(hierarchy).failure is None:
+            return False
+        self._update(hierarchy, failure=None)
+        self._on_cleared(hierarchy)
+        return True
+
+    def _stamp(self, names: Collection[HierarchyId]) -> None:
+        """Record that this node has served the hierarchies `names` until now."""
+        for name in self._node.context.machines.keys() & names:
+            self._update(
+                name, served_time=time.time(), kernel=os.uname().release, config_digest=self._config_digest()
+            )
+
+    def _record(self, name: HierarchyId) -> ServiceRecord:
+        return self._records.get(name) or ServiceRecord()
+
+    def _update(self, name: HierarchyId, **changes: object) -> None:
+        self._records[name] = replace(self._record(name), **changes)
+
+    def _term(self, name: HierarchyId) -> int:
+        return self._node.context.authority.register(name).term
+
+
+def _changed_files(paths: Iterable[str], since: float) -> Iterator[str]:
+    """Yield those of `paths` that were written or replaced after the Unix time `since`."""
+    for path in paths:
+        with suppress(OSError):  # The comparison with the owner reports a missing file.
+            # A package manager backdates the modification time, and a query of rpm touches an empty file.
+            if (status := Path(path).stat()).st_ctime > since and status.st_size:
+                yield path
