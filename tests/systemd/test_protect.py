@@ -74,6 +74,25 @@ def test_running_unit_is_adopted_without_restart_and_the_standby_is_prepared(clu
 
 
 @pytest.mark.long
+def test_takeover_test_fails_behind_firewall_and_passes_after_repair(cluster: Cluster) -> None:
+    active, standby = cluster.boxes.values()
+    protect(cluster, f"{PROTECT_APP} --yes")
+    rule = "add chain inet wall in { type filter hook input priority 0; }; add rule inet wall in"
+    standby.run("nft", f"add table inet wall; {rule} iifname != lo tcp dport 8000 drop")
+    try:
+        output = protect(cluster, f"{PROTECT_APP} --test", code=1)
+    finally:
+        standby.run("nft", "delete table inet wall")
+    assert "db-02 does not answer on port 8000" in output
+    assert f"does not answer db-01 at {VIP}:8000" in output
+    assert "after the last move to this node" in active.run("sh", "-c", "kage ready || true")
+    assert "The test passed: app ran on db-02, and is back on db-01" in protect(
+        cluster, f"{PROTECT_APP} --test"
+    )
+    assert "last served clients on" in active.run("kage", "ready")
+
+
+@pytest.mark.long
 def test_second_service_joins_the_hierarchy_and_moves_with_it(cluster: Cluster) -> None:
     active, standby = cluster.boxes.values()
     protect(cluster, "app.service --standby --yes", node="db-02")

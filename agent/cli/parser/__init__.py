@@ -76,7 +76,7 @@ _NEWER_OPTIONS = {
     "init": {"--notify"},
     "join": {"--no-start", "--start"},
     "mirror": {"--hierarchy"},
-    "protect": {"--data", "--dns-name", "--elastic-ip", "--name", "--target-group"},
+    "protect": {"--data", "--dns-name", "--elastic-ip", "--name", "--target-group", "--test"},
     "start": {"--hierarchy", "--node"},
     "status": {"--check"},
     "stop": {"--all", "--hierarchy"},

@@ -89,6 +89,11 @@ def _protect(commands: CommandGroup) -> None:
         action="store_true",
         help="only stop and disable this node's own instance; needed while an agent is older than 0.4.0",
     )
+    parser.add_argument(
+        "--test",
+        action="store_true",
+        help="end with a switchover to a standby and back, which interrupts the service twice",
+    )
     add_plan_options(parser)
     add_timeout(parser, "10min")
     add_state_dir(parser)

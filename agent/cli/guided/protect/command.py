@@ -8,7 +8,7 @@ from tomllib import TOMLDecodeError
 
 from agent.cli import exits
 from agent.cli.guided import host, outage
-from agent.cli.guided.protect import procedure, standby
+from agent.cli.guided.protect import procedure, standby, takeover
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.protect.result import report_result
@@ -33,6 +33,10 @@ def protect(options: Namespace) -> int:
 def _run(options: Namespace) -> int:
     cluster, services = Cluster(options), ", ".join([options.service, *options.more_services])
     if options.standby:
+        if options.test:
+            raise StepError(
+                "--test cannot be used with --standby", "test on the node that has the service", exits.USAGE
+            )
         outcome = run_plan(
             f"Prepare {cluster.me} as a standby for {services}:", standby.plan_standby(cluster), options
         )
@@ -50,9 +54,15 @@ def _run(options: Namespace) -> int:
         raise StepError(
             f"{first.removesuffix('.')}; nothing was changed{newline}{rest}", error.hint, error.code
         ) from error
-    title = "\n".join([*(f"Note: {note}" for note in plan.notes), f"Protect {services}:"])
+    notes = [*plan.notes, *([takeover.TEST_NOTE] if options.test else [])]
+    title = "\n".join([*(f"Note: {note}" for note in notes), f"Protect {services}:"])
     # Without the lock, the agent takes a journal for that of an interrupted run.
     journals = journal_path(cluster, plan.hierarchy).parent
     with nullcontext() if options.dry_run else share_directory(journals), cluster.outage:
         outcome = run_plan(title, plan.steps, options, roll_back=plan.roll_back)
-    return exits.OK if outcome is Outcome.DRY_RUN else report_result(cluster, plan)
+    if outcome is Outcome.DRY_RUN:
+        return exits.OK
+    code = report_result(cluster, plan)
+    if code == exits.OK and (options.test or (outcome is Outcome.APPLIED and takeover.offer_test(options))):
+        return takeover.run_test(cluster, plan.hierarchy)
+    return code

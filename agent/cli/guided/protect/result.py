@@ -12,10 +12,12 @@ from agent.api.reports import ShortfallView, StandbyView
 from agent.cli import exits
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.common.ports import require_open_port
+from agent.cli.common.standby import is_ready_for_trial
 from agent.cli.guided.entry_points.lookup import requested
 from agent.cli.guided.protect.address import configured_addresses, node_address
 from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.protect.standby import describe_exposed_originals
+from agent.cli.guided.protect.takeover import describe_firewalls, find_host_named_data
 from agent.cli.guided.steps import StepError
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.model import Address
@@ -58,14 +60,19 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
         faults += _connection_faults(address, plan.port)
     if requested(options) and plan.port is not None and owner == cluster.me:
         faults += _connection_faults(node_address(cluster, owner), plan.port)
-    unready = [standby for standby in standbys if not standby.ready]
+    unready = [
+        standby
+        for standby in standbys
+        if not (is_ready_for_trial(standby) if options.test else standby.ready)
+    ]
     problems = [*faults, *([resync] if resync else _describe_standbys(unready))]
     problems += [] if standbys else [f"{name} has no standby; add one with `kage extend {name} NODE`"]
     place = f"runs on {owner}" if faults else f"is healthy on {owner}" + (f" at {address}" if address else "")
     states = [f"{standby.node} is {_READINESS[standby.ready]}" for standby in standbys]
     text = "; ".join([f"{name} {place}", *states]) + "."
-    text += "" if problems else f" Test it: kage switchover {name}"
-    notes = list(plan.closing_notes)
+    text += "" if problems or options.test else f" Test it: kage switchover {name}"
+    notes = [*plan.closing_notes, *find_host_named_data(cluster, view).describe()]
+    notes += describe_firewalls(cluster, view, plan.port)
     if any(not step.done for step in plan.steps) and cluster.resources("filesystem", of=name):
         notes += describe_exposed_originals(cluster, name, list(view.nodes))
     if options.json:

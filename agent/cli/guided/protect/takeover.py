@@ -1,0 +1,122 @@
+"""Finds what a takeover would lack, and proves one with a switchover and back (`kage protect --test`).
+
+Invariants:
+- The service moves only with `--test`, or after a confirmation of its own on a terminal.
+- The switchover is a drill, so the agents return the service if this process ends early.
+"""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from collections.abc import Iterator
+from pathlib import Path
+
+from agent.api.analysis.lookup import find_hierarchy
+from agent.api.reports import DrillReport, HierarchyView, StatusReport
+from agent.cli import exits
+from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.ports import require_open_port
+from agent.cli.common.standby import find_ready_standby
+from agent.cli.guided.protect.address import node_address
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.host_names import REMEDY, HostNamedData
+from agent.cli.guided.steps import StepError
+from agent.cli.operate.drill import run_drill
+from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
+
+PORT_TIMEOUT_S = 2.0
+PROBE_TIMEOUT_S = 15.0  # The time that a standby has for its first successful probe of a new address.
+TEST_NOTE = "--test ends with a switchover and back, which interrupts the service twice."
+
+
+def find_host_named_data(cluster: Cluster, view: HierarchyView) -> HostNamedData:
+    """Search the hierarchy's filesystems, which are mounted on this node only if it is the owner."""
+    mounts = cluster.resources("filesystem", of=view.name) if view.owner == cluster.me else []
+    # The bind mounts come first, because the operator knows the data by their paths.
+    points = (table.get("mount_point") for _, _, table in reversed(mounts))
+    return HostNamedData([Path(point) for point in points if isinstance(point, str)])
+
+
+def describe_firewalls(cluster: Cluster, view: HierarchyView, port: int | None) -> Iterator[str]:
+    """Yield a note for each standby that is silent on a port on which the owner answers."""
+
+    def find_error(node: str, number: int) -> OSError | None:
+        try:
+            require_open_port(str(node_address(cluster, node)), number, PORT_TIMEOUT_S)
+        except OSError as error:
+            return error
+        return None
+
+    ports = {int(path.address.rpartition(":")[2]) for path in view.client_paths}
+    for number in sorted(ports | ({port} if port else set())):
+        if view.owner is None or find_error(view.owner, number):
+            continue
+        for node in sorted(view.nodes.keys() - {view.owner}):
+            # Nothing listens on a standby, so a refusal shows that the port is not filtered.
+            if (error := find_error(node, number)) and not isinstance(error, ConnectionRefusedError):
+                yield (
+                    f"{node} does not answer on port {number} of {node_address(cluster, node)} "
+                    f"({error.strerror or error}), although {view.owner} does. Check that its firewall and "
+                    "its security groups admit the clients."
+                )
+
+
+def offer_test(options: Namespace) -> bool:
+    """Ask the operator whether to run the test. Return False without a question in an unattended run."""
+    if options.yes or options.json or not sys.stdin.isatty():
+        return False
+    sys.stderr.write("Test it now with a switchover and back? That interrupts the service twice. [y/N] ")
+    sys.stderr.flush()
+    return read_line().strip().lower() in {"y", "yes"}
+
+
+def run_test(cluster: Cluster, name: str) -> int:
+    """Switch a hierarchy over to its best standby and back, report the result, and return the exit code."""
+    options, standby = cluster.options, find_ready_standby(cluster.client, name)[0]
+    if standby is None or (view := _await_probe(cluster, name)) is None:
+        raise StepError(f"cannot test {name}, because no standby is ready", f"see `kage ready {name}`")
+    data = find_host_named_data(cluster, view)
+    before = data.counterparts(standby)
+    drill = {"event": "in-service", "name": name, "node": standby, "back": True, "yes": True}
+    unused = {"client": None, "force": False, "skip_in_maintenance": False}
+    report = run_drill(Namespace(**vars(options) | drill | unused))
+    if not isinstance(report, DrillReport):
+        return report
+    problems = [result.text for result in report.hierarchies if not result.reached]
+    problems += [
+        f"the switchback failed: {result.returned}" for result in report.hierarchies if result.returned
+    ]
+    if used := [path for path, changed in data.counterparts(standby).items() if before.get(path) != changed]:
+        problems.append(
+            f"on {standby}, the application used {min(used)} instead of its existing data; {REMEDY}"
+        )
+    out_ms = max(result.out_ms for result in report.hierarchies)
+    notes = [] if _is_probed(view) else ["no standby probes an address of the service, so test a client too."]
+    if options.json:
+        result = {"hierarchy": name, "standby": standby, "passed": not problems, "out_ms": out_ms}
+        print_json_line({**result, "problems": problems, "notes": notes})
+    elif not problems:
+        text = f"The test passed: {name} ran on {standby}, and is back on {view.owner}."
+        text += f" The switchover interrupted it for {out_ms / 1_000:.1f} s."
+        print_line("\n".join([*(f"Note: {note}" for note in notes), text]))
+    if problems:
+        hint = "fix this, then run the same command with --test"
+        print_error("\n  ".join([f"the test of {name} on {standby} failed", *problems]), hint)
+    return exits.REFUSED if problems else exits.OK
+
+
+def _is_probed(view: HierarchyView) -> bool:
+    return any(path.node != view.owner and path.state == "ok" for path in view.client_paths)
+
+
+def _await_probe(cluster: Cluster, name: str) -> HierarchyView | None:
+    """Wait until a standby's probe succeeds, because a move verifies only the paths that have worked."""
+
+    def evaluate(status: StatusReport) -> Observation:
+        view = find_hierarchy(status, name)
+        is_settled = view is None or not view.client_paths or _is_probed(view)
+        return Observation(reached=is_settled, text="waiting until a standby has reached the address")
+
+    waiter = Waiter(timeout_s=PROBE_TIMEOUT_S, shows_progress=not cluster.options.json, interrupt_hint="")
+    return find_hierarchy(waiter.until(cluster.client.status, evaluate)[1], name)
