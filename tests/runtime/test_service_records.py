@@ -27,7 +27,6 @@ from tests.support.in_process_agent import ME, NAME, PEER, make_backend, write_c
 from tests.support.in_process_pair import running_node, running_pair, until_b_stands_by
 from tests.support.waiting import on_loop, until
 
-
 pytestmark = pytest.mark.slow
 
 
@@ -97,7 +96,8 @@ async def test_failed_trial_makes_standby_not_ready_until_it_passes_one(tmp_path
         assert "did not answer a" in (await a.agent.rpc.call(PEER, CHECK_START, NAME))[0]
 
         await move(a, PEER)
-        await until(lambda: b.agent.readiness.service.has_passed(NAME))
+        await until_paths(b, a="ok", b="ok")
+        assert b.agent.readiness.service.has_passed(NAME), "the next step may end the trial"
         await move(a, ME)
         standby = await standby_of(a)
         assert (standby.shortfalls, bool(standby.service.served_time)) == ([], True)

@@ -76,7 +76,12 @@ def test_running_unit_is_adopted_without_restart_and_the_standby_is_prepared(clu
 @pytest.mark.long
 def test_takeover_test_fails_behind_firewall_and_passes_after_repair(cluster: Cluster) -> None:
     active, standby = cluster.boxes.values()
+    # Each node's probes reach the other node, as they would with a route that follows the owner.
+    for table, source, owner in (("101", "10.0.1.4", "10.0.2.4"), ("102", "10.0.2.4", "10.0.1.4")):
+        cluster.vpc.run("ip", "route", "add", VIP, "via", owner, "table", table)
+        cluster.vpc.run("ip", "rule", "add", "from", source, "to", VIP, "table", table)
     protect(cluster, f"{PROTECT_APP} --yes")
+    wait_until(lambda: "unverified" not in active.run("kage", "status", "--json"), 2 * TIMEOUT_S, "probed")
     rule = "add chain inet wall in { type filter hook input priority 0; }; add rule inet wall in"
     standby.run("nft", f"add table inet wall; {rule} iifname != lo tcp dport 8000 drop")
     try:
@@ -89,7 +94,9 @@ def test_takeover_test_fails_behind_firewall_and_passes_after_repair(cluster: Cl
     assert "The test passed: app ran on db-02, and is back on db-01" in protect(
         cluster, f"{PROTECT_APP} --test"
     )
-    assert "last served clients on" in active.run("kage", "ready")
+    report = active.run("sh", "-c", "kage ready || true")
+    assert "last served clients on" in report
+    assert "db-02  ready" in report
 
 
 @pytest.mark.long

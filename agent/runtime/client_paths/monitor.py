@@ -89,6 +89,7 @@ class ClientPathMonitor:
         self._results = dict[_Path, ClientPathReport]()
         self._changed, self._start_lock = asyncio.Event(), asyncio.Lock()
         self._inputs: object = None
+        self._is_loaded = False
         self._obstacles: Sequence[Finding] = ()
 
     def set_obstacles(self, obstacles: Sequence[Finding]) -> None:
@@ -101,7 +102,8 @@ class ClientPathMonitor:
         peers = [(peer.standing, peer.report) for peer in state.peers.values()]
         if (inputs := (self._context.config.digest, state.published, peers)) != self._inputs:
             self._changed.set()
-            self._record_failed_trials()  # The next step may already move the hierarchy away.
+            if self._is_on_trial():  # The next step may already move the hierarchy away.
+                self._record_service()
         self._inputs = inputs
 
     def is_pending(self, name: HierarchyId) -> bool:
@@ -120,6 +122,7 @@ class ClientPathMonitor:
     async def run(self) -> None:
         """Start and stop the probes to match the cluster's state, until cancelled."""
         await self._verified.load()
+        self._is_loaded = True
         tasks = dict[_Path, asyncio.Task[None]]()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._verified.run())
@@ -143,35 +146,32 @@ class ClientPathMonitor:
         specs, me = self._node.state.cluster.hierarchies, self._context.me
         return (spec for spec in specs if running_owner(self._node.context, spec.name) == me)
 
-    def _record_failed_trials(self) -> None:
-        reports = (report for node in self._node.state.cluster.nodes for report in self._reported_by(node))
-        if self._service is None or all(report.result != FAILED for report in reports):
-            return
-        for spec in self._running_here():
-            for node, report in self.results(spec):
-                if report.result == FAILED:
-                    address = str(HostPort(report.host, report.port))
-                    text = message(
-                        "shortfall-trial", tag=report.tag, node=node, address=address, why=report.why
-                    )
-                    self._service.record_failure(spec.name, text)
+    def _is_on_trial(self) -> bool:
+        """Return whether this node runs a hierarchy with an address, and has not passed its trial yet."""
+        service = self._service
+        return service is not None and any(
+            not service.has_passed(spec.name) and any(resource.is_address for resource in spec.resources)
+            for spec in self._running_here()
+        )
 
     def _record_service(self) -> None:
-        """Report the hierarchies that answer on this node, and whether every kind of path has been tested."""
-        if self._service is None:
+        """Report the failed paths to this node, and the hierarchies that answer on it."""
+        if self._service is None or not self._is_loaded:
             return
         answering = dict[HierarchyId, bool]()
         for spec in self._running_here():
             results, tags = self.results(spec), {resource.tag for resource in spec.resources}
+            if failed := [(node, report) for node, report in results if report.result == FAILED]:
+                node, report = failed[0]
+                address = str(HostPort(report.host, report.port))
+                text = message("shortfall-trial", tag=report.tag, node=node, address=address, why=report.why)
+                self._service.record_failure(spec.name, text)
+                continue
             # The owner's own probe does not pass its firewall, so it cannot replace that of a standby.
             expected = {key.remote for key in self._verified.keys if key.tag in tags}
             tested = {node != self._context.me for node, report in results if report.result == OK}
-            # Once it has passed, a node counts as serving until a failure is confirmed.
-            has_passed = self._service.has_passed(spec.name)
-            faults = {FAILED} if has_passed else {FAILED, UNKNOWN, PENDING}
-            if (has_passed or tested or not expected) and all(
-                item.result not in faults for _, item in results
-            ):
+            is_undecided = any(report.result in {UNKNOWN, PENDING} for _, report in results)
+            if self._service.has_passed(spec.name) or ((tested or not expected) and not is_undecided):
                 answering[spec.name] = expected <= tested
         self._service.record_service(answering)
 

@@ -92,7 +92,8 @@ def run_test(cluster: Cluster, name: str) -> int:
             f"on {standby}, the application used {min(used)} instead of its existing data; {REMEDY}"
         )
     out_ms = max(result.out_ms for result in report.hierarchies)
-    notes = [] if _is_probed(view) else ["no standby probes an address of the service, so test a client too."]
+    unproved = f"the test does not show that clients reach {standby}, because no standby probes an address."
+    notes = [] if _is_probed(view) else [unproved]
     if options.json:
         result = {"hierarchy": name, "standby": standby, "passed": not problems, "out_ms": out_ms}
         print_json_line({**result, "problems": problems, "notes": notes})
