@@ -1,15 +1,20 @@
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 
 import pytest
 
-from tests.simulated import world
+from tests.simulated import final_checks, world
 
 
 @pytest.fixture(autouse=True)
 def every_world_keeps_the_rules_to_its_end(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Run the final invariant checks, after the test, on every simulated cluster that the test created."""
+    """Run the final invariant checks, after the test, on every simulated cluster that the test created.
+
+    Set KAGE_REPLAY=all to evaluate even the idle steps without caches, which takes about twice as long.
+    """
+    monkeypatch.setattr(final_checks, "REBUILD_IDLE_STEPS", os.environ.get("KAGE_REPLAY") == "all")
     worlds: list[world.World] = []
     original_init = world.World.__init__
 

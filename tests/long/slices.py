@@ -16,6 +16,7 @@ MARKERS = "long or exhaustive"
 # These variables select all cases of the exhaustive tests.
 ENVIRONMENT = {
     **dict.fromkeys(("KAGE_EDITS", "KAGE_SERVERS", "KAGE_BALANCER", "KAGE_PAGES"), "all"),
+    "KAGE_REPLAY": "all",
     "KAGE_CHANGES": "50",
     "KAGE_REQUESTS_S": "150",
     "KAGE_GUESTS": os.environ.get("KAGE_GUESTS", "emulated"),
@@ -54,6 +55,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     "clusters": ("cluster/",),
     "console-fuzzing": ("console/test_request_fuzzing.py",),
     "console": ("console/",),
+    "core": ("core/",),
     "kits": ("kits/",),
     "protect": ("systemd/test_protect", "systemd/test_unprotect.py"),
     "systemd": ("systemd/",),

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.admin import routing
 from agent.core.effects import Effect
-from agent.core.events import Event
+from agent.core.events import Event, HeartbeatHeard, Tick
 from agent.core.node import Node
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.rule import Checker
@@ -21,6 +21,11 @@ from tests.simulated.violation import ViolationError
 
 if TYPE_CHECKING:
     from tests.simulated.world import World
+
+# If this is false, the replay keeps its node for a heartbeat or a tick that had no effects, unless the next
+# step had some or there is none. Four of five steps are of that kind, and a decision that such a step has
+# wrongly skipped is usually still due at the last of them.
+REBUILD_IDLE_STEPS = True
 
 
 class FinalChecker(Checker):
@@ -50,8 +55,9 @@ class FinalChecker(Checker):
 
 def _replay_agent(agent: Agent) -> None:
     replayed = agent.build_node()
-    for event, effects in agent.history:
-        replayed = Node(replayed.state)
+    for index, (event, effects) in enumerate(agent.history):
+        if REBUILD_IDLE_STEPS or not _is_idle_step(agent.history, index):
+            replayed = Node(replayed.state)
         if (expected := replayed.step(event)) != effects:
             raise ViolationError(
                 f"(a) the replay of {replayed.state.me} yields different effects for {event}:\n"
@@ -59,3 +65,9 @@ def _replay_agent(agent: Agent) -> None:
             )
     if replayed.state != agent.node.state:
         raise ViolationError(f"(a) the replay of {replayed.state.me} ends in a different state")
+
+
+def _is_idle_step(history: list[tuple[Event, list[Effect]]], index: int) -> bool:
+    event, effects = history[index]
+    is_next_quiet = index + 1 < len(history) and not history[index + 1][1]
+    return isinstance(event, (HeartbeatHeard, Tick)) and not effects and is_next_quiet

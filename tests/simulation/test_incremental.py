@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.core.deadlines import Deadlines
+from tests.simulated import final_checks
 from tests.simulated.violation import ViolationError
 from tests.simulation import incremental
 
@@ -14,7 +15,11 @@ def test_incremental_steps_equal_full_reconciliation(seed: int) -> None:
     assert incremental.run_seed(seed, 100).counts["takeovers"] >= incremental.HIERARCHIES
 
 
-def test_comparison_detects_missed_disk_write(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("rebuild_idle_steps", [True, False])
+def test_comparison_detects_missed_disk_write(
+    monkeypatch: pytest.MonkeyPatch, rebuild_idle_steps: bool
+) -> None:
+    monkeypatch.setattr(final_checks, "REBUILD_IDLE_STEPS", rebuild_idle_steps)
     handle_write, calls = Deadlines.handle_write, list[Deadlines]()
 
     def miss_some(deadlines: Deadlines) -> None:

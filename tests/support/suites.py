@@ -35,6 +35,8 @@ def assign(items: list[pytest.Item]) -> None:
             item.add_marker(_default_suite(path))
         if path.startswith(_CPU_BOUND):
             item.add_marker("cpu_bound")
+        if path.startswith("core/"):  # `make test-long` repeats these with KAGE_REPLAY=all.
+            item.add_marker("exhaustive")
     items.sort(key=lambda item: item.get_closest_marker("start_first") is None)
 
 
