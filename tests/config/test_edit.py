@@ -190,6 +190,7 @@ def random_toml(values: dict, chance: random.Random) -> str:
     return section((), values) + "# The end.\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_edits_work_in_every_spelling_and_keep_comments_and_line_endings(seed: int) -> None:
     chance = random.Random(seed)

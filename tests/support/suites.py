@@ -19,6 +19,16 @@ _SLOW = (
     # These run every combination of an action and a fault, or many random histories.
     *("aws_faults/", "simulation/", "doctor/test_iam_enforcement.py", "console/test_request_fuzzing.py"),
     *("kits/mirror/relay/test_admission.py", "kits/mirror/test_three_legs.py"),
+    # These simulate minutes of whole agents, or start programs, and need about a second for each test.
+    *("aws/test_server_process.py", "cli/lab/test_lab_check.py", "docs/test_writing_kits.py"),
+    *(f"cli/operate/test_{name}.py" for name in ("daily_commands", "moves", "quorum_guards", "restart")),
+    *("cli/operate/test_snapshot_sets.py", "doctor/test_role.py", "executor/test_descriptor_exhaustion.py"),
+    *("kits/route/test_search.py", "plan/test_simulation.py", "pools/test_simulated.py"),
+    *(f"reconfig/test_{name}.py" for name in ("catching_up", "cluster_id", "conflicting_changes")),
+    *(f"reconfig/test_{name}.py" for name in ("forced_quorum", "simulated_changes", "stalls")),
+    "runtime/test_ranking.py",
+    *(f"services/test_{name}.py" for name in ("drills", "health_moves", "sign_outs")),
+    *(f"services/pools/test_{name}.py" for name in ("config_drift", "timing", "voter_faults")),
     # Some of their cases are long. A marker on the module would keep those in the slow suite too.
     *("cli/guided/test_aws_teardown.py", "console/test_secrets.py"),
 )

@@ -82,6 +82,7 @@ def create_and_read_bundle(kage: Kage, node: Path) -> dict[str, str]:
         return {name: content.read().decode() for name, content in read.items() if content is not None}
 
 
+@pytest.mark.slow
 def test_bundle_contains_diagnostics_and_no_secrets(
     kage: Kage, node: Path, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
