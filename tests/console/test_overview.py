@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import EventView, ResourceOnNode, StatusReport
+from agent.system.service_view import ServiceView
 from tests.api.example_reports import event, hierarchy, resources, status
 from tests.api.verdict_cases import with_batch_resource
 from tests.console.browser_pages import ConsolePage, page_problems
@@ -168,4 +169,16 @@ def test_outage_shows_start_and_errors_under_their_nodes_with_one_retry_button(
     assert page.get_by_role("button", name="kage recover cyde_5_0").count() == 1
     assert list(page_problems(window, "down", check_accessibility=True)) == []
     page.close()
+    assert window.errors == []
+
+
+def test_overview_says_when_standby_last_served_and_what_has_changed(node: Node, browser: Any) -> None:
+    view = hierarchy()
+    service = ServiceView(served_time=NOW - 60, changes=["kernel", "files"], changed_files=["/etc/app.conf"])
+    nodes = view.nodes | {"db-02": replace(view.nodes["db-02"], service=service)}
+    node.agent.statuses = [status(replace(view, nodes=nodes))]
+    window = ConsolePage(browser, node, locale="en-GB")
+    window.wait_for("db-02 last served clients at")
+    assert "Changed since then: the kernel and files such as" in window.page.inner_text(".verdict dl")
+    window.page.close()
     assert window.errors == []

@@ -143,12 +143,12 @@ async def test_owners_own_probe_does_not_clear_failure_that_standby_found(tmp_pa
 @on_loop
 async def test_agents_undo_drill_only_after_address_has_result(tmp_path, blocked, monkeypatch):
     monkeypatch.setattr(drill_cleanup, "POLL_INTERVAL_S", 0.01)
-    monkeypatch.setattr(monitor, "INITIAL_CONFIRMATIONS", 5)
+    monkeypatch.setattr(monitor, "INITIAL_CONFIRMATIONS", 15)
     async with probed_pair(tmp_path) as (a, b):
         blocked.add(ME)
         runner = a.services.drills._runner
         undoing = asyncio.create_task(runner.cleanup.run())
-        options = DrillOptions(node=PEER, force=False, back=True, timeout_ms=60_000, hold_ms=200)
+        options = DrillOptions(node=PEER, force=False, back=True, timeout_ms=60_000, hold_ms=100)
         assert (await runner.start("in-service", NAME, "", options)).accepted
         await until(lambda: a.node_context.authority.register(NAME).owner == PEER)
         await until(lambda: a.node_context.authority.register(NAME).owner == ME)

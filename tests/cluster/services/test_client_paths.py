@@ -46,4 +46,6 @@ def test_switchover_behind_firewall_fails_and_way_back_succeeds(cluster: Cluster
     assert paths(cluster, "db-01") == working
     with pytest.raises(CommandFailedError):
         cluster.kage_text("db-01", "ready")
-    assert "cleared the failed trial of db-02" in cluster.kage_text("db-01", "recover", RESOURCE, "--no-wait")
+    assert "cleared the failed trial of db-02" in cluster.kage_text(
+        "db-01", "recover", "cyde_5_0", "--no-wait"
+    )
