@@ -24,6 +24,7 @@ from agent.executor.factory import KitFactory
 from agent.notify.notifier import Notifier
 from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.rolling_restart import RollingRestart
+from agent.runtime import agent as agent_module
 from agent.runtime import supervisor
 from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.external import ExternalRequests
@@ -73,6 +74,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "readiness": (Readiness, "run"),
     "client paths": (ClientPathMonitor, "run"),
     "incidents": (IncidentReporter, "run"),
+    "boot": (agent_module, "report_end_of_boot"),
     "paths": (PathMonitor, "run"),
     "shortfalls": (KnownShortfalls, "run"),
     "switchback": (MoveTargets, "run"),
