@@ -41,7 +41,7 @@ class ConsoleCertificate:
             context.conditions.clear(Kind.CERTIFICATE_EXPIRING, _SUBJECT)
         else:
             until = f"{expiry:%Y-%m-%d %H:%M} UTC"
-            text = message("console-certificate-expiring", item=path, node=context.me, until=until)
+            text = message("console-certificate-expiring", item=str(path), node=context.me, until=until)
             context.conditions.set(Kind.CERTIFICATE_EXPIRING, _SUBJECT, text)
 
 

@@ -127,7 +127,7 @@ def _observe_serving(
         return Observation(state, why, grace_s=BACKEND_GRACE_S)
     for problem in problems:
         if problem.service == hierarchy.name and problem.state == UNKNOWN and (view := problem.condition):
-            why = view.phrase or message("about", what=view.node, why=view.text)
+            why = Phrase(view.phrase) if view.phrase else message("about", what=view.node, why=view.text)
             return Observation(State.UNEXPLAINED, why, is_certain=False)
     if "backends-unknown" in own or any(path.state == "pending" for path in hierarchy.client_paths):
         return _PENDING

@@ -123,13 +123,11 @@ class PoolForwarding:
         tools, table = self._tools, Table(_TABLE, self._tools)
         while True:
             await asyncio.sleep(HANDSHAKE_INTERVAL_S)
-            if not self._is_serving or self._handshakes == "answered":
-                continue
-            try:
-                found = await asyncio.to_thread(read_handshakes, table)
-            except OSError:  # The quick check reports a missing table.
-                continue
-            if not self._is_serving:
+            found: Handshakes | None = None
+            if self._is_serving and self._handshakes != "answered":
+                with suppress(OSError):  # The quick check reports a missing table.
+                    found = await asyncio.to_thread(read_handshakes, table)
+            if found is None or not self._is_serving:
                 continue
             if found == "answered":
                 text = f"{tools.tag}: a connection that {tools.node} has forwarded has been answered."
