@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
@@ -21,6 +22,7 @@ from tests.apps.site import HIERARCHY, OWNER, STANDBY, VIP, Result, Site, StepEr
 SERVICE_TIMEOUT_S = 180  # For an undamaged node to serve the client.
 TAKEOVER_TIMEOUT_S = 60  # For a damaged node to serve the client, or for `kage switchover` to end.
 SETTLING_S = 45  # For `kage ready` to notice a repair, or a damage that only a periodic check finds.
+CACHE_EXPIRY_S = 2  # For one second, a standby answers `kage ready` with its last result.
 _CLEAR_FAILURES = f"kage recover {HIERARCHY}-ip"
 
 Verdict = Literal["caught", "noted", "harmless", "missed"]
@@ -150,6 +152,7 @@ class Trial:
                     found.append(Outcome(str(damage), "caught" if result.code else "noted", line.strip()))
             return bool(found)
 
+        time.sleep(CACHE_EXPIRY_S)
         eventually(is_named, SETTLING_S if damage.breaks_agent else 0, 10)
         return found[0] if found else None
 
