@@ -92,13 +92,13 @@ def check_leftovers(facts: Leftovers | FactUnavailableError) -> Iterator[DoctorV
         directory = leftovers.enclosing_directory(item.destination) if item.destination else item.path
         quoted = shell_word(directory)
         if item.destination is not None:
-            parent, destination = shell_word(item.destination.parent), shell_word(item.destination)
+            destination = shell_word(item.destination)
             yield warning(
                 f"{item.path} ({item.size}) is a copy of application data, which a web server or another "
                 "user may be able to read",
                 f"secure {directory} first, and run `kage doctor` again"
                 if item.is_open
-                else f"mkdir -p -m 700 {quoted} {parent} && "
+                else f"mkdir -p -m 700 {quoted} {shell_word(item.destination.parent)} && "
                 f"mv -T --backup=numbered {shell_word(item.path)} {destination}",
             )
         elif item.is_open:
@@ -112,8 +112,10 @@ def check_leftovers(facts: Leftovers | FactUnavailableError) -> Iterator[DoctorV
             yield ok(f"only root can enter {item.path}, which holds copies of application data ({item.size})")
     if not facts.is_complete:
         yield warning(
-            "the search for copies of application data has reached its limit, or lacks the permission",
-            "run `sudo find / -name '*.before-kagemusha*' -o -name '*.before-unprotect*'`",
+            "the search for copies of application data has reached its limit, or did not run as root",
+            "once, move what this command finds to a directory that only root can enter: sudo find / -name "
+            "'*kagemusha-leftovers' -prune -o -name '*.before-kagemusha*' -print -o -name "
+            "'*.before-unprotect*' -print",
         )
 
 

@@ -51,8 +51,15 @@ class RequiredAction:
 
 
 def crossed_actions(status: StatusReport, target: Release = ()) -> list[RequiredAction]:
-    """Return the actions of the releases after that of the oldest node, up to `target` if it is known."""
-    installed = [parse_release(node.version) for node in status.nodes if node.version]
+    """Return the actions of the releases after that of the oldest node, up to `target` if it is known.
+
+    Once every node runs `target`, return those of its actions that are due then.
+    """
+    installed = {parse_release(node.version) for node in status.nodes if node.version}
+    if installed == {target}:
+        return [
+            action for action in REQUIRED_ACTIONS if action.release == target and action.is_due_afterwards
+        ]
     return [
         action
         for action in REQUIRED_ACTIONS

@@ -135,3 +135,10 @@ def test_plan_for_later_release_refers_to_command_of_package(plan, monkeypatch):
     monkeypatch.setattr("agent.cli.setup.upgrade.version", lambda: "0.5.0")
     assert "package's own command" in plan(UNIT, target="0.6.0")
     assert "package's own command" not in plan(UNIT, target="0.5.1")
+
+
+def test_action_that_is_due_afterwards_remains_once_the_last_node_is_upgraded(plan, monkeypatch):
+    monkeypatch.setattr("agent.cli.common.upgrade_warnings.has_moved_data", lambda: True)
+    printed = plan(SCRIPT, installed=("0.5.0", "0.5.0"), target="0.5.0")
+    assert "After every node has 0.5.0: `kage protect`" in printed
+    assert "Before you install" not in printed
