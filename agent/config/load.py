@@ -198,6 +198,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         console=draft.console,
         health=draft.health,
         compare=hierarchies.files_to_compare(draft.hierarchies),
+        uses=hierarchies.used_files(draft.hierarchies),
         client_probes=hierarchies.client_probes(draft.hierarchies),
         may_differ=hierarchies.accepted_differences(draft.hierarchies),
         unverified_paths=hierarchies.unverified_paths(draft.hierarchies),

@@ -151,6 +151,8 @@ class Config:
     cluster_id: str = field(default="", kw_only=True)  # See `agent.arbiters.cluster_identity`.
     # Additional files that `kage ready` compares between the nodes of each hierarchy.
     compare: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict)
+    # The files and links that the application of each hierarchy has been found to use.
+    uses: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict, kw_only=True)
     # The files and settings whose differences between nodes `kage ready` accepts.
     may_differ: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict, kw_only=True)
     # For each hierarchy, the paths whose data need not be on storage that follows the service.

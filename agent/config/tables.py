@@ -410,6 +410,15 @@ class HierarchyTable:
             "For a certificate that is listed by name, only the expiry date is compared.",
         ),
     ] = ()
+    uses: Annotated[
+        tuple[Path, ...],
+        Meta(
+            description="The files, symbolic links and `DIRECTORY/**` that `kage protect` has found the "
+            "application to use. `kage ready` compares them, but prints or copies one only if you name it. "
+            "A difference in a directory outside /etc is only a note.",
+            extra={"since": 5},
+        ),
+    ] = ()
     may_differ: Annotated[
         tuple[Path, ...],
         Meta(

@@ -305,6 +305,7 @@ class Agent:
             feed=self.feed,
             config_digest=lambda: self.config.digest,
             may_differ=lambda name: self.config.may_differ.get(name, ()),
+            uses=lambda name: self.config.uses.get(name, ()),
             unverified_paths=lambda name: self.config.unverified_paths.get(name, ()),
             probes=lambda: build_probes(self.config, self._kits.kits),
             check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),

@@ -62,7 +62,7 @@ class HostFacts:
         return await self._in_thread(
             lambda: {
                 path: _link_fingerprint(path)
-                if Path(path).is_symlink()
+                if Path(path).is_symlink() or not Path(path).is_file()
                 else _content_fingerprint(path, scope)
                 for path in scope.expand(entries)
             }

@@ -43,6 +43,7 @@ from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifie
 from agent.i18n import in_english
 from agent.runtime.comparison.scope import TREE, Scope, is_distributed
 from agent.runtime.comparison.upgrades import Upgrades
+from agent.runtime.comparison.usage import is_required
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left, differing_paths
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.readiness_records import ReadinessRecords, Shortfall
@@ -151,6 +152,7 @@ class Readiness:
         emit: Callable[[Notice], None],
         unverified_paths: Callable[[HierarchyId], Sequence[Path]] = lambda _name: (),
         may_differ: Callable[[HierarchyId], Sequence[Path]] = lambda _name: (),
+        uses: Callable[[HierarchyId], Sequence[Path]] = lambda _name: (),
         probes: Callable[[], Mapping[Tag, Probe]] = dict,  # returns the resources' configured health checks
         # Given a hierarchy's tags and its owner, returns the problems with the health checks' addresses.
         check_addresses: Callable[[list[Tag], NodeId], list[tuple[Tag, Finding]]] = lambda _tags, _owner: [],
@@ -173,7 +175,7 @@ class Readiness:
             config_digest,
         )
         self._unverified_paths, self._verifier = unverified_paths, TakeoverVerifier(run)
-        self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._disk, self._uses = DiskRunner(DISK_TIMEOUT_S), uses
         self._may_differ, self._served = may_differ, dict[str, tuple[float, list[Same]]]()
         self.run_command, self.packages = run, self._facts.packages
         self.upgrades = Upgrades(self.packages, rpc)
@@ -448,7 +450,9 @@ class Readiness:
         return found + await self._classify(owner, name, mismatches)
 
     def _trees(self, name: HierarchyId) -> list[Path]:
-        return [entry for entry in self._files(name) if entry.name == TREE]
+        """Return the entries whose files are compared by their contents, and their links by their targets."""
+        trees = [entry for entry in self._files(name) if entry.name == TREE]
+        return [*trees, *filter(is_required, self._uses(name))]
 
     async def _compare_trees(self, name: HierarchyId, needs: _OwnerNeeds) -> list[tuple[_Fingerprint, str]]:
         """Return both fingerprints of each differing file in the compared directories. May raise OSError."""

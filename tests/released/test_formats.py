@@ -38,6 +38,8 @@ pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
 
 # The JSON fields that were added to released topics. Releases that lack a field ignore it.
 ADDED_FIELDS = {
+    "file-manifest": {"survey"},
+    "files": {"surveyed"},
     "host": {"places"},
     "pool-agree": {"maintenance", "waited_ms"},
     "pool-order": {"why", "vacate"},
@@ -53,6 +55,7 @@ def without_additions(topic: str, body: bytes) -> bytes:
     if not body or topic not in ADDED_FIELDS:
         return body
     added = ADDED_FIELDS[topic]
+    body = zlib.decompress(body) if body.startswith(b"x") else body  # No JSON starts like a zlib header.
     return msgspec.json.encode(
         json.loads(body, object_hook=lambda fields: {key: fields[key] for key in fields if key not in added})
     )

@@ -12,7 +12,9 @@ import pytest
 from tests.machines.machine import wait_until
 from tests.released.checkout import checkout
 from tests.support.capabilities import SYSTEMD, program, require
+from tests.systemd import test_used_files
 from tests.systemd.systemd_container import TIMEOUT_S
+from tests.systemd.test_config_files import ready
 from tests.systemd.test_guarded_units import DATA, QUERY, VERSION, SharedDiskCluster, shell
 from tests.systemd.test_protect import UNIT, protect
 from tests.systemd.test_protect_application import DRIVER, kage
@@ -77,3 +79,21 @@ def test_move_that_the_release_left_unfinished_is_completed(cluster: Cluster) ->
     script = f"{released_kage()} kill:db-server {PROTECT} || test -e {DATA}/global/pg_control.moved"
     shell(cluster.boxes["db-01"], f"{script}; ! grep db-server /etc/kagemusha/cluster.toml")
     assert_database_is_protected(cluster)
+
+
+def test_application_is_protected_and_compared_beside_release_0_4(tmp_path: Path) -> None:
+    require(SYSTEMD, program("dpkg-deb"))
+    older = f"! grep -x db-02 /etc/hostname || echo PYTHONPATH={checkout('05dac57c')}"
+    setup = f"{test_used_files.SETUP}{older} >/etc/kagemusha/environment"
+    mixed = SharedDiskCluster(tmp_path, CLUSTER_TABLES, test_used_files.FILES, setup)
+    try:
+        mixed.start()
+        owner = mixed.boxes["db-01"]
+        output = kage(mixed, "protect blog --check http://:8000/ --no-vip --yes", code=0)
+        assert "blog also uses /etc/login/password, which you can add to `compare`" in output
+        for _ in ("the standby is older", "the owner is older"):
+            code, output = ready(owner)
+            assert (code, "not compared, because db-02 runs release 0.4.0" in output) == (0, True), output
+            owner.run("kage", "switchover", "blog")
+    finally:
+        mixed.stop()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -11,6 +12,8 @@ from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView
 from agent.services.config_files.messages import Difference, FileReport, FileRequest, FileState
 
+MAX_NOTES_PER_DIRECTORY = 2
+
 
 class StandbyFile(NamedTuple):
     """A file that differs on one standby."""
@@ -18,10 +21,20 @@ class StandbyFile(NamedTuple):
     hierarchy: str
     node: str
     difference: Difference
+    is_surveyed: bool = False  # The file is printed or copied only if the operator names it.
 
     def is_among(self, paths: Sequence[Path | str]) -> bool:
-        """Return whether the file is one of `paths`, or below one of them."""
-        return any(map(Path(self.difference.path).is_relative_to, paths))
+        """Return whether the file is one of `paths`, or below one of them.
+
+        A directory of the whole host, such as /etc, does not select a surveyed file.
+        """
+        from agent.runtime.comparison.scope import is_host_wide  # noqa: PLC0415 (it takes 0.1 s to load)
+
+        file = Path(self.difference.path)
+        return any(
+            file == path or (path in file.parents and not (self.is_surveyed and is_host_wide(path)))
+            for path in map(Path, paths)
+        )
 
     def copy(self, client: AgentClient) -> FileReport:
         """Make the standby's file like the owner's."""
@@ -37,9 +50,9 @@ def find_differences(client: AgentClient, hierarchy: HierarchyView) -> tuple[lis
     for node in hierarchy.nodes:
         if node != hierarchy.owner:
             report = client.files(node, FileRequest("compare", hierarchy.name))
-            files += [
-                StandbyFile(hierarchy.name, node, item) for item in sorted(report.differences, key=_rank)
-            ]
+            found = [StandbyFile(hierarchy.name, node, item) for item in report.differences]
+            found += [StandbyFile(hierarchy.name, node, item, is_surveyed=True) for item in report.surveyed]
+            files += sorted(found, key=lambda file: _rank(file.difference))
             errors += [f"cannot compare the files of {node}: {report.error}"] if report.error else []
     return files, errors
 
@@ -66,6 +79,20 @@ def describe_difference(difference: Difference) -> str:
     )
     here, there = _describe_state(ours), _describe_state(theirs)
     return f"{path} {contents}is {here} on the standby, but {there} on the owner"
+
+
+def summarize(differences: Sequence[Difference]) -> list[str]:
+    """Return sentences about the first differences in each application's directory, such as /etc/php."""
+    groups = defaultdict[tuple[str, ...], list[Difference]](list)
+    for difference in differences:
+        parts = Path(difference.path).parts
+        groups[parts[: 3 if parts[1] == "etc" else 4]].append(difference)
+    sentences = list[str]()
+    for parts, group in groups.items():
+        sentences += map(describe_difference, group[:MAX_NOTES_PER_DIRECTORY])
+        if more := len(group[MAX_NOTES_PER_DIRECTORY:]):
+            sentences[-1] += f" ({more} more in {Path(*parts)})"
+    return sentences
 
 
 def differs_inside(difference: Difference) -> bool:

@@ -14,6 +14,7 @@ from agent.cli.common.config_files import StandbyFile, describe_difference, find
 from agent.cli.show.ready import show_ready
 from agent.cli.ui.terminal import confirm_by_typing, print_error, print_json, print_line
 from agent.services.config_files.messages import FileRequest
+from agent.system.text import shell_word
 
 
 def run_ready(options: Namespace) -> int:
@@ -32,11 +33,12 @@ def run_ready(options: Namespace) -> int:
 
 
 def _show(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> int:
-    files, errors = find_differences(client, hierarchy)
+    found, errors = find_differences(client, hierarchy)
+    files = [file for file in found if file.difference.is_checked or not file.is_surveyed]
+    others = [file for file in found if file.is_surveyed and not file.difference.is_checked]
     if options.json:
-        print_json(
-            {"files": [_row(file) | {"diff": _diff(client, file)} for file in files], "errors": errors}
-        )
+        rows = [_row(file) | {"diff": _diff(client, file)} for file in files]
+        print_json({"files": rows, "other_files": list(map(_row, others)), "errors": errors})
     elif files:
         _print_diffs(client, files)
         print_line(
@@ -45,6 +47,11 @@ def _show(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> 
         print_line(f"To keep a difference: kage ready {hierarchy.name} --accept FILE[:SETTING]")
     elif not errors:
         print_line("No compared file differs.")
+    if others and not options.json:
+        print_line(
+            f"These other files differ. `kage ready {hierarchy.name} --copy FILE` shows one, and asks:"
+        )
+        print_line("\n".join(f"  {file.node}: {describe_difference(file.difference)}" for file in others))
     for error in errors:
         print_error(error)
     return exits.REFUSED if files or errors else exits.OK
@@ -56,7 +63,7 @@ def _copy(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> 
         return exits.USAGE
     files, errors = _choose(options, *find_differences(client, hierarchy))
     if files and not options.yes:
-        _print_diffs(client, files)
+        _print_diffs(client, files, are_named=True)
         warning = f"These files will be replaced or removed, so that the standbys are like {hierarchy.owner}."
         if not confirm_by_typing(hierarchy.name, warning):
             print_error("cancelled; nothing was changed", "add --yes to copy without confirmation")
@@ -90,6 +97,11 @@ def _choose(
                 f"{path} is the same on every node, or is not compared", "`compare` can list more files"
             )
     selected = [file for file in files if file.is_among(options.copy or ["/"])]
+    errors = errors + [
+        f"{file.difference.path} was not copied to {file.node}: name it or its directory after --copy"
+        for file in files
+        if file.is_surveyed and file.difference.is_checked and not options.copy
+    ]
     # A certificate without its key would keep the application from starting.
     withheld = [file for file in selected if _is_pem(file) and file.difference.path not in options.copy]
     return [file for file in selected if file not in withheld], errors + [
@@ -121,16 +133,21 @@ def _row(file: StandbyFile) -> dict[str, str]:
     return {"node": file.node, "path": file.difference.path, "problem": describe_difference(file.difference)}
 
 
-def _print_diffs(client: AgentClient, files: Sequence[StandbyFile]) -> None:
+def _print_diffs(client: AgentClient, files: Sequence[StandbyFile], *, are_named: bool = False) -> None:
     for file in files:
-        text = f"{file.node}: {describe_difference(file.difference)}\n{_diff(client, file)}"
+        text = (
+            f"{file.node}: {describe_difference(file.difference)}\n{_diff(client, file, is_named=are_named)}"
+        )
         print_line(text.expandtabs().rstrip("\n") + "\n")
 
 
-def _diff(client: AgentClient, file: StandbyFile) -> str:
+def _diff(client: AgentClient, file: StandbyFile, *, is_named: bool = False) -> str:
     """Return the change that a copy would make as a unified diff, or the reason why it is not shown."""
     if _is_pem(file):
         return "(Certificates and private keys are not shown.)"
+    if file.is_surveyed and not is_named:
+        command = f"kage ready {file.hierarchy} --copy {shell_word(file.difference.path)}"
+        return f"(`{command}` shows the contents, and asks before it copies them.)"
     report = client.files(file.node, FileRequest("read", file.hierarchy, file.difference))
     if report.error:
         return f"(The contents are not shown: {report.error}.)"

@@ -132,8 +132,8 @@ def _ready(commands: CommandGroup) -> None:
         metavar="PATH",
         nargs="*",
         type=absolute_path,
-        help="show the differences in these files or directories, or in all, and copy the owner's versions "
-        "to the standbys",
+        help="show the differences in these files or directories, or in the application's configuration, "
+        "and copy the owner's versions to the standbys",
     )
     mode.add_argument(
         "--accept",

@@ -13,7 +13,7 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import ReadyView, ShortfallView, StandbyView
 from agent.cli import exits
-from agent.cli.common.config_files import describe_difference, differs_inside
+from agent.cli.common.config_files import describe_difference, differs_inside, summarize
 from agent.cli.ui.screen import Cell, Page, Row, Screen
 from agent.cli.ui.terminal import print_json
 from agent.services.config_files.messages import FileReport, FileRequest
@@ -51,9 +51,13 @@ def _with_discovered(client: AgentClient, view: ReadyView, standby: StandbyView)
         return standby
     except ApiError as error:
         report = FileReport(error=error.text)
-    files = [item for item in report.differences if not (item.is_checked and differs_inside(item))]
+    files, surveyed = (
+        [item for item in found if not (item.is_checked and differs_inside(item))]
+        for found in (report.differences, report.surveyed)
+    )
     notes = [*standby.remarks, *report.notes, *map(describe_difference, files[:MAX_FILE_NOTES])]
-    if files:
+    notes += summarize(surveyed)[:MAX_FILE_NOTES]
+    if files or surveyed:
         notes.append(f"`kage ready {view.hierarchy} --diff` shows all differences in files")
     if report.error:
         notes.append(f"cannot search for further differences: {report.error}")

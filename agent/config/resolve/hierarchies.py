@@ -149,6 +149,15 @@ def files_to_compare(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tupl
     }
 
 
+def used_files(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tuple[Path, ...]]:
+    """Return the entries of `uses`, for each hierarchy that has any."""
+    return {
+        HierarchyId(draft.name): draft.settings.uses
+        for draft in drafts
+        if draft.settings and draft.settings.uses
+    }
+
+
 def accepted_differences(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tuple[Path, ...]]:
     """Return the entries of `may_differ`, for each hierarchy that has any."""
     return {

@@ -96,6 +96,7 @@ def config_for_node(me: NodeId, config: Config) -> Config:
         watchdog=None,
         isolation_check=(),
         compare={},
+        uses={},
         may_differ={},
         unverified_paths={},
         borne=(),

@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.runtime.comparison.packages import PackageDatabase
-from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed
+from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide
+from agent.runtime.comparison.usage import paths_in_use
 from recovery_kits.contract import Run, Same
 from recovery_kits.systemd.unit import query_unit
 
@@ -56,6 +57,7 @@ class Application(NamedTuple):
 
     entries: list[Path]  # in the syntax of `compare`
     accounts: list[Same]
+    in_use: Collection[str] = ()  # the loaded programs and libraries, and the directories of open logs
 
 
 async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], scope: Scope) -> Application:
@@ -66,7 +68,7 @@ async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], sc
     statuses = {unit: await query_unit(run, unit) for unit in units}
     for unit in {name for status in statuses.values() for name in (*status.activates, *status.members)}:
         statuses[unit] = await query_unit(run, unit)
-    entries, accounts = set[Path](), set[Same]()
+    entries, accounts, in_use = set[Path](), set[Same](), set[str]()
     await packages.refresh()
     for unit, status in statuses.items():
         properties = await _show(run, unit)
@@ -74,6 +76,7 @@ async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], sc
         conffiles = await packages.conffiles(related)
         entries |= await asyncio.to_thread(_find_entries, properties, related, conffiles, scope)
         accounts |= await asyncio.to_thread(_find_accounts, properties, status.pids())
+        in_use |= await asyncio.to_thread(paths_in_use, status.pids()[:MAX_PROCESSES])
     trees = [entry.parent for entry in entries if entry.name == TREE]
     return Application(
         sorted(
@@ -82,7 +85,19 @@ async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], sc
             if not any(entry != tree / TREE and entry.is_relative_to(tree) for tree in trees)
         ),
         sorted(accounts, key=str),
+        sorted(in_use),
     )
+
+
+async def discover_by_data(
+    packages: PackageDatabase, directories: Collection[str], scope: Scope
+) -> list[Path]:
+    """Return the configuration of the packages that own data directories, and may have no unit."""
+    await packages.refresh()
+    names = set((await packages.owners(directories)).values()) - {"base-files", "filesystem"}
+    conffiles = await packages.conffiles(names)
+    entries = await asyncio.to_thread(_find_entries, defaultdict(str), names, conffiles, scope)
+    return sorted(entry for entry in entries if not is_host_wide(entry))
 
 
 async def _show(run: Run, unit: str) -> Properties:

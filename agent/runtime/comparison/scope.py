@@ -25,6 +25,15 @@ _LEFTOVER = re.compile(
     r".*(~|\.(bak|old|orig|sw[op]|log|pid|lock|db|(dpkg|ucf)-\w+|rpm(new|save|orig)|before-kagemusha))"
     r"|\.git|\.svn|__pycache__|\.kagemusha-new|\.?kagemusha-leftovers"
 )
+# These entries of /etc configure the host, or a library that many of its programs use.
+_HOST_WIDE = re.compile(
+    r".*(\.d|[-_]version|-release)|(nsswitch|host|gai|nftables|sysctl|sudo)\.conf|(ld\.so|locale|magic).*"
+    r"|(ca-certificates|cron|java|python|ImageMagick).*|services|protocols|networks|rpc|localtime|timezone"
+    r"|mime\.types|login\.defs|environment|shells|profile|bash\.bashrc|sudoers|sub[ug]id|default|sysconfig|opt"
+    r"|systemd|security|selinux|apparmor|ssl|pki|crypto-policies|gnutls|gss|ldap|sssd|alternatives|fonts|perl"
+    r"|terminfo|apt|dpkg|dbus-1|udev|containers|docker|dhcp|iproute2|iptables|ufw|firewalld|wireguard|ppp"
+    r"|krb5\..*|letsencrypt|hostid|adjtime|machine-info|motd|issue.*|iscsi|zfs|amazon|credstore.*|\..*|.*-"
+)
 _WITH_SETTING = re.compile(r"(.*):([\w.-]+)")
 _SETTING = re.compile(rb"\s*(?:export\s+)?\"?([\w.-]+)")
 
@@ -39,7 +48,7 @@ class Scope:
     def accepts(self, path: str) -> bool:
         """Return whether the operator has accepted every difference in a file."""
         roots = (entry.parent if entry.name == TREE else entry for entry in self.may_differ)
-        return any(map(Path(path).is_relative_to, roots))
+        return any(Path(path).is_relative_to(root) for root in roots)
 
     def shared_part(self, path: str, content: bytes) -> bytes:
         """Return the contents of a file without the lines of the settings that may differ."""
@@ -121,7 +130,28 @@ def split_setting(entry: str) -> tuple[str, str]:
 
 def always_differs(path: Path) -> bool:
     """Return whether a file is expected to differ between nodes, and is compared only if it is named."""
-    return bool(_PER_HOST.fullmatch(str(path)) or _LEFTOVER.fullmatch(path.name))
+    return bool(_PER_HOST.fullmatch(str(path)) or is_leftover(path))
+
+
+def is_leftover(path: Path) -> bool:
+    """Return whether a file's name marks it as a backup, or as the product of a running program."""
+    return bool(_LEFTOVER.fullmatch(path.name))
+
+
+def is_host_wide(path: Path) -> bool:
+    """Return whether a file or directory belongs to the host as a whole, rather than to one application."""
+    _, *parts = path.parts
+    if parts[:1] != ["etc"] or len(parts) == 1:
+        return len(parts) < (3 if parts[:1] in (["usr"], ["var"]) else 2)
+    return bool(_HOST_WIDE.fullmatch(parts[1])) and not (parts[1] == "opt" and parts[2:])
+
+
+def selects(entries: Iterable[Path | str], path: Path | str) -> bool:
+    """Return whether one of `entries`, which have the syntax of `compare` or are patterns, covers a path."""
+    return any(
+        Path(path).is_relative_to(entry.parent) if entry.name == TREE else Path(path).match(str(entry))
+        for entry in map(Path, entries)
+    )
 
 
 def is_distributed(path: str) -> bool:

@@ -44,10 +44,19 @@ class FileReport(msgspec.Struct, frozen=True, kw_only=True):
 
     error: str = ""
     differences: list[Difference] = []
-    notes: list[str] = []  # the differences in numeric IDs
+    notes: list[str] = []  # the differences in numeric IDs, and what could not be compared
     before: bytes = b""  # the contents on the standby
     after: bytes = b""  # the contents after a copy
     backup: str = ""
+    surveyed: list[Difference] = []  # the further differences, which are printed or copied only by name
+
+
+class Survey(msgspec.Struct, frozen=True, kw_only=True):
+    """The files in /etc and the application's code on one host."""
+
+    entries: list[str] = []  # what is surveyed besides /etc, in the syntax of `compare`
+    files: dict[str, FileState] = {}
+    omitted: dict[str, str] = {}  # the reason for each file or directory that was not surveyed
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,6 +68,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     discovered: list[str] = []
     files: dict[str, FileState] = {}
     accounts: list[tuple[Literal["user", "group"], str, str]] = []  # the kind, name and fingerprint
+    survey: Survey | None = None  # Release 0.4.0 sends none.
 
 
 class FileContent(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,7 +1,7 @@
 """Compares a standby's configuration files with the owner's, and lets the standby pull them from the owner.
 
 Invariants:
-- The owner serves, and a standby changes, only files that the hierarchy compares. The owner changes nothing.
+- The owner serves, and a standby changes, only compared or surveyed files. The owner changes nothing.
 - A file is copied only if neither version has changed since the comparison that the operator has seen.
 - File contents travel only in the encrypted peer RPC and on root's socket. No error or event contains them.
 """
@@ -9,7 +9,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -21,11 +22,12 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import message
 from agent.executor.data_placement import resolve
 from agent.runtime.comparison.discovery import discover
-from agent.runtime.comparison.scope import TREE, Scope, is_distributed
+from agent.runtime.comparison.scope import TREE, Scope, is_distributed, selects
+from agent.runtime.comparison.usage import is_required
 from agent.runtime.context import ServiceContext
 from agent.runtime.fingerprint import HostFacts
 from agent.runtime.readiness import COMPARISON_VERSION, Readiness
-from agent.services.config_files import disk
+from agent.services.config_files import disk, survey
 from agent.services.config_files.messages import (
     MAX_FILE_BYTES,
     TIMEOUT_S,
@@ -35,11 +37,13 @@ from agent.services.config_files.messages import (
     FileRequest,
     FileState,
     Manifest,
+    Survey,
 )
 from agent.system.blocking import DiskRunner
 from recovery_kits.contract import CommandFailed, Same
 
 OWNER_TIMEOUT_S, DISK_TIMEOUT_S = 30.0, 10.0
+SURVEY_VERSION = 5  # the first protocol version that compares all of /etc
 _MAX_REPLY_BYTES = 8 << 20
 _ERRORS = (CommandFailed, OSError, ValueError, PeerUnavailableError)  # A refusal is a ValueError.
 _CHANGED = "the file or the cluster has changed since the comparison; run the command again"
@@ -58,7 +62,8 @@ class ConfigFiles:
     def __init__(self, context: ServiceContext, readiness: Readiness) -> None:
         self._context, self._readiness, self._disk = context, readiness, DiskRunner(DISK_TIMEOUT_S)
         self._facts = HostFacts(readiness.run_command)
-        self._manifests = dict[str, Manifest]()  # the latest one that this node has served, by hierarchy
+        self._offered = dict[str, set[str]]()  # the files of the latest manifest, by hierarchy
+        self._survey_disk = DiskRunner(DISK_TIMEOUT_S)
         # The result of the latest comparison, with the owner and the configuration for which it is valid.
         self._compared = dict[str, tuple[tuple[NodeId, str], list[Difference]]]()
         context.rpc.register(REQUEST, self._handle_request)
@@ -71,9 +76,12 @@ class ConfigFiles:
             return await self._handle_request(request)
         try:
             self._require_support(node)
-            return await self._context.rpc.call(node, REQUEST, request)
+            report = await self._context.rpc.call(node, REQUEST, request)
         except _ERRORS as error:
             return FileReport(error=_describe(error))
+        if request.action == "compare" and self._context.cluster.protocol_version(node) < SURVEY_VERSION:
+            report.notes.append(_describe_earlier_release(node))
+        return report
 
     def _require_support(self, node: NodeId) -> None:
         if node not in self._context.peers:
@@ -116,14 +124,51 @@ class ConfigFiles:
         found = await self._disk.run(lambda: _find_differences(manifest, scope))
         upgraded = await self._readiness.upgrades.explain(owner, [difference.path for difference in found])
         differences = [difference for difference in found if difference.path not in upgraded]
-        self._compared[name] = basis, differences
+        surveyed, omissions = await self._compare_survey(name, owner, manifest, found)
+        self._compared[name] = basis, [*differences, *surveyed]
         theirs = {Same(kind, account): value for kind, account, value in manifest.accounts}
         notes = [
             f"the {item.kind} {item.name} differs: {value} on this standby, {theirs[item]} on {owner}"
             for item, value in (await self._facts.fingerprints(theirs)).items()
             if value != theirs[item]
         ]
-        return FileReport(differences=differences, notes=notes)
+        return FileReport(differences=differences, notes=[*notes, *omissions], surveyed=surveyed)
+
+    async def _take_survey(self, entries: Sequence[str], scope: Scope) -> Survey:
+        try:
+            return await self._survey_disk.run(lambda: survey.take(entries, scope))
+        except OSError as error:
+            roots = (entry.removesuffix(f"/{TREE}") for entry in (survey.ETC, *entries))
+            return Survey(omitted=dict.fromkeys(roots, _describe(error)))
+
+    async def _compare_survey(
+        self, name: HierarchyId, owner: NodeId, manifest: Manifest, found: Sequence[Difference]
+    ) -> tuple[list[Difference], list[str]]:
+        """Return the differences beyond the manifest's own files, and notes on what was not compared."""
+        if (theirs := manifest.survey) is None:
+            return [], [_describe_earlier_release(owner)]
+        ours = await self._take_survey(theirs.entries, self._readiness.scope(name))
+        known = {*manifest.files, *(difference.path for difference in found)}
+        required = list(filter(is_required, self._context.config.uses.get(name, ())))
+
+        def compare() -> list[Difference]:
+            differences = survey.find_differences(theirs, ours, known)
+            marked = [replace(item, is_checked=selects(required, item.path)) for item in differences]
+            return sorted(marked, key=lambda item: not item.is_checked)
+
+        surveyed = await asyncio.to_thread(compare)
+        upgraded = await self._readiness.upgrades.explain(
+            owner, [item.path for item in surveyed[: survey.MAX_DIFFERENCES]]
+        )
+        surveyed = [item for item in surveyed if item.path not in upgraded]
+        reasons = {path: f"on {owner}, {reason}" for path, reason in theirs.omitted.items()} | ours.omitted
+        paths_by_reason = defaultdict[str, list[str]](list)
+        for path, reason in reasons.items():
+            paths_by_reason[reason].append(path)
+        notes = [f"cannot compare {', '.join(paths)}: {reason}" for reason, paths in paths_by_reason.items()]
+        if len(surveyed) > survey.MAX_DIFFERENCES:
+            notes.append(f"{len(surveyed) - survey.MAX_DIFFERENCES} more files differ than can be listed")
+        return surveyed[: survey.MAX_DIFFERENCES], notes
 
     def _require_compared(self, name: HierarchyId, difference: Difference) -> NodeId:
         """Return the owner. Raise ValueError unless a comparison that is still valid found `difference`."""
@@ -135,6 +180,10 @@ class ConfigFiles:
     async def _pull(self, name: HierarchyId, difference: Difference, *, writes: bool) -> FileReport:
         context, path, scope = self._context, difference.path, self._readiness.scope(name)
         owner = self._require_compared(name, difference)
+        if not (survey.is_copyable(difference.on_owner) and survey.is_copyable(difference.on_standby)):
+            raise ValueError(
+                "the file is packaged, large or specific to each host; install or create it there"
+            )
         source = await context.rpc.call(owner, GET_CONTENT, (name, path))
         if source.error:
             return FileReport(error=f"{owner}: {source.error}")
@@ -163,10 +212,15 @@ class ConfigFiles:
     async def _handle_manifest_request(self, name: str) -> Manifest:
         try:
             async with asyncio.timeout(OWNER_TIMEOUT_S - 1):
-                self._manifests[name] = await self._build_manifest(HierarchyId(name))
+                manifest = await self._build_manifest(HierarchyId(name))
         except _ERRORS as error:
             return Manifest(error=_describe(error))
-        return self._manifests[name]
+        surveyed = manifest.survey.files.items() if manifest.survey else ()
+        self._offered[name] = {
+            *manifest.files,
+            *(path for path, state in surveyed if survey.is_copyable(state)),
+        }
+        return manifest
 
     def _require_ownership(self, name: str) -> None:
         context = self._context
@@ -197,13 +251,15 @@ class ConfigFiles:
                 for item, value in accounts.items()
             ],
         )
-        return replace(manifest, files=await self._disk.run(lambda: _read_states(manifest, scope)))
+        files = await self._disk.run(lambda: _read_states(manifest, scope))
+        used = [*map(str, config.uses.get(name, ())), *application.in_use]
+        return replace(manifest, files=files, survey=await self._take_survey(used, scope))
 
     async def _handle_content_request(self, request: tuple[str, str]) -> FileContent:
         name, path = request
         try:
             self._require_ownership(name)
-            if path not in self._manifests.get(name, Manifest()).files:
+            if path not in self._offered.get(name, ()):
                 return FileContent(error=_CHANGED if await self._disk.run(Path(path).exists) else "")
             scope, owners = self._readiness.scope(name), await self._readiness.packages.owners([path])
             content = await self._disk.run(lambda: _read_content(Path(path), scope))
@@ -225,23 +281,12 @@ def _find_differences(manifest: Manifest, scope: Scope) -> list[Difference]:
     ours, theirs = _read_states(manifest, scope), manifest.files
     checked, discovered = [*manifest.checked, *manifest.listings], manifest.discovered
     # The owner has not reported on a file that only a link on this standby leads to.
-    paths = {*theirs, *(path for path in ours if _selects([*checked, *discovered], path))}
+    paths = {*theirs, *(path for path in ours if selects([*checked, *discovered], path))}
     return [
-        Difference(path, theirs.get(path), ours.get(path), _selects(checked, path))
+        Difference(path, theirs.get(path), ours.get(path), selects(checked, path))
         for path in sorted(paths)
-        if _essentials(theirs.get(path)) != _essentials(ours.get(path))
+        if survey.essentials(theirs.get(path)) != survey.essentials(ours.get(path))
     ]
-
-
-def _selects(entries: Iterable[str], path: str) -> bool:
-    return any(
-        Path(path).is_relative_to(entry.parent) if entry.name == TREE else Path(path).match(str(entry))
-        for entry in map(Path, entries)
-    )
-
-
-def _essentials(state: FileState | None) -> object:
-    return state and (state.link or replace(state, digest=""))
 
 
 def _read_content(path: Path, scope: Scope) -> FileContent:
@@ -270,6 +315,10 @@ def _install(difference: Difference, source: FileContent, scope: Scope, state_di
     backup = difference.on_standby and disk.back_up(path, difference.on_standby, before, state_dir)
     disk.write_file(path, source.state, after, source.parents)
     return str(backup or "")
+
+
+def _describe_earlier_release(node: NodeId) -> str:
+    return f"the rest of /etc is not compared, because {node} runs release 0.4.0"
 
 
 def _describe(error: Exception) -> str:

@@ -57,6 +57,7 @@ class Application(msgspec.Struct, frozen=True, kw_only=True):
     units: list[Unit] = []  # In start order.
     directories: list[Directory] = []
     compare: list[str] = []  # The configuration files, which must match on every node.
+    uses: list[str] = []  # The links to the data, and the settings of the packages that own it.
     notes: list[str] = []
 
     @property

@@ -38,6 +38,7 @@ from agent.core import legacy_text
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
 from agent.executor.probe import Probe, build_probes
+from agent.runtime.comparison.usage import Observer
 from agent.services.hosts import actions
 from agent.services.hosts.messages import HostReport, HostRequest, Inspect
 from recovery_kits.contract import Kit
@@ -72,6 +73,7 @@ class Cluster:
 
     def __init__(self, options: Namespace) -> None:
         self.options, self.client = options, AgentClient(options.socket, APPLIED_WITHIN_S + 5)
+        self.observer = Observer()
         self._refresh()
 
     def _refresh(self) -> None:

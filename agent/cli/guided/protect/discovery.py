@@ -16,7 +16,7 @@ from agent.cli.guided import host
 from agent.cli.guided.protect import database, tables
 from agent.cli.guided.protect.application import Application, Directory, Unit
 from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.compared import compare_entries
+from agent.cli.guided.protect.compared import compare_entries, data_entries
 from agent.cli.guided.protect.engines import ENGINES, Server, find_engine
 from agent.cli.guided.protect.graph import UnitGraph
 from agent.cli.guided.steps import StepError
@@ -93,8 +93,12 @@ class Discovery:
         )
         notes = list(self._notes(reasons, paths))
         guarded = [unit.name for unit in units if unit.guarded]
-        compare = compare_entries(guarded, [*paths, *self._replicated()]) if guarded else []
-        return Application(name=self.name, units=units, directories=directories, compare=compare, notes=notes)
+        moving = [*paths, *self._replicated()]
+        compare = compare_entries(guarded, moving) if guarded else []
+        uses = data_entries(cluster.options.data, moving) if guarded else []
+        return Application(
+            name=self.name, units=units, directories=directories, compare=compare, uses=uses, notes=notes
+        )
 
     def _find_home(self, service: str) -> str | None:
         if engine := find_engine(service):

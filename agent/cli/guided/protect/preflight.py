@@ -49,12 +49,15 @@ def require_working(cluster: Cluster, application: Application, active: str | No
         if unit.server:
             moved = list(map(Path, application.paths))
             database.require_movable(cluster, unit.check_keys(), is_running=is_running, moved=moved)
-        elif is_running and unit.check and (fault := trial.find_fault(cluster, unit)):
-            raise StepError(
-                fault,
-                f"correct --check or repair {unit.name}; the cluster would restart a service "
-                "that fails its check",
-            )
+        elif is_running and unit.check:
+            with trial.observing(cluster, application.units):
+                fault = trial.find_fault(cluster, unit)
+            if fault:
+                raise StepError(
+                    fault,
+                    f"correct --check or repair {unit.name}; the cluster would restart a service "
+                    "that fails its check",
+                )
     if application.directories:
         if not Path("/proc/self/ns/mnt").samefile("/proc/1/ns/mnt"):
             raise StepError(

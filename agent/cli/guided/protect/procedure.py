@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from agent.api.errors import ApiError
 from agent.cli import exits
 from agent.cli.guided import host
-from agent.cli.guided.protect import database, former_hold, preflight, storage, tables, trial
+from agent.cli.guided.protect import compared, database, former_hold, preflight, storage, tables, trial
 from agent.cli.guided.protect.address import plan_address
 from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.discovery import Discovery
@@ -88,7 +88,7 @@ class Procedure:
             Migration(cluster, journal, widens=self._widens) if application.directories else None
         )
         self._changed_hosts, self._reports = list[str](), dict[str, HostReport]()
-        self._is_committed = not application.units
+        self._is_committed, self._result_notes = not application.units, list[str]()
 
     def plan(self) -> Plan:
         """Verify the prerequisites, and return the plan."""
@@ -106,13 +106,13 @@ class Procedure:
         if not self._storage:
             done = self._nodes == self._all_nodes
             steps.append(Step(f"standby {', '.join(standbys)}", self._add_standbys, done=done))
-        check = self._discovery.check
+        check, self._result_notes = self._discovery.check, self._closing_notes()
         return Plan(
             hierarchy=self._name,
             steps=steps,
             port=int(str(check["port"])) if check else self._exposed.port if self._exposed else None,
             notes=[*(self._notes() if application.units else ()), *self._outside.notes],
-            closing_notes=self._closing_notes(),
+            closing_notes=self._result_notes,
             roll_back=self._roll_back,
         )
 
@@ -178,6 +178,25 @@ class Procedure:
 
     def _with_compared(self, text: str) -> str:
         return tables.with_entries(text, self._name, "compare", self._application.compare)
+
+    def _find_used(self) -> list[str]:
+        """Return the entries for `uses` if every node accepts that key, and add the notes about them."""
+        cluster, application, name = self._cluster, self._application, self._name
+        mounts = cluster.resources("filesystem", of=name)
+        moving = [*self._data, *(table["mount_point"] for _, _, table in mounts if "mount_point" in table)]
+        if gap := cluster.observer.gap:
+            self._result_notes.append(f"not all files that {name} uses were observed, because {gap}.")
+        if not (entries := compared.used_entries(application, cluster.observer, moving)):
+            return []
+        text = tables.with_entries(tables.append(cluster.text, self._unit_tables()), name, "uses", entries)
+        if (report := cluster.client.apply_config(text, dry_run=True)).accepted:
+            self._result_notes.append(f"`kage ready` also compares what {name} uses: {', '.join(entries)}.")
+            return entries
+        self._result_notes.append(
+            f"{name} also uses {', '.join(entries)}, which you can add to `compare`. The cluster has "
+            f"rejected the key `uses`: {report.text}"
+        )
+        return []
 
     def _with_accepted(self, text: str) -> str:
         return tables.with_entries(text, self._name, "may_differ", self._cluster.options.accept)
@@ -248,12 +267,16 @@ class Procedure:
                     guard.allow_start(unit.name, unit.jobs)  # A deleted resource has left its guard.
                 trial.start_and_verify(cluster, stopped)
         database.record_settings(cluster, name, self._settings_directories())
-        self._is_committed = True  # Unless it is rejected, a change may take effect despite an error.
         guarded = [unit.name for unit in self._application.units if unit.guarded]
         is_new = not self._existing and not self._migration
+        used = self._find_used()
+        self._is_committed = True  # Unless it is rejected, a change may take effect despite an error.
         try:
             with former_hold.lifted(cluster, name, guarded) if is_new else nullcontext():
-                cluster.add(self._unit_tables(), self._with_compared)
+                cluster.add(
+                    self._unit_tables(),
+                    lambda text: tables.with_entries(self._with_compared(text), name, "uses", used),
+                )
         except RejectedError:
             self._is_committed = False
             raise

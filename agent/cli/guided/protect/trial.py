@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 from agent.cli.common.polling import Observation, Waiter
@@ -55,7 +56,17 @@ def set_mounted(cluster: Cluster, directory: Directory, *, mounted: bool) -> Non
 
 def start_and_verify(cluster: Cluster, units: Sequence[Unit]) -> None:
     """Start the units in order, and wait until each answers. Raise StepError if one does not."""
+    with observing(cluster, units):
+        _start_and_verify(cluster, units)
 
+
+def observing(cluster: Cluster, units: Sequence[Unit]) -> AbstractContextManager[None]:
+    """Return a context in which the files that the units read are recorded."""
+    names = [name for unit in units for name in (unit.name, *unit.jobs)]
+    return cluster.observer.watch(names) if names else nullcontext()
+
+
+def _start_and_verify(cluster: Cluster, units: Sequence[Unit]) -> None:
     def observe(unit: Unit) -> Observation:
         if not host.is_running(unit.name):
             return Observation(text="it is not running", failed=True)

@@ -1,0 +1,167 @@
+"""Observes which files an application uses, and turns them into the entries of a hierarchy's `uses` key.
+
+Invariants:
+- The observer receives only notifications, so no process ever waits for it.
+- The kernel's queue and the number of recorded files are bounded, and a loss is reported in `gap`.
+- No file of the host, and none that has changed during the observation, becomes an entry.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import struct
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+
+from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_host_wide
+
+MAX_OBSERVED_FILES = 10_000
+MAX_FILES_PER_DIRECTORY = 5  # If an application has read more, one entry selects the whole directory.
+DRAIN_S = 1.0  # The time for the events that are still queued when an observation ends.
+_MAX_DESCRIPTORS = 32  # A process opens its logs first.
+_FILESYSTEMS = ("/", "/etc", "/usr", "/opt")
+_EVENT = struct.Struct("IBBHQii")  # struct fanotify_event_metadata, which ends with a descriptor and a PID
+_FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_CLOSE_NOWRITE = 0x1, 0x2, 0x10
+_FAN_MARK_ADD, _FAN_MARK_FILESYSTEM, _AT_FDCWD = 0x1, 0x100, -100
+# The directory of one application's code. Other places hold its state, or libraries of the host.
+_CODE = re.compile(
+    r"(/(opt|srv|var/www|usr/local(/\w+)?|usr/(share|lib|libexec))/"
+    r"(?!(locale|zoneinfo|systemd|ssl|terminfo|ca-certificates|[^/]*-linux-[^/]*)/)[^/]+)(/.*)?"
+)
+
+
+class Observer:
+    """Collects the files that the processes of systemd units read, with fanotify."""
+
+    def __init__(self) -> None:
+        self._files, self._started_at = set[str](), time.time()
+        self.gap = ""  # The reason why files may be missing.
+
+    @contextmanager
+    def watch(self, units: Collection[str]) -> Iterator[None]:
+        """Observe `units` for the duration of the block. A host that does not allow this causes no error."""
+        with ExitStack() as stack:
+            try:
+                group = _subscribe(stack)
+            except OSError as error:
+                self.gap = f"fanotify is unavailable ({error.strerror})"
+            else:
+                stop = threading.Event()
+                reader = threading.Thread(target=self._read, args=(group, set(units), stop), daemon=True)
+                reader.start()
+                stack.callback(reader.join)
+                stack.callback(stop.set)
+            yield
+
+    def files(self) -> list[Path]:
+        """Return the observed files that are not the application's state. Performs blocking disk I/O."""
+        found = list[Path]()
+        for path in map(Path, sorted(self._files)):
+            with suppress(OSError):  # The file was temporary.
+                status = path.stat()
+                is_installed = path.is_relative_to("/etc") or status.st_uid in {0, os.geteuid()}
+                if is_installed and path.is_file() and status.st_mtime < self._started_at:
+                    found.append(path)
+        return found
+
+    def _read(self, group: int, units: set[str], stop: threading.Event) -> None:
+        deadline = float("inf")
+        while time.monotonic() < deadline:
+            if stop.is_set():
+                deadline = min(deadline, time.monotonic() + DRAIN_S)
+            try:
+                self._record(os.read(group, 128 * _EVENT.size), units)
+            except BlockingIOError:
+                if deadline != float("inf"):
+                    return
+                select.select([group], [], [], 0.05)
+            except OSError:  # The kernel could not open one event's file, and has dropped that event.
+                continue
+
+    def _record(self, data: bytes, units: set[str]) -> None:
+        events = [event[-2:] for event in _EVENT.iter_unpack(data)]
+        members = {pid for pid in {pid for _, pid in events} if _is_member(pid, units)}
+        for descriptor, pid in events:
+            if descriptor < 0 or len(self._files) >= MAX_OBSERVED_FILES:
+                self.gap = "too many files were opened"
+            elif pid in members:
+                with suppress(OSError):
+                    path = Path(f"/proc/self/fd/{descriptor}").readlink()
+                    # A process with another root directory may know another file under the same name.
+                    if os.path.samestat(os.fstat(descriptor), path.stat()):
+                        self._files.add(str(path))
+            if descriptor >= 0:
+                os.close(descriptor)
+
+
+def _subscribe(stack: ExitStack) -> int:
+    """Return a fanotify group that reports each file that is closed after reading. May raise OSError."""
+    import ctypes  # noqa: PLC0415 (the agent imports this module, but never observes)
+
+    libc = ctypes.CDLL(None, use_errno=True)
+
+    def checked(result: int) -> int:
+        if result < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        return result
+
+    flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_LARGEFILE
+    group = checked(libc.fanotify_init(_FAN_CLOEXEC | _FAN_NONBLOCK, flags))
+    stack.callback(os.close, group)
+    # A mark on a mount would miss the units that have a mount namespace of their own.
+    mark, mask = _FAN_MARK_ADD | _FAN_MARK_FILESYSTEM, ctypes.c_uint64(_FAN_CLOSE_NOWRITE)
+    for path in filter(os.path.isdir, _FILESYSTEMS):
+        checked(libc.fanotify_mark(group, mark, mask, _AT_FDCWD, os.fsencode(path)))
+    return group
+
+
+def _is_member(pid: int, units: set[str]) -> bool:
+    try:
+        groups = Path(f"/proc/{pid}/cgroup").read_text(errors="replace")
+    except OSError:  # The process has exited.
+        return False
+    return not units.isdisjoint(re.split(r"[/\n]", groups))
+
+
+def entries_for(files: Iterable[Path], scope: Scope) -> list[Path]:
+    """Return the entries of `uses` for the files that an application has read."""
+    groups = defaultdict[Path, list[Path]](list)
+    for file in files:
+        if always_differs(file) or "__pycache__" in file.parts or scope.moves(file):
+            continue
+        if file.is_relative_to("/etc") and not is_host_wide(file):
+            groups[file if is_host_wide(file.parent) else file.parent].append(file)
+        elif match := _CODE.fullmatch(str(file)):
+            groups[Path(match[1])].append(file)
+    entries = list[Path]()
+    for directory, members in sorted(groups.items()):
+        is_own = any(map(directory.is_relative_to, ("/etc", "/opt", "/usr/local")))
+        if is_own and len(members) <= MAX_FILES_PER_DIRECTORY:
+            entries += members
+        elif members != [directory]:
+            entries.append(directory / TREE)
+    return [entry for entry in entries if str(entry).isprintable()]
+
+
+def is_required(entry: Path) -> bool:
+    """Return whether a difference in an entry of `uses` makes a standby not ready, or gives only a note."""
+    return entry.name != TREE or entry.is_relative_to("/etc")
+
+
+def paths_in_use(pids: Iterable[int]) -> set[str]:
+    """Return the code that processes have loaded, and the directories of their logs. This blocks."""
+    found = set[str]()
+    for pid in pids:
+        with suppress(OSError):  # The process has exited.
+            maps = Path(f"/proc/{pid}/maps").read_text(errors="replace")
+            found.update(re.findall(r" r-xp [^/\n]*(/\S+)$", maps, re.MULTILINE))
+            for descriptor in islice(Path(f"/proc/{pid}/fd").iterdir(), _MAX_DESCRIPTORS):
+                found.update(re.findall(r"^(/var/log/.+)/", str(descriptor.readlink())))
+    return found
