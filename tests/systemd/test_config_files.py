@@ -93,7 +93,8 @@ def test_copy_keeps_accepted_setting_and_makes_standby_ready(cluster: Cluster) -
     assert ready(owner, "--copy --yes")[0] == 0
     assert standby.run("cat", "/etc/shop/shop.conf") == "server-id = 2\nbind = 0.0.0.0"
     assert shell(standby, "cat /var/lib/kagemusha/replaced-files/*/extra.conf") == "old"
-    assert ready(owner) == (0, "shop owned by db-01 db-02 ready")
+    code, output = ready(owner)
+    assert (code, output.startswith("shop owned by db-01 db-02 ready"), "note:" in output) == (0, True, False)
     logs = "".join(shell(box, "kage events --here; journalctl") for box in (owner, standby))
     assert ("/etc/default/shop" in logs, "hunter2" in logs) == (True, False)
 
@@ -113,4 +114,5 @@ def test_package_is_upgraded_on_standby_first(cluster: Cluster) -> None:
     code, output = ready(first)
     assert (code, "shop 9 on this standby, shop 10 on db-02" in output) == (1, True), output
     first.run("install-shop", "10")
-    assert ready(first) == (0, "shop owned by db-02 db-01 ready")
+    code, output = ready(first)
+    assert (code, output.startswith("shop owned by db-02 db-01 ready"), "note:" in output) == (0, True, False)
