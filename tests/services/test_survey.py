@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from agent.cli.common.config_files import StandbyFile, summarize
 from agent.runtime.comparison import usage
@@ -74,7 +75,9 @@ def test_surveyed_file_is_selected_by_its_name_or_application(
     path: str, named: str, is_selected: bool
 ) -> None:
     file = StandbyFile("app", "b", Difference(path, None, None), is_surveyed=True)
-    assert file.is_among([named]) == is_selected
+    assert file.is_among([named]) == (is_selected and named == file.difference.path)
+    required = file._replace(difference=structs.replace(file.difference, is_checked=True))
+    assert required.is_among([named]) == is_selected
 
 
 def test_notes_name_two_files_of_each_directory() -> None:

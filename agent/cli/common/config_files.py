@@ -26,15 +26,16 @@ class StandbyFile(NamedTuple):
     def is_among(self, paths: Sequence[Path | str]) -> bool:
         """Return whether the file is one of `paths`, or below one of them.
 
-        A directory of the whole host, such as /etc, does not select a surveyed file.
+        A directory selects a surveyed file only if the hierarchy is known to use that file, because it may
+        also hold the files of another service. A directory of the whole host, such as /etc, selects none.
         """
         from agent.runtime.comparison.scope import is_host_wide  # noqa: PLC0415 (it takes 0.1 s to load)
 
+        def selects(directory: Path) -> bool:
+            return not self.is_surveyed or (self.difference.is_checked and not is_host_wide(directory))
+
         file = Path(self.difference.path)
-        return any(
-            file == path or (path in file.parents and not (self.is_surveyed and is_host_wide(path)))
-            for path in map(Path, paths)
-        )
+        return any(file == path or (path in file.parents and selects(path)) for path in map(Path, paths))
 
     def copy(self, client: AgentClient) -> FileReport:
         """Make the standby's file like the owner's."""

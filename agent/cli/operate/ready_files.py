@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 from argparse import Namespace
 from collections.abc import Sequence
+from pathlib import Path
 
 from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
@@ -92,7 +93,13 @@ def _choose(
 ) -> tuple[list[StandbyFile], list[str]]:
     """Return the files that the operator has selected, and `errors` with those of the selection."""
     for path in options.copy:
-        if not errors and not any(file.is_among([path]) for file in files):
+        below = [file for file in files if Path(file.difference.path).is_relative_to(path)]
+        if withheld := [file for file in below if not file.is_among(options.copy)]:
+            print_error(
+                f"{len(withheld)} file(s) in {path} may be of another service, and are skipped",
+                "`--diff` lists them; name each one that you want to copy",
+            )
+        elif not errors and not below:
             print_error(
                 f"{path} is the same on every node, or is not compared", "`compare` can list more files"
             )

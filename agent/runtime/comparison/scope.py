@@ -28,7 +28,8 @@ _LEFTOVER = re.compile(
 # These entries of /etc configure the host, or a library that many of its programs use.
 _HOST_WIDE = re.compile(
     r".*(\.d|[-_]version|-release)|(nsswitch|host|gai|nftables|sysctl|sudo)\.conf|(ld\.so|locale|magic).*"
-    r"|(ca-certificates|cron|java|python|ImageMagick).*|services|protocols|networks|rpc|localtime|timezone"
+    r"|(ca-certificates|cron|java|python|ImageMagick|hosts|pam)([-.\d].*|tab)?|netconfig|nscd\.conf|resolvconf"
+    r"|services|protocols|networks|rpc|localtime|timezone"
     r"|mime\.types|login\.defs|environment|shells|profile|bash\.bashrc|sudoers|sub[ug]id|default|sysconfig|opt"
     r"|systemd|security|selinux|apparmor|ssl|pki|crypto-policies|gnutls|gss|ldap|sssd|alternatives|fonts|perl"
     r"|terminfo|apt|dpkg|dbus-1|udev|containers|docker|dhcp|iproute2|iptables|ufw|firewalld|wireguard|ppp"
