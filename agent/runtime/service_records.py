@@ -4,6 +4,7 @@ Every start of a hierarchy is a trial of its owner. The owner passes once the cl
 before answer again, and fails if one of them is found to have failed first.
 
 Invariants:
+- A trial can fail only in a term that began during this run of the agent, and only for `TRIAL_S`.
 - A failed trial stays on record until the node passes a trial or an operator clears it.
 - A failed trial is only a readiness problem, so it never prevents a failover.
 - A node claims that it has never served a hierarchy only if its record covers all of the hierarchy's terms.
@@ -13,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -38,6 +40,7 @@ from agent.system.service_view import TRIAL, ServiceView
 
 FILE_NAME = "service-records.json"
 REFRESH_INTERVAL_S = 300.0  # After a crash, the recorded time of service is early by up to this much.
+TRIAL_S = 600.0  # A later failure is not blamed on the move, even if no standby could probe until then.
 MAX_LISTED_FILES = 5
 
 # The request is the name of a hierarchy, and the response is whether a failed trial was on record.
@@ -75,6 +78,8 @@ class ServiceRecords:
         self._records, self._saved = dict[HierarchyId, ServiceRecord](), dict[HierarchyId, ServiceRecord]()
         self._serving = frozenset[HierarchyId]()
         self._relied_on, self._views = dict[HierarchyId, list[str]](), dict[HierarchyId, ServiceView]()
+        # The latest term in which each hierarchy has run here, and the monotonic time of its start.
+        self._starts = dict[HierarchyId, tuple[int, float]]()
         self._refresh_at_s = self._save_at_s = 0.0
         rpc.register(CLEAR_TRIAL, self._handle_clear_request)
 
@@ -92,11 +97,12 @@ class ServiceRecords:
             # An earlier release, which keeps no record, may have run in the missing terms.
             has_gap = self._term(name) > record.term
             self._records[name] = replace(record, since_time=time.time()) if has_gap else record
+            self._starts[name] = (self._term(name), -math.inf)
 
     async def save(self) -> None:
         """Bring the records up to date, and write them if they have changed. A failure is retried later."""
         names = self._node.context.machines
-        for table in (self._records, self._relied_on, self._views):
+        for table in (self._records, self._relied_on, self._views, self._starts):
             for name in table.keys() - names.keys():
                 del table[name]
         for name in names:
@@ -116,9 +122,15 @@ class ServiceRecords:
         else:
             self._saved = records
 
+    def begin_trial(self, name: HierarchyId) -> float:
+        """Begin the trial of the current term unless it has begun, and return its monotonic start time."""
+        if name not in self._starts or self._starts[name][0] != self._term(name):
+            self._starts[name] = (self._term(name), time.monotonic())
+        return self._starts[name][1]
+
     def record_failure(self, name: HierarchyId, failure: Phrase) -> None:
-        """Record that a client path to this owner has failed, unless the owner has passed its trial."""
-        if not self.has_passed(name):
+        """Record that a client path to this owner has failed, unless the owner's trial is over."""
+        if not self.has_passed(name) and time.monotonic() < self.begin_trial(name) + TRIAL_S:
             self._update(name, failure=failure)
 
     def record_service(self, answering: Mapping[HierarchyId, bool]) -> None:

@@ -130,6 +130,35 @@ async def test_path_that_fails_after_passed_trial_leaves_no_mark(tmp_path, block
 
 
 @on_loop
+async def test_owner_is_not_on_trial_after_upgrade_that_moved_nothing(tmp_path, blocked):
+    async with health_server() as local:
+        text = web_config(tmp_path, settings=health_check(local))
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await until_paths(a, a="ok")
+            await until(lambda: stored(tmp_path, "a") and (tmp_path / "a/state/client-paths.json").exists())
+        (tmp_path / "a/state" / service_records.FILE_NAME).unlink()
+        blocked.add(ME)
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await until_paths(a, a="failed")
+            a.agent.client_paths._record_service()
+            assert not a.agent.readiness.service.shortfalls(NAME)
+
+
+@on_loop
+async def test_trial_ends_although_no_standby_could_probe(tmp_path, blocked, monkeypatch):
+    async with probed_pair(tmp_path) as (a, b):
+        monkeypatch.setattr(monitor.ClientPathMonitor, "_is_prober", lambda *_: False)
+        await move(a, PEER)
+        await until_paths(b, b="ok")
+        assert not b.agent.readiness.service.has_passed(NAME)
+        monkeypatch.setattr(service_records, "TRIAL_S", 0, raising=False)
+        blocked.add(PEER)
+        await until_paths(b, b="failed")
+        b.agent.client_paths._record_service()
+        assert not b.agent.readiness.service.shortfalls(NAME)
+
+
+@on_loop
 async def test_owners_own_probe_does_not_clear_failure_that_standby_found(tmp_path, blocked, monkeypatch):
     async with probed_pair(tmp_path) as (a, b):
         blocked.add(ME)

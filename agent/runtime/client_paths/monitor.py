@@ -160,6 +160,7 @@ class ClientPathMonitor:
             return
         answering = dict[HierarchyId, bool]()
         for spec in self._running_here():
+            self._service.begin_trial(spec.name)
             results, tags = self.results(spec), {resource.tag for resource in spec.resources}
             if failed := [(node, report) for node, report in results if report.result == FAILED]:
                 node, report = failed[0]
