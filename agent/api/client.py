@@ -310,7 +310,7 @@ class AgentClient:
         )
 
     def recover(self, tag: str, *, keep_trials: bool = False) -> AnswerReport:
-        """Recover a resource, and clear the recorded failures and failed trials of its hierarchy."""
+        """Recover a resource, and clear its hierarchy's failures or, if it has none, its failed trials."""
         query = "?keep_trials=1" if keep_trials else ""
         return self._command(f"/v1/resources/{_path_segment(tag)}/recover{query}")
 

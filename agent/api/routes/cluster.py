@@ -24,6 +24,7 @@ from agent.api.analysis.lookup import (
     unknown_name_message,
 )
 from agent.api.analysis.prometheus import render_metrics
+from agent.api.analysis.service_state import failed_on
 from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import (
     AnswerReport,
@@ -368,8 +369,12 @@ class ClusterEndpoints:
     async def recover(self, request: Request) -> Response:
         hierarchy, tag = self._require_resource(request)
         keeps_trials = read_number(request, "keep_trials", default=0, minimum=0, maximum=1)
+        view = self._require_hierarchy(hierarchy)
+        # A caller who recovers from a failure does not vouch for a node that has failed its trial.
+        has_failure = any(state.failed or failed_on(view, node) for node, state in view.nodes.items())
+        clears_trials = not (keeps_trials or has_failure)
         answer = await self._await_with_timeout(self._core.command(Recover(hierarchy=hierarchy, tag=tag)))
-        if answer.accepted and not keeps_trials and (nodes := await self._core.clear_trials(hierarchy)):
+        if answer.accepted and clears_trials and (nodes := await self._core.clear_trials(hierarchy)):
             answer = replace(answer, text=f"{answer.text}; cleared the failed trial of {', '.join(nodes)}")
         return command_response(answer)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import json
 import socket
 import time
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec import structs
@@ -166,3 +167,13 @@ def test_only_operators_recover_clears_failed_trials(agent, kage, monkeypatch) -
     assert (len(agent.commands), cleared) == (1, [])
     kage("recover", "cyde_5_0", "--no-wait")
     assert cleared == ["groupware"]
+
+
+@pytest.mark.parametrize(("state", "record"), [("OSF", None), ("OSU", "cyde_5_0")])
+def test_recover_of_another_failure_keeps_failed_trials(agent, kage, monkeypatch, state, record) -> None:
+    monkeypatch.setattr(agent, "clear_trials", clear_trials := AsyncMock(return_value=["db-02"]))
+    view = hierarchy(tree=resources("ISP", state))
+    view.nodes["db-02"] = structs.replace(view.nodes["db-02"], failed=record)
+    agent.statuses = [status(view)]
+    kage("recover", "cyde_5_0", "--no-wait")
+    assert (len(agent.commands), clear_trials.await_count) == (1, 0)
