@@ -165,7 +165,7 @@ def render_destinations(cluster: NewCluster) -> list[str]:
         "[notify.email]",
         'kind = "sns"',
         f"topic = {quoted(cluster.topic)}",
-        'notices = ["incident", "drill"]  # Only a failed drill is severe enough to be sent.',
+        'notices = ["incident"]',
         "",
         "# A CloudWatch alarm notifies the same topic when no node publishes these metrics.",
         "[notify.metrics]",

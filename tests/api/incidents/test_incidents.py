@@ -14,9 +14,11 @@ from agent.api.reports import StatusReport
 from agent.api.reports.status import ClientPathView
 from agent.api.views.facade import Facade
 from agent.core.effects import Kind
+from agent.core.phrases import message
 from agent.notify import notifier
 from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage
+from agent.runtime.service_records import ServiceRecords
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
 pytestmark = pytest.mark.slow
@@ -482,3 +484,30 @@ def test_orderly_reboot_in_maintenance_pages_nobody(pager: Pager) -> None:
 
     run(scenario)
     assert pager.lines == []
+
+
+def test_drill_whose_standby_cannot_start_opens_outage(pager: Pager) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        cluster["b"].broken.add("app-db")
+        result = await cluster["a"].kage("drill", "switchover", "app", "--back", "--yes")
+        assert result.code == 1, result
+
+    run(scenario)
+    assert pager.lines[0].startswith("outage/1 open: app is down (app-db failed on b"), pager.lines
+
+
+def test_drill_that_fails_trial_of_only_standby_opens_incident(pager, monkeypatch) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await kage(cluster, "drill switchover app --yes", "a")
+        await asyncio.sleep(20)
+        failure = message("shortfall-trial", tag="app-db", node="a", address="10.0.0.9:80", why="timed out")
+        cluster["b"].agent.readiness.service.record_failure("app", failure)
+        await kage(cluster, "switchover app --node a")
+        await cluster.until(lambda: pager.open)
+
+    # A virtual hierarchy has no address to probe, so it would pass every trial.
+    monkeypatch.setattr(ServiceRecords, "record_service", lambda *_: None)
+    monkeypatch.setattr(tracker, "OVERRUN_S", 20)  # Until then, the drill explains the lost standby.
+    run(scenario)
+    assert pager.states == ["standby/1 open"]
+    assert "app-db did not answer a at 10.0.0.9:80" in pager.lines[0]

@@ -106,7 +106,7 @@ def test_init_with_notify_sends_incidents_and_metrics(host: Host, capsys: pytest
     values = tomllib.loads(host.file.read_text())
     topic = "arn:aws:sns:ap-northeast-1:123456789012:kagemusha-shop"
     assert values["notify"] == {
-        "email": {"kind": "sns", "topic": topic, "notices": ["incident", "drill"]},
+        "email": {"kind": "sns", "topic": topic, "notices": ["incident"]},
         "metrics": {"kind": "cloudwatch"},
     }
     assert values["aws"] == {"announcements": "ask"}
