@@ -40,7 +40,7 @@ pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
 ADDED_FIELDS = {
     "file-manifest": {"survey"},
     "files": {"surveyed"},
-    "host": {"places"},
+    "host": {"places", "host_name"},
     "pool-agree": {"maintenance", "waited_ms"},
     "pool-order": {"why", "vacate"},
     "pool-report": {"vacates", "maintenance", "conditions", "command_values"},

@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import socket
 from pathlib import Path
 from typing import assert_never
 
@@ -73,6 +74,7 @@ def _inspect(request: Inspect, state_dir: Path) -> HostReport:
         units={unit: system.unit_state(unit) for unit in request.units},
         disk=mirror_setup.describe_disk(request.disk) if request.disk else None,
         places=places,
+        host_name=socket.gethostname(),
         has_unfinished_move=move_journal_path(state_dir, request.hierarchy).exists(),
     )
 

@@ -11,6 +11,9 @@ import pytest
 
 from agent.api.reports import DrilledHierarchy, DrillReport, PlanWanted
 from agent.cli.guided.protect import host_names, takeover
+from agent.cli.guided.steps import StepError
+from agent.services.hosts import actions
+from agent.services.hosts.messages import Inspect
 from tests.api.example_reports import hierarchy, move_plan, status
 
 
@@ -20,8 +23,24 @@ def cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(takeover, "node_address", lambda _, node: node)
     monkeypatch.setattr(takeover, "find_ready_standby", lambda *_: ("db-02", []))
     mounts = [("groupware", "data", {"mount_point": str(tmp_path)})] * 2
-    client = SimpleNamespace(status=status)
-    return Mock(me="db-01", options=Namespace(json=True), client=client, resources=lambda *_, **__: mounts)
+    client = SimpleNamespace(status=status, host=lambda *_: SimpleNamespace(host_name="ip-10-0-2-5.internal"))
+    options = Namespace(json=False, yes=True)
+    return Mock(me="db-01", options=options, client=client, outdated=[], resources=lambda *_, **__: mounts)
+
+
+def use_terminal(monkeypatch, answer, is_terminal=True):
+    monkeypatch.setattr("sys.stdin", Mock(isatty=lambda: is_terminal, readline=lambda: answer))
+
+
+def fake_drill(monkeypatch, root, written, reached=True):
+    def run_drill(options):
+        assert (options.node, options.back, options.force) == ("db-02", True, False)
+        create(root, written)
+        planned = move_plan(PlanWanted(event=options.event, name=options.name)).hierarchies[0]
+        result = DrilledHierarchy(planned=planned, reached=reached, text="no answer", out_ms=900, returned="")
+        return DrillReport(event=options.event, name=options.name, start_time=0, hierarchies=[result])
+
+    monkeypatch.setattr(takeover, "run_drill", run_drill)
 
 
 def create(root, *names):
@@ -47,43 +66,75 @@ def test_data_named_after_host_is_found_but_logs_and_mail_are_not(cluster, tmp_p
     [
         ("rabbit@ip-10-0-1-5/queue", True, ""),
         ("rabbit@ip-10-0-2-5/queue", True, "rabbit@ip-10-0-2-5 instead of its existing data"),
+        ("rabbit@db-02/queue", True, "rabbit@db-02 instead of its existing data"),
         ("other", False, "no answer"),
     ],
 )
 def test_takeover_test_fails_if_drill_fails_or_standby_uses_other_data(
     cluster, tmp_path, monkeypatch, capsys, written, reached, problem
 ):
-    def run_drill(options):
-        assert (options.node, options.back, options.force) == ("db-02", True, False)
-        create(tmp_path, written)
-        planned = move_plan(PlanWanted(event=options.event, name=options.name)).hierarchies[0]
-        result = DrilledHierarchy(planned=planned, reached=reached, text="no answer", out_ms=900, returned="")
-        return DrillReport(event=options.event, name=options.name, start_time=0, hierarchies=[result])
-
     create(tmp_path, "rabbit@ip-10-0-1-5/schema", "rabbit@retired/schema")
-    monkeypatch.setattr(takeover, "run_drill", run_drill)
+    fake_drill(monkeypatch, tmp_path, written, reached)
+    use_terminal(monkeypatch, "y\n")
     assert takeover.run_test(cluster, "groupware") == bool(problem)
-    report = json.loads(capsys.readouterr().out)
-    assert report["passed"] == (not problem)
-    assert problem in "".join(report["problems"])
+    assert (problem or "The test passed") in "".join(capsys.readouterr())
 
 
 @pytest.mark.parametrize(
-    ("errors", "is_noted"),
+    ("host", "existing", "written"), [("db", "app.db", "app.json"), ("app", "app.sqlite", "sessions.sqlite")]
+)
+def test_short_host_name_does_not_fail_test(cluster, tmp_path, monkeypatch, host, existing, written):
+    monkeypatch.setattr(host_names.socket, "gethostname", lambda: host)
+    create(tmp_path, existing)
+    fake_drill(monkeypatch, tmp_path, written)
+    use_terminal(monkeypatch, "y\n")
+    assert takeover.run_test(cluster, "groupware") == 0
+
+
+def test_inspection_reports_host_name(cluster, tmp_path):
+    assert actions.execute(Inspect(hierarchy="app"), tmp_path).host_name == "ip-10-0-1-5.internal"
+
+
+@pytest.mark.parametrize(
+    ("is_json", "is_terminal", "answer"), [(False, True, "\n"), (False, False, "y\n"), (True, True, "y\n")]
+)
+def test_host_named_data_is_not_moved_without_interactive_confirmation(
+    cluster, tmp_path, monkeypatch, is_json, is_terminal, answer
+):
+    cluster.options.json = is_json
+    create(tmp_path, "rabbit@ip-10-0-1-5/schema")
+    fake_drill(monkeypatch, tmp_path, "moved")
+    use_terminal(monkeypatch, answer, is_terminal)
+    with pytest.raises(StepError, match="rabbit@ip-10-0-1-5"):
+        takeover.run_test(cluster, "groupware")
+    assert not (tmp_path / "moved").exists()
+
+
+@pytest.mark.parametrize("reached", [True, False])
+def test_other_data_is_tested_unattended(cluster, tmp_path, monkeypatch, capsys, reached):
+    cluster.options.json = True
+    fake_drill(monkeypatch, tmp_path, "moved", reached)
+    assert takeover.run_test(cluster, "groupware") == (not reached)
+    report = json.loads(capsys.readouterr().out)
+    assert (report["passed"], report["problems"]) == (reached, [] if reached else ["no answer"])
+
+
+@pytest.mark.parametrize(
+    ("errors", "expected"),
     [
-        ({"db-02": TimeoutError("timed out")}, True),
-        ({"db-02": ConnectionRefusedError()}, False),
-        ({"db-01": TimeoutError(), "db-02": TimeoutError()}, False),
+        ({"db-02": TimeoutError("timed out")}, ["db-02 does not answer on port 8000"]),
+        ({"db-02": ConnectionRefusedError()}, []),
+        ({"db-01": TimeoutError(), "db-02": TimeoutError()}, ["port 8000 was not tested on the standbys"]),
     ],
 )
-def test_only_silence_where_owner_answers_is_noted(cluster, monkeypatch, errors, is_noted):
+def test_silent_standby_and_untested_port_are_noted(cluster, monkeypatch, errors, expected):
     def require_open_port(host, *_):
         if host in errors:
             raise errors[host]
 
     monkeypatch.setattr(takeover, "require_open_port", require_open_port)
     notes = list(takeover.describe_firewalls(cluster, hierarchy(), 8000))
-    assert ["db-02 does not answer on port 8000" in note for note in notes] == [True] * is_noted
+    assert all(note.startswith(start) for note, start in zip(notes, expected, strict=True))
 
 
 @pytest.mark.parametrize(
@@ -98,5 +149,5 @@ def test_only_silence_where_owner_answers_is_noted(cluster, monkeypatch, errors,
 def test_takeover_test_is_offered_only_to_operator_on_terminal(
     monkeypatch, yes, is_terminal, answer, expected
 ):
-    monkeypatch.setattr("sys.stdin", Mock(isatty=lambda: is_terminal, readline=lambda: answer))
+    use_terminal(monkeypatch, answer, is_terminal)
     assert takeover.offer_test(Namespace(yes=yes, json=False)) is expected

@@ -9,9 +9,9 @@ import os
 import re
 import socket
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, product
 from pathlib import Path
 
 MAX_ENTRIES = 100_000  # The search is breadth-first, so it omits only the deepest entries of a large tree.
@@ -42,22 +42,16 @@ class HostNamedData:
         )
         return [note]
 
-    def counterparts(self, standby: str) -> dict[Path, int]:
-        """Return the entries that have another host's name in its place, each with its last change."""
+    def counterparts(self, hosts: Iterable[str]) -> dict[Path, int]:
+        """Return the entries that have one of `hosts` in this host's place, each with its last change."""
         found = dict[Path, int]()
-        for path in self.paths:
-            prefix, suffix = self._pattern.split(path.name, maxsplit=1)
-            # The standby's host name may differ from its node name.
-            name = r"[\w.-]+" if prefix or suffix else re.escape(standby)
-            pattern = re.compile(re.escape(prefix) + name + re.escape(suffix))
-            for entry in _list(path.parent):
-                if pattern.fullmatch(entry.name) and not self._pattern.search(entry.name):
-                    with suppress(OSError):  # The application may delete an entry at any time.
-                        entries = [entry, *_list(Path(entry))]
-                        found[Path(entry)] = max(
-                            item.stat(follow_symlinks=False).st_ctime_ns for item in entries
-                        )
-        return {path: changed for path, changed in found.items() if not _HARMLESS.search(str(path))}
+        names = {host.partition(".")[0] for host in hosts} - {"", self._host}
+        for path, name in product(self.paths, names):
+            other = path.parent / name.join(self._pattern.split(path.name))
+            with suppress(OSError):  # The entry may not exist, or the application may be deleting it.
+                entries = [other, *map(Path, _list(other))]
+                found[other] = max(entry.lstat().st_ctime_ns for entry in entries)
+        return found
 
     def _search(self, roots: Sequence[Path]) -> Iterator[Path]:
         pending, seen, remaining = deque(roots), set[tuple[int, int]](), MAX_ENTRIES

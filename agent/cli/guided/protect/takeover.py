@@ -2,6 +2,7 @@
 
 Invariants:
 - The service moves only with `--test`, or after a confirmation of its own on a terminal.
+- If data is named after the host, the service moves only after a confirmation on a terminal.
 - The switchover is a drill, so the agents return the service if this process ends early.
 """
 
@@ -24,6 +25,7 @@ from agent.cli.guided.protect.host_names import REMEDY, HostNamedData
 from agent.cli.guided.steps import StepError
 from agent.cli.operate.drill import run_drill
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
+from agent.services.hosts.messages import Inspect
 
 PORT_TIMEOUT_S = 2.0
 PROBE_TIMEOUT_S = 15.0  # The time that a standby has for its first successful probe of a new address.
@@ -39,7 +41,7 @@ def find_host_named_data(cluster: Cluster, view: HierarchyView) -> HostNamedData
 
 
 def describe_firewalls(cluster: Cluster, view: HierarchyView, port: int | None) -> Iterator[str]:
-    """Yield a note for each standby that is silent on a port on which the owner answers."""
+    """Yield a note for each standby that is silent on a port, and for each port that cannot be tested."""
 
     def find_error(node: str, number: int) -> OSError | None:
         try:
@@ -48,11 +50,14 @@ def describe_firewalls(cluster: Cluster, view: HierarchyView, port: int | None) 
             return error
         return None
 
+    if view.owner is None or not (standbys := sorted(view.nodes.keys() - {view.owner})):
+        return
     ports = {int(path.address.rpartition(":")[2]) for path in view.client_paths}
     for number in sorted(ports | ({port} if port else set())):
-        if view.owner is None or find_error(view.owner, number):
+        if find_error(view.owner, number):
+            yield f"port {number} was not tested on the standbys: {view.owner}'s own address does not answer."
             continue
-        for node in sorted(view.nodes.keys() - {view.owner}):
+        for node in standbys:
             # Nothing listens on a standby, so a refusal shows that the port is not filtered.
             if (error := find_error(node, number)) and not isinstance(error, ConnectionRefusedError):
                 yield (
@@ -64,9 +69,14 @@ def describe_firewalls(cluster: Cluster, view: HierarchyView, port: int | None) 
 
 def offer_test(options: Namespace) -> bool:
     """Ask the operator whether to run the test. Return False without a question in an unattended run."""
-    if options.yes or options.json or not sys.stdin.isatty():
+    question = "Test it now with a switchover and back? That interrupts the service twice."
+    return not options.yes and _confirm(options, question)
+
+
+def _confirm(options: Namespace, question: str) -> bool:
+    if options.json or not sys.stdin.isatty():
         return False
-    sys.stderr.write("Test it now with a switchover and back? That interrupts the service twice. [y/N] ")
+    sys.stderr.write(f"{question} [y/N] ")
     sys.stderr.flush()
     return read_line().strip().lower() in {"y", "yes"}
 
@@ -77,7 +87,18 @@ def run_test(cluster: Cluster, name: str) -> int:
     if standby is None or (view := _await_probe(cluster, name)) is None:
         raise StepError(f"cannot test {name}, because no standby is ready", f"see `kage ready {name}`")
     data = find_host_named_data(cluster, view)
-    before = data.counterparts(standby)
+    if data.paths:
+        risk = (
+            f"{data.paths[0]} is named after this host, so {name} may start without its data on {standby}, "
+            "and the switchback would strand what clients write there"
+        )
+        if not _confirm(options, f"{risk}. Test it anyway?"):
+            hint = f"{REMEDY}; if the name is harmless, confirm the test on a terminal, without --json"
+            raise StepError(f"the test did not start: {risk}", hint)
+    hosts = [standby]
+    if data.paths and standby not in cluster.outdated:
+        hosts.append(cluster.client.host(standby, Inspect(hierarchy=name)).host_name)
+    before = data.counterparts(hosts)
     drill = {"event": "in-service", "name": name, "node": standby, "back": True, "yes": True}
     unused = {"client": None, "force": False, "skip_in_maintenance": False}
     report = run_drill(Namespace(**vars(options) | drill | unused))
@@ -87,7 +108,7 @@ def run_test(cluster: Cluster, name: str) -> int:
     problems += [
         f"the switchback failed: {result.returned}" for result in report.hierarchies if result.returned
     ]
-    if used := [path for path, changed in data.counterparts(standby).items() if before.get(path) != changed]:
+    if used := [path for path, changed in data.counterparts(hosts).items() if before.get(path) != changed]:
         problems.append(
             f"on {standby}, the application used {min(used)} instead of its existing data; {REMEDY}"
         )
