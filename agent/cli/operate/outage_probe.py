@@ -18,6 +18,7 @@ class OutageProbe:
     def __init__(self, address: HostPort) -> None:
         self._address = address.host, address.port
         self._success_times: list[float] = []
+        self._stopped_at: list[float] = []  # Empty while the probe runs.
         self._stop_requested = Event()
         self._thread = Thread(target=self._run, name="client", daemon=True)
 
@@ -38,10 +39,9 @@ class OutageProbe:
 
     @property
     def longest_gap_ms(self) -> int:
-        """Return the longest interval between two successful connections, in milliseconds."""
-        return round(
-            1_000 * max((after - before for before, after in pairwise(self._success_times)), default=0)
-        )
+        """Return the longest interval without a successful connection, even one that has not ended."""
+        times = [*self._success_times, *self._stopped_at]
+        return round(1_000 * max((after - before for before, after in pairwise(times)), default=0))
 
     def __enter__(self) -> OutageProbe:
         self._thread.start()
@@ -50,7 +50,7 @@ class OutageProbe:
     def __exit__(self, *_: object) -> None:
         self._stop_requested.set()
         self._thread.join()
-        self._success_times.append(time.monotonic())  # An outage that has not ended counts too.
+        self._stopped_at = [time.monotonic()]
 
     def _run(self) -> None:
         while not self._stop_requested.wait(PROBE_INTERVAL_S):
