@@ -109,6 +109,7 @@ def test_plan_ignores_script_in_a_probe_list(plan, key):
 
 
 def test_plan_names_disabled_metadata_only_if_cluster_uses_aws(plan, monkeypatch, tmp_path):
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "")  # Otherwise the file's value outlasts this test.
     (tmp_path / "environment").write_text("AWS_EC2_METADATA_DISABLED=True\n")
     assert "METADATA" not in plan(ROUTE)
     monkeypatch.setenv("KAGE_ENVIRONMENT_FILE", str(tmp_path / "environment"))
