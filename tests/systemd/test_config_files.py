@@ -1,7 +1,4 @@
-"""Tests the discovery and the copying of a packaged application's files, and an upgrade of its package.
-
-The tests run in order on one cluster.
-"""
+"""Tests the discovery and the copying of a packaged application's files, and an upgrade of its package."""
 
 from __future__ import annotations
 
@@ -42,7 +39,7 @@ systemctl daemon-reload
 """
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     require(SYSTEMD, program("dpkg-deb"))
     files = {"/usr/local/bin/install-shop": INSTALL}
@@ -62,7 +59,7 @@ def ready(box: SystemdContainer, options: str = "") -> tuple[int, str]:
     return int(code), " ".join(output.split())
 
 
-def test_discovered_differences_are_notes_until_compare_lists_them(cluster: Cluster) -> None:
+def check_discovered_differences_are_notes_until_compare_lists_them(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
     shell(owner, "sed -i s/127.0.0.1/0.0.0.0/ /etc/shop/shop.conf; echo PASSWORD=hunter2 >/etc/default/shop")
     shell(owner, "chown daemon:adm /etc/default/shop; chmod 640 /etc/default/shop")
@@ -80,7 +77,7 @@ def test_discovered_differences_are_notes_until_compare_lists_them(cluster: Clus
     assert "compare: the file /etc/shop/conf.d/extra.conf differs" in output
 
 
-def test_copy_keeps_accepted_setting_and_makes_standby_ready(cluster: Cluster) -> None:
+def check_copy_keeps_accepted_setting_and_makes_standby_ready(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
     assert ready(owner, "--accept /etc/shop/shop.conf:server_id")[0] == 0
     code, output = ready(standby, "--copy")
@@ -99,7 +96,7 @@ def test_copy_keeps_accepted_setting_and_makes_standby_ready(cluster: Cluster) -
     assert ("/etc/default/shop" in logs, "hunter2" in logs) == (True, False)
 
 
-def test_package_is_upgraded_on_standby_first(cluster: Cluster) -> None:
+def check_package_is_upgraded_on_standby_first(cluster: Cluster) -> None:
     first, second = cluster.boxes.values()
     second.run("install-shop", "10")
     shell(first, "echo edited >/etc/shop/types; mv /etc/shop/conf.d/9.conf /tmp")
@@ -116,3 +113,11 @@ def test_package_is_upgraded_on_standby_first(cluster: Cluster) -> None:
     first.run("install-shop", "10")
     code, output = ready(first)
     assert (code, output.startswith("shop owned by db-02 db-01 ready"), "note:" in output) == (0, True, False)
+
+
+@pytest.mark.timeout(900)
+def test_files_are_discovered_copied_and_upgraded(cluster: Cluster) -> None:
+    """Each step builds on the previous one, so separate tests could not run on different workers."""
+    check_discovered_differences_are_notes_until_compare_lists_them(cluster)
+    check_copy_keeps_accepted_setting_and_makes_standby_ready(cluster)
+    check_package_is_upgraded_on_standby_first(cluster)

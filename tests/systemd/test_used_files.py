@@ -1,7 +1,4 @@
-"""Tests that `kage protect` finds what an application uses although no unit or package names it.
-
-The tests run in order on one cluster.
-"""
+"""Tests that `kage protect` finds what an application uses although no unit or package names it."""
 
 from __future__ import annotations
 
@@ -48,7 +45,7 @@ curl -sSf --noproxy '*' --retry 100 --retry-delay 1 --retry-connrefused 127.0.0.
 PROTECT = "protect blog --data /srv/uploads --mirror /dev/none --check http://:8000/ --no-vip --yes"
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     require(SYSTEMD, program("dpkg-deb"))
     started = SharedDiskCluster(tmp_path_factory.mktemp("used"), CLUSTER_TABLES, FILES, SETUP)
@@ -59,7 +56,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         started.stop()
 
 
-def test_protect_reports_other_password_and_missing_link_to_the_data(cluster: Cluster) -> None:
+def check_protect_reports_other_password_and_missing_link_to_the_data(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
     shell(standby, "printf other >/etc/login/password; rm /srv/uploads")
     output = kage(cluster, PROTECT)
@@ -72,7 +69,7 @@ def test_protect_reports_other_password_and_missing_link_to_the_data(cluster: Cl
     ]
 
 
-def test_found_files_are_printed_and_copied_only_by_name(cluster: Cluster) -> None:
+def check_found_files_are_printed_and_copied_only_by_name(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
     shell(owner, "echo hunter2 >/etc/unused/settings; echo '# hunter2' >>/etc/fstab")
     for options, expected in (("--diff", 1), ("--copy", 1), ("--copy --yes", 1), ("--copy /etc --yes", 0)):
@@ -86,7 +83,7 @@ def test_found_files_are_printed_and_copied_only_by_name(cluster: Cluster) -> No
     assert (code, "note:" in output) == (0, False), output
 
 
-def test_packaged_code_and_unused_files_give_only_notes(cluster: Cluster) -> None:
+def check_packaged_code_and_unused_files_give_only_notes(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
     library = shell(owner, "realpath /lib/*-linux-gnu/libexpat.so.1")
     shell(
@@ -101,3 +98,11 @@ def test_packaged_code_and_unused_files_give_only_notes(cluster: Cluster) -> Non
     assert f"note: {library} has other contents" in output
     code, output = ready(owner, "--diff")
     assert (code, "db-02: /etc/unused/settings has other contents" in output) == (0, True)
+
+
+@pytest.mark.timeout(900)
+def test_used_files_are_required_and_other_files_are_notes(cluster: Cluster) -> None:
+    """Each step builds on the previous one, so separate tests could not run on different workers."""
+    check_protect_reports_other_password_and_missing_link_to_the_data(cluster)
+    check_found_files_are_printed_and_copied_only_by_name(cluster)
+    check_packaged_code_and_unused_files_give_only_notes(cluster)
