@@ -111,14 +111,16 @@ def apply_change(cluster: Cluster, node: str, failure_timeout: str) -> None:
 
 
 def check_key_of_0_4_0(cluster: Cluster, release: str) -> None:
-    """Check that db-02 accepts a key of 0.4.0 only if db-01, which runs `release`, can load it."""
+    """Check that db-02 rejects a key of 0.4.0 unless db-01, which runs `release`, can load it."""
     check: Settings = {f"{RESOURCE}.cyde_5_0.health-check": {"port": 80, "start_timeout": "1min"}}
     api = cluster.api("db-02")
     response = api.apply_config(overlay(api.config().text, check), dry_run=True)
-    assert response.accepted == (VERSIONS[release] not in {"0.2.0", "0.3.0"}), response.text
-    if not response.accepted:
+    assert not response.accepted
+    if VERSIONS[release] in {"0.2.0", "0.3.0"}:
         assert "start_timeout" in response.text
         assert "requires a newer agent than db-01" in response.text
+    else:  # db-01 has read the key and tried the check, on whose port nothing listens.
+        assert "Connection refused" in response.text
 
 
 @pytest.mark.parametrize("dark", [ORIGINAL_SPELLINGS], indirect=True, ids=["original-spellings"])
