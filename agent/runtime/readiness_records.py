@@ -7,7 +7,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -21,18 +20,12 @@ from agent.core.ids import HierarchyId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, message
 from agent.core.policy.readiness import is_frozen
-from agent.decoding import decode_json
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.readiness_schedule import CHECK_INTERVAL_S
-from agent.system.atomic_file import replace_file
-from agent.system.blocking import DiskRunner
+from agent.runtime.record_file import RecordFile
 from agent.system.clock import boottime_ms
 
 FILE_NAME = "readiness.json"
-DISK_TIMEOUT_S = 3.0
-SAVE_RETRY_S = 60.0
-
-_log = logging.getLogger(__name__)
 
 
 class Shortfall(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,36 +59,17 @@ class ReadinessRecords:
         emit: Callable[[Notice], None],
     ) -> None:
         self._node, self._known, self._feed, self._emit = node, known, feed, emit
-        self._path, self._disk = state_dir / FILE_NAME, DiskRunner(DISK_TIMEOUT_S)
+        self._file = RecordFile(state_dir / FILE_NAME, dict[HierarchyId, ReadinessRecord])
         self._records = dict[HierarchyId, ReadinessRecord]()
-        self._saved, self._published = dict(self._records), dict(self._records)
-        self._save_at_s, self._quiet_until_s = 0.0, dict[HierarchyId, float]()
+        self._published, self._quiet_until_s = dict(self._records), dict[HierarchyId, float]()
 
     async def load(self) -> None:
         """Restore the results of the agent's previous run."""
-        try:
-            content = await self._disk.run(self._path.read_bytes)
-            self._records = decode_json(content, type=dict[HierarchyId, ReadinessRecord])
-        except FileNotFoundError:
-            return
-        except (OSError, ValueError, msgspec.DecodeError) as error:
-            _log.warning(
-                "Cannot read %s, so readiness is unknown until its next check: %s", self._path, error
-            )
-        self._saved = dict(self._records)
+        self._records = await self._file.load()
 
     async def save(self) -> None:
         """Write the results to disk if they have changed. A failure is logged, and retried later."""
-        records = dict(self._records)
-        if records == self._saved or time.monotonic() < self._save_at_s:
-            return
-        try:
-            await self._disk.run(lambda: replace_file(self._path, msgspec.json.encode(records)))
-        except OSError as error:
-            _log.warning("Cannot write %s for the agent's next run: %s", self._path, error.strerror)
-            self._save_at_s = time.monotonic() + SAVE_RETRY_S
-        else:
-            self._saved = records
+        await self._file.save(self._records)
 
     def publish(self) -> None:
         """Give the core and the peers the results that they lack, and drop those of removed hierarchies."""

@@ -8,12 +8,10 @@ Invariants:
 - A failed trial stays on record until the node passes a trial or an operator clears it.
 - A failed trial is only a readiness problem, so it never prevents a failover.
 - A node claims that it has never served a hierarchy only if its record covers all of the hierarchy's terms.
-- A missing or damaged file never keeps the agent from starting.
 """
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import time
@@ -30,11 +28,10 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase
 from agent.core.protocol_version import TRIAL_VERSION
-from agent.decoding import decode_json
 from agent.i18n import in_english
 from agent.runtime.comparison.packages import DATABASES
-from agent.runtime.readiness_records import DISK_TIMEOUT_S, SAVE_RETRY_S, Shortfall
-from agent.system.atomic_file import replace_file
+from agent.runtime.readiness_records import Shortfall
+from agent.runtime.record_file import DISK_TIMEOUT_S, RecordFile
 from agent.system.blocking import DiskRunner
 from agent.system.service_view import TRIAL, ServiceView
 
@@ -45,8 +42,6 @@ MAX_LISTED_FILES = 5
 
 # The request is the name of a hierarchy, and the response is whether a failed trial was on record.
 CLEAR_TRIAL = Method("clear-trial", json_of(str), json_of(bool), 2.0)
-
-_log = logging.getLogger(__name__)
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,26 +69,20 @@ class ServiceRecords:
         on_cleared: Callable[[HierarchyId], None],
     ) -> None:
         self._node, self._rpc, self._config_digest, self._on_cleared = node, rpc, config_digest, on_cleared
-        self._path, self._disk = state_dir / FILE_NAME, DiskRunner(DISK_TIMEOUT_S)
-        self._records, self._saved = dict[HierarchyId, ServiceRecord](), dict[HierarchyId, ServiceRecord]()
+        self._file = RecordFile(state_dir / FILE_NAME, dict[HierarchyId, ServiceRecord])
+        self._records, self._disk = dict[HierarchyId, ServiceRecord](), DiskRunner(DISK_TIMEOUT_S)
         self._serving = frozenset[HierarchyId]()
         self._relied_on, self._views = dict[HierarchyId, list[str]](), dict[HierarchyId, ServiceView]()
         # The latest term in which each hierarchy has run here, and the monotonic time of its start.
         self._starts = dict[HierarchyId, tuple[int, float]]()
-        self._refresh_at_s = self._save_at_s = 0.0
+        self._refresh_at_s = 0.0
         rpc.register(CLEAR_TRIAL, self._handle_clear_request)
 
     async def load(self) -> None:
         """Restore the records of the agent's previous run. Call this before the core's first step."""
-        try:
-            content = await self._disk.run(self._path.read_bytes)
-            self._saved = decode_json(content, type=dict[HierarchyId, ServiceRecord])
-        except FileNotFoundError:
-            pass
-        except (OSError, ValueError, msgspec.DecodeError) as error:
-            _log.warning("Cannot read %s, so this node's earlier trials are unknown: %s", self._path, error)
+        saved = await self._file.load()
         for name in self._node.context.machines:
-            record = self._saved.get(name, ServiceRecord())
+            record = saved.get(name, ServiceRecord())
             # An earlier release, which keeps no record, may have run in the missing terms.
             has_gap = self._term(name) > record.term
             self._records[name] = replace(record, since_time=time.time()) if has_gap else record
@@ -111,16 +100,7 @@ class ServiceRecords:
         if time.monotonic() >= self._refresh_at_s:
             self._refresh_at_s = time.monotonic() + REFRESH_INTERVAL_S
             self._stamp(self._serving)
-        if self._records == self._saved or time.monotonic() < self._save_at_s:
-            return
-        records = dict(self._records)
-        try:
-            await self._disk.run(lambda: replace_file(self._path, msgspec.json.encode(records)))
-        except OSError as error:
-            _log.warning("Cannot write %s for the agent's next run: %s", self._path, error.strerror)
-            self._save_at_s = time.monotonic() + SAVE_RETRY_S
-        else:
-            self._saved = records
+        await self._file.save(self._records)
 
     def begin_trial(self, name: HierarchyId) -> float:
         """Begin the trial of the current term unless it has begun, and return its monotonic start time."""
