@@ -330,3 +330,13 @@ def test_ctrl_c_while_the_parser_loads_exits_without_traceback(monkeypatch: pyte
 
     monkeypatch.setattr("agent.cli.main.parse_arguments", interrupt)
     assert main(["status"]) == 130
+
+
+def test_check_does_not_call_unreadable_file_invalid(good: Path, capsys, monkeypatch) -> None:
+    def deny(*_arguments, **_options):
+        raise PermissionError(13, "Permission denied")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "open", deny)
+        assert main(["check", str(good)]) == 2
+    assert capsys.readouterr().out.endswith(f"Permission denied\n{good}: not checked; use sudo\n")

@@ -94,6 +94,8 @@ def _report_invalid(error: ConfigError, *, json: bool) -> int:
     ]
     if json:
         print_json(CheckReport(source=str(error.source), valid=False, problems=problems))
+    elif isinstance(error.__cause__, PermissionError):
+        print_line(f"{error}\n{error.source}: not checked; use sudo")
     else:
         print_line(f"{error}\n{error.source}: invalid, {_pluralize(len(problems), 'problem')}")
     return exits.USAGE
