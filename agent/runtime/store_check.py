@@ -8,17 +8,19 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
 from agent.core.effects import Kind
+from agent.core.ids import NodeId
 from agent.core.phrases import message
 from agent.i18n import in_english
 from agent.runtime.readiness_records import Shortfall
 from agent.storage.state import SAVE_TIMEOUT_S
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
+from agent.system.condition_view import ConditionView
 from agent.system.conditions import Conditions
 
 FILE = "store-check"  # In the state directory.
@@ -64,3 +66,9 @@ class StoreCheck:
         except OSError as error:
             return str(error.strerror or error)
         return ""
+
+
+def unwritable_voters(conditions: Iterable[ConditionView]) -> list[NodeId]:
+    """Return the nodes whose check has failed, according to the conditions of all nodes."""
+    failed = (Kind.STORE_FAILED.value, _SUBJECT)
+    return sorted(NodeId(view.node) for view in conditions if (view.kind, view.subject) == failed)

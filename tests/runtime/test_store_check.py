@@ -15,6 +15,7 @@ from agent.runtime import store_check
 from agent.runtime.store_check import StoreCheck
 from agent.system.blocking import DiskRunner
 from tests.support.services import make_conditions
+from tests.support.virtual_cluster import cluster_toml, simulate
 from tests.support.waiting import on_loop, until
 
 READ_ONLY = OSError(errno.EROFS, "Read-only file system")
@@ -81,3 +82,23 @@ async def test_write_that_completes_just_after_its_timeout_is_repeated(
 
     monkeypatch.setattr(store_check, "asyncio", Mock(sleep=pause))
     assert (await check.check(), pauses) == ([], [0.05])
+
+
+def test_standby_is_not_ready_while_witness_cannot_store_its_vote(write: Mock, monkeypatch) -> None:
+    def fail_on(directory: Path, path: Path) -> None:
+        if path.parent == directory:
+            raise READ_ONLY
+
+    async def scenario(cluster) -> None:
+        await cluster.start(cluster_toml("abc", hierarchies={"app": "ab"}))
+        await asyncio.sleep(5)
+        assert (await cluster["a"].kage("ready")).code == 0
+        witness = cluster["c"].agent
+        write.side_effect = lambda path, _: fail_on(witness.state_dir, path)
+        await witness.store_check.check()
+        result = await cluster["a"].kage("ready")
+        assert result.code == 1
+        assert "c could not store a vote" in " ".join(result.stdout.split())
+
+    monkeypatch.setattr(store_check, "INTERVAL_S", 30)
+    simulate(scenario)

@@ -30,7 +30,7 @@ from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
 from agent.api.views.plan import plan_report, to_incident, with_obstacles, with_readiness
 from agent.api.views.quorum import VoteForecast, arbiter_view, forecast_change, forecast_departure
-from agent.api.views.readiness import ready_view
+from agent.api.views.readiness import ready_view, without_votes
 from agent.api.views.services import Services
 from agent.api.views.source import ReportSource
 from agent.api.views.topology import topology_report
@@ -47,6 +47,7 @@ from agent.reconfig.rejected_file import FileRejection
 from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.notice_replication import NodeSource
 from agent.runtime.readiness import PEER_CHECK_TIMEOUT_S, StandbyCheck
+from agent.runtime.store_check import unwritable_voters
 from agent.system.clock import boottime_ms
 from agent.system.timeslice import run_in_slices
 
@@ -167,12 +168,14 @@ class Facade:
         searches = (
             self._services.planner.stop_obstacles(HierarchyId(view.name)) for view in status.hierarchies
         )
-        checks, obstacles = await asyncio.gather(
-            asyncio.gather(*map(check_node, nodes)), asyncio.gather(*searches)
+        conditions = self._services.conditions
+        checks, obstacles, (of_peers, _) = await asyncio.gather(
+            asyncio.gather(*map(check_node, nodes)), asyncio.gather(*searches), conditions.collect()
         )
+        unwritable = unwritable_voters([*conditions.local(), *of_peers])
         results = dict(zip(nodes, checks, strict=True))
         return [
-            ready_view(view, results, found)
+            ready_view(without_votes(self._agent.node, view, unwritable), results, found)
             for view, found in zip(status.hierarchies, obstacles, strict=True)
         ]
 

@@ -113,12 +113,14 @@ def describe_votes(count: VoteCount, me: NodeId, *, is_pinned: bool, is_owner: b
     )
 
 
-def takeover_quorum_problem(node: Node, name: HierarchyId, standby: NodeId, at: Instant) -> str:
-    """Return the reason why `standby` would have no quorum if the hierarchy's owner failed, or ""."""
+def takeover_quorum_problem(
+    node: Node, name: HierarchyId, standby: NodeId, at: Instant, *, without: Sequence[NodeId] = ()
+) -> str:
+    """Return the reason why `standby` would have no quorum if the owner and `without` failed, or ""."""
     owner = node.context.authority.register(name).owner
     if owner is None or owner == standby:
         return ""
-    count = count_votes(node.context, at, without=[owner], hierarchy=name, successor=standby)
+    count = count_votes(node.context, at, without=[owner, *without], hierarchy=name, successor=standby)
     return "" if count.has_quorum else count.describe_remainder()
 
 
