@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,12 +27,21 @@ from agent.system.instance_lock import is_locked
 
 INTERVAL_S = 10.0  # A journal must be found twice in a row, because systemd repeats a command that is killed.
 DISK_TIMEOUT_S = 5.0
+# One of these entries marks the retired data directory of a standalone database.
+RETIRED_ENTRIES = ("global/pg_control.moved", "mysql.moved", "mysql.ibd.moved")
 
 
 class _Journal(msgspec.Struct, frozen=True):
     """The part of the journal of `kage protect` that says how to resume it."""
 
     command: str
+
+
+class _Server(msgspec.Struct, frozen=True):
+    """The part of the record of a standalone database that locates its original."""
+
+    unit: str
+    data: str
 
 
 class _Receipt(msgspec.Struct, frozen=True):
@@ -65,6 +74,14 @@ class UnfinishedCommands:
         context = self._context
         configured = {spec.name for spec in context.config.cluster.hierarchies}
         found, handovers = await self._disk.run(lambda: _read_journals(context.state_dir))
+        # The record of a standalone database outlasts its move, which ends when the database is a resource.
+        config = context.config
+        if only_storage := [
+            spec.name
+            for spec in config.cluster.hierarchies
+            if {config.resources[resource.tag].kit for resource in spec.resources} == {"mirror", "filesystem"}
+        ]:
+            found = await self._disk.run(lambda: _read_retirements(context.state_dir, only_storage)) | found
         for name, handover in handovers.items():
             if self._is_unfinished(HierarchyId(name), handover):
                 found[name] = shlex.join(["kage", "unprotect", name])
@@ -98,6 +115,18 @@ def _read_journals(state_dir: Path) -> tuple[dict[str, str], dict[str, _Handover
         with suppress(msgspec.DecodeError):
             handovers[path.stem] = decode_json(path.read_bytes(), type=_Handover)
     return commands, handovers
+
+
+def _read_retirements(state_dir: Path, names: Iterable[str]) -> dict[str, str]:
+    """Return a command for each hierarchy whose standalone database can no longer start from its original."""
+    commands = dict[str, str]()
+    for name in names:
+        for path in _abandoned(removal.move_record_path(state_dir, name)):
+            with suppress(msgspec.DecodeError):
+                server = decode_json(path.read_bytes(), type=_Server)
+                if any(Path(server.data, entry).exists() for entry in RETIRED_ENTRIES):
+                    commands[name] = f"kage protect {shlex.quote(server.unit)} …"
+    return commands
 
 
 def _abandoned(pattern: Path) -> list[Path]:

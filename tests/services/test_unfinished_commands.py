@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
+from agent.cli.guided.protect.engines import ENGINES, Server
+from agent.cli.guided.protect.move import Move
 from agent.services.hosts.record import move_journal_path
+from agent.services.hosts.removal import move_record_path
 from agent.services.unfinished_commands import UnfinishedCommands
 from agent.system.instance_lock import lock_directories, share_directory
 from tests.released.checkout import recorded
 from tests.support.in_process_agent import ME, NAME
 from tests.support.in_process_pair import running_node, text
+from tests.support.services import make_conditions
 from tests.support.waiting import on_loop
 
 __all__ = ["text"]
@@ -97,3 +103,27 @@ async def test_damaged_journal_is_reported_too(tmp_path, text) -> None:
         await watcher.check()
         await watcher.check()
         assert [view.subject for view in unfinished(node)] == [NAME]
+
+
+@pytest.mark.parametrize("kit", ENGINES)
+@on_loop
+async def test_standalone_database_is_reported_from_its_retirement_until_it_is_a_resource(tmp_path, kit):
+    async def commands(*kits):
+        spec = SimpleNamespace(name=NAME, resources=[Mock(tag=name) for name in kits])
+        context.config = Mock(
+            cluster=Mock(hierarchies=[spec]), resources={name: Mock(kit=name) for name in kits}
+        )
+        await watcher.check()
+        await watcher.check()
+        return [condition.text["command"] for condition in context.conditions.active()]
+
+    context = SimpleNamespace(me=ME, state_dir=tmp_path, conditions=make_conditions())
+    server = Server(
+        kit=kit, unit="db.service", data=str(tmp_path), config=None, port=1, listens_everywhere=True
+    )
+    watcher, record = UnfinishedCommands(context), move_record_path(tmp_path, NAME)
+    write(record, msgspec.json.encode(server).decode())
+    assert await commands("mirror", "filesystem") == [], "the original still starts"
+    write(Move(server=server, target=tmp_path, record=record).retired, "")
+    assert await commands("mirror", "filesystem") == ["kage protect db.service …"]
+    assert await commands("mirror", "filesystem", kit) == []
