@@ -33,7 +33,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from agent import i18n
-from agent.api.reports import ConsoleReport, ConsoleUser, PlanWanted
+from agent.api.reports import ConsoleReport, ConsoleUser, ConsoleWeb, PlanWanted
 from agent.api.transport import tokens
 from agent.api.transport.listener import Certificate, run
 from agent.api.transport.responses import (
@@ -62,6 +62,7 @@ from agent.system.pem import openssl_path
 SETTINGS_REFRESH_INTERVAL_S = 30.0
 MAX_SETTINGS_AGE_S = 2.0  # A request or an open stream triggers an earlier refresh of older settings.
 SETTINGS_WAIT_S = 1.0  # If the agent is slower than this, a request is authorized with the previous settings.
+CERTIFICATE_INTERVAL_S = 60.0
 STATIC = Path(__file__).with_name("static")
 _NEW_LINK_HINT = "run `kage console` to get a new sign-in link"
 
@@ -109,6 +110,7 @@ class Console:
         self._started_at, self._refreshed_at = process_start_time(), time.monotonic()
         self._refresh_wanted, self._refreshed = asyncio.Event(), asyncio.Event()
         self._sampler = Sampler(agent)
+        self.tls: ssl.SSLContext | None = None  # The certificate that was last reloaded.
         self._used_links: dict[str, float] = {}  # Maps the IDs of used sign-in links to their expiry times.
 
     async def run(self) -> None:
@@ -117,10 +119,23 @@ class Console:
             group.create_task(self._broadcaster.run(), name="live")
             group.create_task(self._refresh_settings(), name="settings")
             group.create_task(self._sampler.run(), name="charts")
+            group.create_task(self._reload_certificate(), name="certificate")
 
     def close(self) -> None:
         """Close the event streams of all browsers, so that the server can shut down."""
         self._broadcaster.close()
+
+    async def _reload_certificate(self) -> None:
+        """Follow the certificate's files, so that the agent's warning about them applies to this console."""
+        while True:
+            await asyncio.sleep(CERTIFICATE_INTERVAL_S)
+            if (web := self._settings.web) is not None:
+                try:
+                    self.tls = await asyncio.to_thread(_read_certificate, web)
+                except OSError as error:
+                    _log.warning(
+                        "Cannot load %s, so the old certificate stays in use: %s", web.certificate, error
+                    )
 
     async def _refresh_settings(self) -> None:
         while True:
@@ -481,7 +496,13 @@ async def serve(socket_path: Path) -> None:
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(console.run(), name="console")
-            await run(console.application(), listener, console.close, certificate=certificate)
+            await run(
+                console.application(),
+                listener,
+                console.close,
+                certificate=certificate,
+                get_renewed=lambda: console.tls,
+            )
 
 
 def _create_listener(settings: ConsoleReport) -> socket.socket:
@@ -491,6 +512,14 @@ def _create_listener(settings: ConsoleReport) -> socket.socket:
     if socket.has_dualstack_ipv6():
         return socket.create_server(("", settings.web.port), family=socket.AF_INET6, dualstack_ipv6=True)
     return socket.create_server(("", settings.web.port))
+
+
+def _read_certificate(web: ConsoleWeb) -> ssl.SSLContext:
+    """Return a TLS context with the configured certificate and key. Blocks, and can raise OSError."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    with openssl_path(web.certificate) as chain, openssl_path(web.certificate_key) as key:
+        context.load_cert_chain(chain, key)
+    return context
 
 
 def _load_certificate(settings: ConsoleReport, stack: ExitStack) -> Certificate | None:
@@ -503,7 +532,7 @@ def _load_certificate(settings: ConsoleReport, stack: ExitStack) -> Certificate 
     files = Certificate(settings.web.certificate, settings.web.certificate_key)
     try:
         loadable = Certificate(*(stack.enter_context(openssl_path(path)) for path in files))
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(*loadable)
+        _read_certificate(settings.web)
     except OSError as error:
         reason = (
             f"[console]: cannot load the TLS certificate {files.chain} and key {files.key}: "

@@ -99,6 +99,7 @@ class FakeAgent:
         # The successive results of a change, or errors to raise instead. The last one repeats.
         self.change_results = list[ChangeResult | Exception]()
         self.peer_conditions = list[ConditionView]()
+        self.unreported: list[str] = []  # The peers that do not answer the query for their conditions.
         self.reports = self.core = self
         self.evidence = EvidenceCache(self)
         self.services = Services(
@@ -306,7 +307,7 @@ class _Conditions:
         self._agent = agent
 
     async def collect(self) -> tuple[list[ConditionView], list[str]]:
-        return list(self._agent.peer_conditions), []
+        return list(self._agent.peer_conditions), list(self._agent.unreported)
 
 
 class _Hosts:

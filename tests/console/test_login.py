@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 import time
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
 
 from agent.api.transport.responses import HttpError
-from agent.console import login
+from agent.console import login, ports, server
 from agent.console.login import MAX_FAILURES, Credentials, LoginLimiter
 from tests.console.browser_pages import open_page
 from tests.console.conftest import GUEST, PASSWORD, Node, TlsNode
+from tests.notify.servers import make_certificate
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -76,3 +80,25 @@ def test_page_without_session_explains_how_to_sign_in(node: Node, browser: Any) 
     page = open_page(browser, node.url)
     page.get_by_text("kage console").wait_for()
     page.close()
+
+
+@pytest.fixture
+def fast_reloads(monkeypatch):
+    monkeypatch.setattr(server, "CERTIFICATE_INTERVAL_S", 0.02)
+
+
+@pytest.mark.usefixtures("fast_reloads")
+def test_console_serves_renewed_certificate_and_keeps_it_if_next_one_is_broken(secured, tmp_path, caplog):
+    def serves_current_file() -> bool:
+        with closing(secured.connect()) as connection, suppress(ssl.SSLCertVerificationError):
+            connection.connect()
+            return True
+        return False
+
+    assert serves_current_file()
+    _, key = make_certificate(tmp_path, "console", ports.HOST)
+    wait_until(serves_current_file)
+    key.write_text("half written")
+    caplog.clear()
+    wait_until(lambda: "the old certificate stays in use" in caplog.text)
+    assert serves_current_file()

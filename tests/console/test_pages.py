@@ -274,5 +274,8 @@ def test_overview_shows_outage_while_all_backends_are_down(node: Node, browser: 
     assert list(page_problems(window, "all backends down", check_accessibility=True)) == []
     node.agent.details["db-01"] = kit_details(**balancer_details())
     window.wait_for(english("page.nothing"))
+    window.page.wait_for_selector("body.tone-ok")
+    node.agent.unreported = ["db-01"]  # The owner has stopped answering, but is not declared lost yet.
+    window.page.wait_for_selector("body.tone-warning")
     window.page.close()
     assert window.errors == []

@@ -12,6 +12,7 @@ import contextlib
 import errno
 import os
 import socket
+import ssl
 import stat
 from collections.abc import Callable, Generator
 from pathlib import Path
@@ -51,12 +52,18 @@ async def run(
     on_shutdown: Callable[[], None],
     *,
     certificate: Certificate | None = None,
+    get_renewed: Callable[[], ssl.SSLContext | None] = lambda: None,
 ) -> None:
     """Serve `application` on a bound socket until cancelled.
 
     On cancellation, call `on_shutdown` and stop within about `SHUTDOWN_TIMEOUT_S`. Use TLS if `certificate`
-    is given, and raise `OSError` (`ssl.SSLError`) if the certificate cannot be loaded.
+    is given, and raise `OSError` (`ssl.SSLError`) if the certificate cannot be loaded. A new connection
+    uses the certificate that `get_renewed` returns, if there is one.
     """
+
+    def select_certificate(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+        connection.context = get_renewed() or connection.context
+
     server = _EmbeddedServer(
         uvicorn.Config(
             application,
@@ -76,6 +83,9 @@ async def run(
             ssl_keyfile=certificate.key if certificate is not None else None,
         )
     )
+    server.config.load()
+    if server.config.ssl is not None:
+        server.config.ssl.sni_callback = select_certificate  # OpenSSL also calls it without a server name.
     serving = asyncio.create_task(server.serve([listener]), name="api")
     try:
         await asyncio.shield(serving)
