@@ -394,15 +394,15 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     await _import_in_thread("agent.api.incidents.reporter")
     await _import_in_thread("agent.services.account.monitor")
     await _import_in_thread("agent.services.account.unused_routes")
-    await _import_in_thread("agent.services.console_certificate")
+    await _import_in_thread("agent.services.certificates")
     await _import_in_thread("agent.services.unfinished_commands")
     from agent.api.incidents.reporter import IncidentReporter
     from agent.api.server import serve, serve_console
     from agent.services.account.monitor import AccountMonitor
     from agent.services.account.unused_routes import UnusedRoutes
+    from agent.services.certificates import CertificateMonitor
     from agent.services.connections.flows import ReplicatedFlows
     from agent.services.connections.tracker import ConnectionTracker
-    from agent.services.console_certificate import ConsoleCertificate
     from agent.services.gateways import GatewayService
     from agent.services.pools.override_sync import OverrideSync
     from agent.services.unfinished_commands import UnfinishedCommands
@@ -440,12 +440,13 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
             lambda: agent.kits,
             recheck_readiness=agent.readiness.check_soon,
             report_obstacles=agent.client_paths.set_obstacles,
+            is_probed=agent.client_paths.has_worked_here,
         )
         jobs.append(restartable("account drift", account.run))
         jobs.append(restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run))
         jobs.append(restartable("store check", partial(agent.store_check.run, agent.readiness.check_soon)))
         jobs.append(restartable("unfinished commands", UnfinishedCommands(agent.context).run))
-        jobs.append(restartable("console certificate", ConsoleCertificate(agent.context).run))
+        jobs.append(restartable("certificates", CertificateMonitor(agent.context, agent.readiness.scope).run))
     async with asyncio.TaskGroup() as group:
         agent.supervisor.start(group, *jobs)
 

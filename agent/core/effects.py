@@ -289,6 +289,7 @@ class Kind(DeclaredEnum):
     CLIENT_PATH_OK = "client-path-ok", 4, MOMENTARY
     ACCOUNT_DRIFT = "account-drift", 4, Lasting(ends_with="account-ok")
     ACCOUNT_OK = "account-ok", 4, MOMENTARY
+    CLIENTS_CUT_OFF = "clients-cut-off", 5, Lasting(health="down", on_owner=True)
     ROUTE_UNUSED = "route-unused", 4, MOMENTARY
     STOP_FORCED = "stop-forced", 3, MOMENTARY
     RESTART_DUE = "restart-due", 4, Lasting(Severity.INFO, health="healthy", on_owner=True)
@@ -324,6 +325,7 @@ class Kind(DeclaredEnum):
     GATEWAY_EXCLUDED = "gateway-excluded", 4, Lasting(Severity.WARNING, on_owner=True)
     CERTIFICATE_REJECTED = "certificate-rejected", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
     CERTIFICATE_EXPIRING = "certificate-expiring", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
+    CERTIFICATE_NOTE = "certificate-note", 5, Lasting(Severity.WARNING, health="healthy", on_change=True)
     POOL_CHANGED = "pool-changed", 2, Derived("roll-halted")
     POOL_SHORT = "pool-short", 2, Derived("pool-short")
     WORKER_LOST = "worker-lost", 2, Derived("worker-lost")

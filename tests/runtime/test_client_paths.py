@@ -62,9 +62,11 @@ async def test_path_fails_only_after_it_has_worked_and_nothing_is_restarted(tmp_
         running_pair(tmp_path, web_config(tmp_path, settings=health_check(local))) as (a, b),
     ):
         await until_paths(b, a="unverified", b="unverified")
+        assert not a.agent.client_paths.has_worked_here(NAME)
         assert (state_seen_by(b), texts(a.agent, "client-path-failed")) == (SERVING, [])
         async with listening_at_vip(local.port) as public:
             await until_paths(b, a="ok", b="ok")
+            await until(lambda: a.agent.client_paths.has_worked_here(NAME))
             assert public.requests[0] == local.requests[0]
         await until_paths(b, a="failed")
         assert state_seen_by(a) == state_seen_by(b) == INTERRUPTED

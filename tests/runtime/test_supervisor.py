@@ -38,9 +38,9 @@ from agent.runtime.store_check import StoreCheck
 from agent.runtime.supervisor import Job, Supervisor, restartable
 from agent.services.account.monitor import AccountMonitor
 from agent.services.account.unused_routes import UnusedRoutes
+from agent.services.certificates import CertificateMonitor
 from agent.services.connections.flows import ReplicatedFlows
 from agent.services.connections.tracker import ConnectionTracker
-from agent.services.console_certificate import ConsoleCertificate
 from agent.services.drill_cleanup import DrillCleanup
 from agent.services.gateways import GatewayService
 from agent.services.health_policies import HierarchyHealth
@@ -100,7 +100,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "unused routes": (UnusedRoutes, "run"),
     "store check": (StoreCheck, "run"),
     "unfinished commands": (UnfinishedCommands, "run"),
-    "console certificate": (ConsoleCertificate, "run"),
+    "certificates": (CertificateMonitor, "run"),
 }
 
 

@@ -126,9 +126,12 @@ def _observe_serving(
         why = message("incident-no-backends", pool=empty.values["pool"])
         return Observation(state, why, grace_s=BACKEND_GRACE_S)
     for problem in problems:
-        if problem.service == hierarchy.name and problem.state == UNKNOWN and (view := problem.condition):
+        if problem.service == hierarchy.name and (view := problem.condition):
             why = Phrase(view.phrase) if view.phrase else message("about", what=view.node, why=view.text)
-            return Observation(State.UNEXPLAINED, why, is_certain=False)
+            if problem.state == DOWN:
+                return Observation(State.FAILED, why, owner, FAILURE_GRACE_S)
+            if problem.state == UNKNOWN:
+                return Observation(State.UNEXPLAINED, why, is_certain=False)
     if "backends-unknown" in own or any(path.state == "pending" for path in hierarchy.client_paths):
         return _PENDING
     return Observation(State.OK, nodes=owner)
@@ -212,7 +215,10 @@ def _observe_standby(status: StatusReport, hierarchy: HierarchyView) -> Observat
         for node in sorted(on_duty, key=lambda node: node.standing in REACHABLE)
     ]
     has_left = any(node.standing == "left" for node in on_duty)
-    state = State.FAILED if lost else State.PLANNED if has_left else State.UNEXPLAINED
+    # A failed trial outlasts the drill or the switchover that has revealed it.
+    phrases = (phrase for view in others.values() for phrase in view.shortfall_phrases if phrase)
+    has_failed = lost or any(phrase.get("id") == "shortfall-trial" for phrase in phrases)
+    state = State.FAILED if has_failed else State.PLANNED if has_left else State.UNEXPLAINED
     return Observation(state, message("clauses", clauses=causes), lost or list(others))
 
 

@@ -139,6 +139,11 @@ class RecentEvents:
         was_owner = hierarchy.owner == node or (last is not None and last.kind is Kind.OWNERSHIP_TAKEN)
         if has_failed and was_owner and notice.tag and interrupts_service(hierarchy.resources, [notice.tag]):
             return Failure(node, describe_failure(notice.tag, node, notice.text), event.time)
+        # A drill switches back as soon as the address has failed, so no status may show that outage.
+        if notice.kind is Kind.CLIENT_PATH_FAILED and notice.phrase and notice.tag:
+            why = message("incident-no-answer", where=notice.phrase["address"], node=node)
+            is_outage = interrupts_service(hierarchy.resources, [notice.tag])
+            return Failure(str(notice.phrase["owner"]), why, event.time) if is_outage else None
         if notice.kind is Kind.FAILOVER_BEGUN:
             why = dict(notice.phrase or {}).get("why", notice.text)
             return Failure(node, message("about", what=node, why=why), event.time)

@@ -111,6 +111,13 @@ class ClientPathMonitor:
         specs = (spec for spec in self._node.state.cluster.hierarchies if spec.name == name)
         return any(report.result == PENDING for spec in specs for _, report in self.results(spec))
 
+    def has_worked_here(self, name: HierarchyId) -> bool:
+        """Return whether this node owns a hierarchy, and probes a path to it that can fail."""
+        return any(
+            path.hierarchy == name and not path.key.remote and path.key in self._verified.keys
+            for path in self._results
+        )
+
     def results(self, spec: Hierarchy) -> list[tuple[NodeId, ClientPathReport]]:
         """Return each current result for a hierarchy together with its prober, the owner's first."""
         return [

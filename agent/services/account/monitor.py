@@ -49,10 +49,11 @@ class AccountMonitor:
         *,
         recheck_readiness: Callable[[HierarchyId], None],
         report_obstacles: Callable[[Sequence[Finding]], None],
+        is_probed: Callable[[HierarchyId], bool] = lambda _name: False,
     ) -> None:
         self._context, self._aws, self._get_kits = context, aws, get_kits
         self._recheck_readiness, self._bucket = recheck_readiness, TokenBucket(BUDGET)
-        self._report_obstacles = report_obstacles
+        self._report_obstacles, self._is_probed = report_obstacles, is_probed
         # The problems of each resource and of the security groups. The remedy identifies a problem, because
         # AWS words a denial differently each time.
         self._problems = dict[str, dict[str, str]]()
@@ -83,7 +84,8 @@ class AccountMonitor:
         if sources and time.monotonic() >= self._groups_due_s:
             await self._check_security_groups(aws)
         self._publish()
-        obstacles = list[Finding]()  # Unlike a condition, an obstacle needs evidence from the latest round.
+        # Unlike drift, an obstacle needs evidence from the latest round.
+        obstacles = list[tuple[HierarchyId, Finding]]()
         for tag, (hierarchy, kit) in audited.items():
             await asyncio.sleep(0)  # An audit does not yield if all its responses are shared.
             active = set(self._context.cluster.resources_in_service())
@@ -95,11 +97,21 @@ class AccountMonitor:
                 if not finding.note and not provider_of(config.cluster, kits, tag, finding, active=active)
             ]
             # A standby's fault may have been repaired by the time that the resource moves here.
-            obstacles += [finding for finding in findings if finding.unreachable and tag in active]
+            obstacles += [(hierarchy, found) for found in findings if found.unreachable and tag in active]
             if self._get_kits().get(tag) is kit and self._record(tag, findings):
                 self._recheck_readiness(hierarchy)
                 self._publish()
-        self._report_obstacles(obstacles)
+        self._publish_obstacles(obstacles)
+
+    def _publish_obstacles(self, obstacles: Sequence[tuple[HierarchyId, Finding]]) -> None:
+        """Fail the client paths behind the obstacles, and report the hierarchies that have no such path."""
+        self._report_obstacles([finding for _, finding in obstacles])
+        context = self._context
+        unprobed = {name: finding for name, finding in obstacles if not self._is_probed(name)}
+        context.conditions.retain(Kind.CLIENTS_CUT_OFF, unprobed)
+        for name, finding in unprobed.items():
+            text = message("clients-cut-off", name=name, node=context.me, why=finding.problem)
+            context.conditions.set(Kind.CLIENTS_CUT_OFF, name, text, hierarchy=name)
 
     def _record(self, tag: Tag, findings: Sequence[Finding]) -> bool:
         """Store the findings of a resource, and return whether its set of problems has changed."""

@@ -503,11 +503,34 @@ def test_drill_that_fails_trial_of_only_standby_opens_incident(pager, monkeypatc
         failure = message("shortfall-trial", tag="app-db", node="a", address="10.0.0.9:80", why="timed out")
         cluster["b"].agent.readiness.service.record_failure("app", failure)
         await kage(cluster, "switchover app --node a")
-        await cluster.until(lambda: pager.open)
 
     # A virtual hierarchy has no address to probe, so it would pass every trial.
     monkeypatch.setattr(ServiceRecords, "record_service", lambda *_: None)
-    monkeypatch.setattr(tracker, "OVERRUN_S", 20)  # Until then, the drill explains the lost standby.
     run(scenario)
     assert pager.states == ["standby/1 open"]
     assert "app-db did not answer a at 10.0.0.9:80" in pager.lines[0]
+
+
+def test_address_that_fails_only_until_drill_switches_back_is_outage(pager: Pager) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await kage(cluster, "drill switchover app --yes", "a")
+        values = {"tag": "app-db", "address": "10.0.0.9:80", "node": "a", "owner": "b", "why": "timed out"}
+        text, conditions = message("client-path-failed", seconds=20, **values), cluster["a"].agent.conditions
+        conditions.set(Kind.CLIENT_PATH_FAILED, "path", text, hierarchy="app", tag="app-db")
+        await kage(cluster, "switchover app --node a")
+
+    run(scenario)
+    assert pager.lines[0] == "outage/1 open: app is down (a got no answer from 10.0.0.9:80)"
+    assert pager.states == ["outage/1 open", "outage/1 resolved"]
+
+
+def test_owner_that_knows_its_clients_are_cut_off_opens_outage(pager: Pager) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        text = message("clients-cut-off", name="app", node="a", why="eni-1 drops packets")
+        cluster["a"].agent.conditions.set(Kind.CLIENTS_CUT_OFF, "app", text, hierarchy="app")
+        await cluster.until(lambda: pager.open)
+        await kage(cluster, "switchover app")
+
+    run(scenario)
+    assert pager.lines[0].startswith("outage/1 open: app is down (Clients cannot reach app on a")
+    assert pager.states == ["outage/1 open", "outage/1 resolved"]

@@ -92,6 +92,9 @@ def test_setting_that_several_resources_need_raises_one_alarm(
 
 
 def test_source_dest_check_is_obstacle_only_while_latest_round_has_found_it(node, monitor, obstacles):
+    def health_states():
+        return {condition.kind.lasting.health for condition in node.context.conditions.active()}
+
     node.configure(node.hierarchy(10))
     _set_source_dest_check(node, enabled=True)
     node.run(monitor.check())
@@ -101,10 +104,11 @@ def test_source_dest_check_is_obstacle_only_while_latest_round_has_found_it(node
     assert [found.unreachable for found in obstacles[-1]] == [
         str(kit.parameters.destination) for kit in node.kits.values()
     ]
+    assert health_states() == {"degraded", "down"}, "no probe can report this hierarchy's outage"
     _set_source_dest_check(node, enabled=False)
     node.server.control.set_faults(deny("ec2:ReplaceRoute"))
     node.run(monitor.check())
-    assert node.context.conditions.active()
+    assert health_states() == {"degraded"}
     assert obstacles[-1] == []
 
 

@@ -1,7 +1,9 @@
-"""Tests the warning about the expiry of the console's certificate."""
+"""Tests the warning about the expiry of the certificates of the console and of applications."""
 
 from __future__ import annotations
 
+import os
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,7 +14,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from agent.i18n import in_english
-from agent.services.console_certificate import ConsoleCertificate
+from agent.runtime.comparison.scope import Scope
+from agent.services.certificates import CertificateMonitor
 from tests.support.services import make_conditions, make_config, make_context
 from tests.support.waiting import on_loop
 
@@ -36,7 +39,7 @@ async def test_certificate_is_reported_from_its_last_days_until_it_is_renewed(
 ) -> None:
     path, conditions = tmp_path / "cert.pem", make_conditions()
     config = make_config(console=SimpleNamespace(table=SimpleNamespace(certificate=str(path))))
-    watcher = ConsoleCertificate(make_context("a", config, conditions=conditions))
+    watcher = CertificateMonitor(make_context("a", config, conditions=conditions), lambda _: Scope())
     await watcher.check()
     assert conditions.active() == [], "a node without the file runs no console"
     path.write_bytes(pem(age_days, days_left))
@@ -45,3 +48,20 @@ async def test_certificate_is_reported_from_its_last_days_until_it_is_renewed(
     path.write_bytes(pem(0, 90) + pem(900, -100))  # Clients do not need an expired cross-signed root.
     await watcher.check()
     assert conditions.active() == []
+
+
+@on_loop
+async def test_certificate_of_application_degrades_health_only_if_it_is_named(tmp_path: Path) -> None:
+    for name in ("compared", "used", "found", "accepted"):
+        (tmp_path / name).write_bytes(pem(80, 10))
+    (tmp_path / "roots").write_bytes(pem(900, -100) + pem(0, 900))
+    (tmp_path / "settings").write_text("port = 443")
+    (tmp_path / "link").symlink_to("found")
+    os.mkfifo(tmp_path / "pipe")
+    cluster = SimpleNamespace(hierarchies=[SimpleNamespace(name="app", nodes=["a"])])
+    compare, uses = (tmp_path / "compared", tmp_path / "**"), (tmp_path / "used", tmp_path / "pipe")
+    config, conditions = make_config(compare={"app": compare}, uses={"app": uses}), make_conditions()
+    context = SimpleNamespace(me="a", config=replace(config, cluster=cluster), conditions=conditions)
+    await CertificateMonitor(context, lambda _: Scope([tmp_path / "accepted"])).check()
+    health = {Path(item.subject).name: item.kind.lasting.health for item in conditions.active()}
+    assert health == {"compared": "degraded", "used": "degraded", "found": "healthy"}
