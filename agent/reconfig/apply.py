@@ -7,7 +7,8 @@ In the second phase, the nodes that must stop resources activate the configurati
 Invariants:
 - No node changes unless every reachable node has accepted the configuration and the coordinator has quorum.
   Two network partitions therefore cannot apply different changes, except when each of two nodes owns a
-  hierarchy through the arbiter's vote.
+  hierarchy through the arbiter's vote. That vote also lets the last owner delete a hierarchy whose stop the
+  arbiter has stored, but change nothing else.
 - A change continues if its caller is cancelled. Once one node has activated it, the other nodes catch up even
   if the coordinator crashes.
 - A node that missed a change adopts it on its return if its own configuration is an earlier version. If its
@@ -28,6 +29,7 @@ import msgspec
 from msgspec import UNSET
 
 from agent.comm.rpc import PeerUnavailableError
+from agent.config.deletion import only_deletes
 from agent.config.load import digest_of
 from agent.config.model import Config
 from agent.config.resolve.workers import is_worker
@@ -165,8 +167,9 @@ class ConfigCoordinator:
         """
         started_s = self._context.clock.monotonic()
         rejection = check_size(text) or await self._history.check_loaded()
+        has_quorum = rejection is None and await self._has_quorum_for(text)
         reachable, lineage = self._reachable_peers(), self._participant.lineage()
-        if rejection := rejection or self._check_can_apply(reachable):
+        if rejection := rejection or self._check_can_apply(reachable, has_quorum=has_quorum):
             return ChangeResult(Status.REJECTED, rejection.message)
         if base_digest not in {"", lineage.text_digest}:
             return ChangeResult(Status.REJECTED, self._stale_base_message(lineage))
@@ -409,7 +412,17 @@ class ConfigCoordinator:
     def _reachable_peers(self) -> list[NodeId]:
         return [peer for peer in self._context.peers if not self._context.rpc.unavailable_reason(peer)]
 
-    def _check_can_apply(self, reachable: list[NodeId]) -> Rejection | None:
+    async def _has_quorum_for(self, text: str) -> bool:
+        """Return whether a majority of the voters lets this node change the configuration to `text`."""
+        context = self._context
+        if context.cluster.has_majority(context.clock.boottime_ms()):
+            return True
+        config, stopped = context.config, context.cluster.committed_stops()
+        if not stopped or 2 * (1 + len(self._live_peers())) < len(config.cluster.nodes):
+            return False
+        return await asyncio.to_thread(only_deletes, config.text, text, stopped) and config is context.config
+
+    def _check_can_apply(self, reachable: list[NodeId], *, has_quorum: bool) -> Rejection | None:
         """Return the reason why this node cannot start a cluster-wide change now, or None if it can."""
         context = self._context
         if is_worker(context.me, context.config):
@@ -423,9 +436,7 @@ class ConfigCoordinator:
                 return Rejection(
                     message("apply-peer-too-old", node=peer, why=context.rpc.unavailable_reason(peer))
                 )
-        if context.cluster.has_majority(context.clock.boottime_ms()):
-            return None
-        return Rejection(message("apply-no-majority", missing=missing))
+        return None if has_quorum else Rejection(message("apply-no-majority", missing=missing))
 
     def _remaining_nodes(self, new: Config | None = None) -> list[NodeId]:
         """Return the configured nodes, except those whose host `new` or a pending restart removes."""

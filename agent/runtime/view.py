@@ -92,6 +92,16 @@ class ClusterView:
         """Return whether this node has quorum, so that the unreachable nodes cannot form a majority."""
         return self._node_context.has_majority(at)
 
+    def committed_stops(self) -> list[HierarchyId]:
+        """Return the hierarchies that this node owned last, and whose stop a majority has stored."""
+        context = self._node_context
+        return [
+            name
+            for name in context.machines
+            if context.authority.register(name).previous == context.state.me
+            and vote_count.is_hold_committed(context, name)
+        ]
+
     def quorum_loss(self, node: NodeId, at: Instant) -> str:
         """Return the reason why the cluster would lose quorum without `node`, or "" if it would not."""
         return vote_count.quorum_loss(self._node_context, at, node)

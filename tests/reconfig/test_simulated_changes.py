@@ -150,3 +150,32 @@ def test_applying_an_export_stores_no_header_and_creates_a_version_only_if_edite
             assert len(json.loads((await host.kage("config", "history", "--json")).stdout)) == 2
 
     simulate(scenario)
+
+
+def test_last_owner_and_arbiter_may_delete_a_stopped_hierarchy_but_change_nothing_else() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        async def apply(node: str, text: str) -> int:
+            file = cluster[node].config_file.with_name("new.toml")
+            file.write_text(text)
+            return (await cluster[node].kage("config", "apply", str(file))).code
+
+        text = cluster_toml("ab")
+        empty = text.partition("[hierarchy.")[0]
+        await cluster.start(text)
+        cluster.network.cut("a", "b")
+        await asyncio.sleep(30)
+        assert (await cluster["a"].kage("stop", "app", "--hierarchy")).code == exits.OK
+        await asyncio.sleep(30)
+        assert await apply("b", empty) == exits.REFUSED
+        assert await apply("a", text + SLOW) == exits.REFUSED
+        assert (
+            await apply("a", empty.replace("[cluster]", '[cluster]\nstartup_grace = "9s"')) == exits.REFUSED
+        )
+        cluster["b"].power_off()
+        assert await apply("a", empty) == exits.OK
+        cluster.network.heal()
+        cluster["b"].boot()
+        await asyncio.sleep(90)
+        assert (cluster["b"].status().hierarchies, cluster.hosts_running("app-db")) == ([], [])
+
+    simulate(scenario)

@@ -12,7 +12,6 @@ from agent.config.resolve.quorum import describe_voter_change
 from agent.config.schema.arbiter import KINDS
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.authority.election import ARBITER
-from agent.core.authority.registers import is_copy
 from agent.core.authority.state import ElectionState
 from agent.core.effects import Kind
 from agent.core.enums import Quorum, Reason
@@ -65,20 +64,6 @@ def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView 
     standing, until = authority.status(name, at), later(authority.safe_until(name), -margin_ms)
     left_ms = until - at if standing is AuthorityStatus.HELD and until < FOREVER else None
     return AuthorityView(standing=standing.value, left_ms=left_ms, votes=dict(_votes(node, name, at)))
-
-
-def is_hold_committed(node: Node, name: HierarchyId) -> bool:
-    """Return whether a majority of the voters, or with quorum "none" every node, has stored a stop."""
-    cluster, own = node.state.cluster, node.context.authority.reported_register(name)
-    if not own.held or own.owner is not None:
-        return False
-    reports = (node.context.peer_report(peer, name) for peer in node.state.peers)
-    votes = 1 + sum(report is not None and is_copy(report.register, own) for report in reports)
-    if cluster.quorum is not Quorum.MAJORITY:
-        return votes == len(cluster.nodes)
-    record = node.state.quorum.seats[name].arbiter.record
-    votes += record is not None and record.is_whole and is_copy(record.register, own)
-    return votes > cluster.voters // 2
 
 
 def votes_warning(count: VoteCount, me: NodeId, *, is_pinned: bool = False, is_owner: bool = True) -> str:

@@ -16,6 +16,7 @@ from enum import Enum
 
 from agent.core.authority.election import ARBITER
 from agent.core.authority.membership import is_outdated
+from agent.core.authority.registers import is_copy
 from agent.core.authority.voter import promise_duration_ms
 from agent.core.context import NodeContext
 from agent.core.enums import PeerStanding, Quorum
@@ -296,3 +297,17 @@ def _is_arbiter_bound(context: NodeContext, name: HierarchyId, owner: NodeId, at
             False  # The holder can never count the record again; see `Election.arbiter_vote_is_superseded`.
         )
     return at < later(arbiter.seen_at, promise_duration_ms(max(state.cluster.runs_ms, record.runs_ms)))
+
+
+def is_hold_committed(context: NodeContext, name: HierarchyId) -> bool:
+    """Return whether a majority of the voters, or with quorum "none" every node, has stored a stop."""
+    cluster, own = context.state.cluster, context.authority.reported_register(name)
+    if not own.held or own.owner is not None:
+        return False
+    reports = (context.peer_report(peer, name) for peer in context.state.peers)
+    votes = 1 + sum(report is not None and is_copy(report.register, own) for report in reports)
+    if cluster.quorum is not Quorum.MAJORITY:
+        return votes == len(cluster.nodes)
+    record = context.state.quorum.seats[name].arbiter.record
+    votes += record is not None and record.is_whole and is_copy(record.register, own)
+    return votes > cluster.voters // 2
