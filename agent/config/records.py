@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from ipaddress import ip_address
@@ -145,6 +145,33 @@ def notes(text: str, document: Table) -> Iterator[str]:
                 f"{key} overrides a comment with another value, which releases before 0.5.0 would use. "
                 f"Correct the key, or replace that comment with: {render_comment(key, value)}"
             )
+
+
+def find_outdated_mirrors(text: str, later: Sequence[str]) -> dict[str, str]:
+    """Return the hierarchies that `text` would bring back although their data has left their mirrors.
+
+    `later` are the versions after `text`, up to the active one. The values are the nodes that got the data.
+    """
+    document, active = tomllib.loads(text), tomllib.loads(later[-1] if later else text)
+    known = read_records(text, document)
+    revived = [
+        name for name in document.get("hierarchy", {}) if _disks(document, name) != _disks(active, name)
+    ]
+    return {
+        name: receipt["node"]
+        for found in map(read_records, later if revived else ())
+        for name in revived
+        if (receipt := found.get(key := f"{RECEIPTS}.{name}")) and receipt["has_data"]
+        if receipt != known.get(key)
+    }
+
+
+def _disks(document: Table, name: str) -> list[object] | None:
+    """Return the disks of a hierarchy's mirrors, or None if there is no such hierarchy."""
+    if (hierarchy := document.get("hierarchy", {}).get(name)) is None:
+        return None
+    mirrors = (table for table in hierarchy.get("resource", {}).values() if table["kit"] == "mirror")
+    return [part.get("disk") for table in mirrors for part in (table, *table.get("node", {}).values())]
 
 
 def describe_lost(before: Config, after: Config) -> Iterator[str]:

@@ -95,7 +95,7 @@ class UnfinishedCommands:
         self._found = found
 
     def _is_unfinished(self, name: HierarchyId, handover: _Handover) -> bool:
-        """Return whether a handover is that of the latest attempt. A rollback leaves its file behind."""
+        """Return whether a handover is that of the latest attempt. An abandoned one leaves its file."""
         config, cluster = self._context.config, self._context.cluster
         if (register := cluster.register(name)) is not None:  # The attempt has not reached its commit.
             return register.held and register.term == handover.term

@@ -102,9 +102,10 @@ class FakeAgent:
         self.unreported: list[str] = []  # The peers that do not answer the query for their conditions.
         self.reports = self.core = self
         self.evidence = EvidenceCache(self)
+        self.coordinator = _ConfigCoordinator(self)
         self.services = Services(
             reloader=_Reloader(self),
-            config_coordinator=_ConfigCoordinator(self),
+            config_coordinator=self.coordinator,
             forced_quorum=_ForcedQuorum(self),
             pools=_Pools(self),
             tasks=_Tasks(self),

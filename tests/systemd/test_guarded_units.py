@@ -1,13 +1,13 @@
 """Tests guarded units in a cluster: Debian's PostgreSQL, an application that requires it, and their triggers.
 
-A directory that both nodes share stands in for the mirror. The tests run in order on one cluster.
+A directory that both nodes share stands in for the mirror. The tests share a cluster, in any order.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -102,17 +102,48 @@ class SharedDiskCluster(Cluster):
         super()._start_agent(name)
 
 
+class ReusedCluster(ExitStack):
+    """A cluster that tests share. After `close`, the next test gets a new one."""
+
+    def __init__(self, create: Callable[[], Cluster], prepare: Callable[[Cluster], None]) -> None:
+        super().__init__()
+        self._create, self._prepare, self._ready = create, prepare, list[Cluster]()
+
+    def get(self) -> Cluster:
+        if not self._ready:
+            self.close()  # An earlier start may have failed.
+            self.callback((cluster := self._create()).stop)
+            cluster.start()
+            self._prepare(cluster)
+            self._ready.append(cluster)
+            self.callback(self._ready.clear)
+        return self._ready[0]
+
+
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def reused(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReusedCluster]:
+    def create() -> Cluster:
+        return SharedDiskCluster(tmp_path_factory.mktemp("guarded"), CONFIG, FILES, SETUP)
+
+    def prepare(cluster: Cluster) -> None:
+        cluster.wait_runs_on("db-01", "db-01")
+        shell(cluster.boxes["db-01"], f"{QUERY} 'CREATE TABLE kept AS SELECT 53'")
+
     require(SYSTEMD, program("pg_createcluster"))
-    started = SharedDiskCluster(tmp_path_factory.mktemp("guarded"), CONFIG, FILES, SETUP)
-    try:
-        started.start()
-        started.wait_runs_on("db-01", "db-01")
-        shell(started.boxes["db-01"], f"{QUERY} 'CREATE TABLE kept AS SELECT 53'")
-        yield started
-    finally:
-        started.stop()
+    with ReusedCluster(create, prepare) as shared:
+        yield shared
+
+
+@pytest.fixture
+def cluster(reused: ReusedCluster) -> Cluster:
+    return reused.get()
+
+
+@pytest.fixture
+def doomed_cluster(reused: ReusedCluster) -> Iterator[Cluster]:
+    """Provide the shared cluster to a test that leaves it unusable."""
+    with reused:
+        yield reused.get()
 
 
 def shell(box: SystemdContainer, script: str) -> str:
@@ -207,10 +238,14 @@ def test_switchover_stops_triggered_services_and_closes_guard(cluster: Cluster) 
     assert owner.run(*running) == ""
     owner.run("systemctl", "start", *UNITS)
     assert {owner.unit_property(unit, "ActiveState") for unit in UNITS} <= {"inactive", "failed"}
+    owner.run("rm", "/run/inbox")
     owner.run("kage", "switchover", "shop", "--force")
+    wait_served(owner)
+    standby.run("systemctl", "reset-failed")
 
 
-def test_shutdown_hands_over_in_order_and_hidden_data_is_not_served(cluster: Cluster) -> None:
+def test_shutdown_hands_over_in_order_and_hidden_data_is_not_served(doomed_cluster: Cluster) -> None:
+    cluster = doomed_cluster
     owner, standby = cluster.boxes.values()
     cluster.wait_runs_on("db-01", "db-01")
     shell(standby, f"runuser -u postgres -- pg_ctlcluster {VERSION} main start")  # This bypasses systemd.

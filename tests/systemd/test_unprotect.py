@@ -1,7 +1,7 @@
 """Tests `kage unprotect` and `kage cluster destroy` on two nodes and a witness.
 
-A directory that the nodes share stands in for the mirror, which tests/lab covers. The tests run in order on
-one cluster, and each uses its own hierarchy.
+A directory that the nodes share stands in for the mirror, which tests/lab covers. The tests share a
+cluster in any order, and each uses its own hierarchy.
 """
 
 from __future__ import annotations
@@ -18,7 +18,18 @@ from agent.system.leftovers import MAIN_DIRECTORY
 from tests.machines.machine import wait_until
 from tests.support.capabilities import SYSTEMD, program, require
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
-from tests.systemd.test_guarded_units import DATA, DATABASE, INSTALL, QUERY, VERSION, SharedDiskCluster, shell
+from tests.systemd.test_guarded_units import (
+    DATA,
+    DATABASE,
+    INSTALL,
+    QUERY,
+    VERSION,
+    ReusedCluster,
+    SharedDiskCluster,
+    cluster,
+    doomed_cluster,
+    shell,
+)
 from tests.systemd.test_guided_setup import ENVIRONMENT
 from tests.systemd.unit_cluster import CLUSTER_TABLES, Cluster
 
@@ -60,6 +71,13 @@ if fault := os.environ["FAULT"].split():
     patch("agent.cli.guided.unprotect." + fault[1], side_effect=effect).start()
 sys.exit(main())
 """
+KINDS = {
+    "kinds.target": "[Unit]",
+    "kinds.socket": "[Socket]\nListenStream=7007\nAccept=yes",
+    "kinds.timer": "[Timer]\nOnActiveSec=1d",
+    "kinds.path": "[Path]\nPathChanged=/run/kinds",
+    "srv-kinds.mount": "[Mount]\nWhat=tmpfs\nWhere=/srv/kinds\nType=tmpfs",
+}
 FILES = {
     "/usr/local/lib/kage-with-faults": KAGE,
     "/etc/systemd/system/web.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
@@ -69,6 +87,9 @@ FILES = {
     "/etc/systemd/system/mail.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
     "/etc/systemd/system/broken.service": "[Service]\nExecStartPre=test ! -e /run/broken\n"
     f"ExecStart=sleep infinity{INSTALL}",
+    **{f"/etc/systemd/system/{unit}": text + INSTALL for unit, text in KINDS.items()},
+    "/etc/systemd/system/kinds.service": "[Service]\nType=oneshot\nExecStart=true",
+    "/etc/systemd/system/kinds@.service": "[Service]\nExecStart=true",
     # The service's last write before each stop goes both to its data and to a file outside it.
     "/etc/systemd/system/shop.service": "[Service]\nExecStart=sleep infinity\n"
     f"ExecStop=sh -c 'date -Ins | tee -a /srv/shop/rows >>/mnt/disk/rows'{INSTALL}",
@@ -93,18 +114,23 @@ cp -a /var/lib/mysql /mnt/disk/sql/data; mv /var/lib/mysql/mysql /var/lib/mysql/
 KILLED = 128 + 9
 
 
+__all__ = ["cluster", "doomed_cluster"]
+
+
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    require(SYSTEMD, program("pg_createcluster"))
-    started = SharedDiskCluster(tmp_path_factory.mktemp("unprotect"), TABLES, FILES, SETUP)
-    started._nodes = ("db-01", "db-02", "witness")
-    try:
-        started.start()
+def reused(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReusedCluster]:
+    def create() -> Cluster:
+        created = SharedDiskCluster(tmp_path_factory.mktemp("unprotect"), TABLES, FILES, SETUP)
+        created._nodes = ("db-01", "db-02", "witness")
+        return created
+
+    def prepare(started: Cluster) -> None:
         for box in started.boxes.values():
             wait_in_step(box)
-        yield started
-    finally:
-        started.stop()
+
+    require(SYSTEMD, program("pg_createcluster"))
+    with ReusedCluster(create, prepare) as shared:
+        yield shared
 
 
 def kage(box: SystemdContainer, arguments: str, code: int = 0, fault: str = "") -> str:
@@ -166,7 +192,8 @@ def test_unguarded_unit_keeps_process_and_address_while_standby_is_absent(cluste
     assert states(owner, "web") == ("active", "disabled")
     kage(owner, "unprotect web --keep-address --yes")
     assert (owner.unit_property("web", "MainPID"), *states(owner, "web")) == (pid, "active", "enabled")
-    assert "10.1.0.10/32" in owner.run("ip", "address")
+    owner.run("ip", "address", "delete", "10.1.0.10/32", "dev", "eth0")
+    wait_until(lambda: "10.1.0.10/32" in owner.run("ip", "address"), TIMEOUT_S, "the address is back", 0.5)
     assert owner.unit_property("web", "DropInPaths") == ""
 
     standby.run("systemctl", "start", "kagemusha")
@@ -257,6 +284,7 @@ def test_service_can_be_protected_again_with_the_address_that_it_kept(cluster: C
     assert states(standby, "again") == ("inactive", "disabled")
     kage(owner, "protect again --vip 10.1.0.11 --yes")
     assert owner.unit_property("again", "MainPID") == pid
+    wait_until(lambda: states(owner, "again-address")[0] == "inactive", TIMEOUT_S, "the unit ends", 0.5)
     kage(owner, "switchover again")
     owner.run("systemctl", "start", "again-address")
     assert "10.1.0.11" not in owner.run("ip", "address")
@@ -268,8 +296,20 @@ def test_service_can_be_protected_again_with_the_address_that_it_kept(cluster: C
     assert owner.unit_property("again-address", "LoadState") == "not-found"
 
 
-def test_destroy_returns_service_of_another_node_and_allows_a_new_cluster(cluster: Cluster) -> None:
-    first, second, witness = cluster.boxes.values()
+@pytest.mark.long
+def test_every_kind_of_unit_that_protect_accepts_is_returned(cluster: Cluster) -> None:
+    owner, standby, _ = cluster.boxes.values()
+    for box in (owner, standby):
+        box.run("systemctl", "enable", "--now", *KINDS)
+    kage(owner, f"protect {' '.join(KINDS)} --no-vip --yes")
+    assert "must stop srv-kinds.mount" in kage(owner, "unprotect kinds --yes")
+    assert {states(owner, unit) for unit in KINDS} == {("active", "enabled")}
+    assert {states(standby, unit) for unit in KINDS} == {("inactive", "disabled")}
+    assert "Added by" not in client(owner).config().text
+
+
+def test_destroy_returns_service_of_another_node_and_allows_a_new_cluster(doomed_cluster: Cluster) -> None:
+    first, second, witness = doomed_cluster.boxes.values()
     protect(first, "mail")
     first.run("systemctl", "enable", "mail")
     pid = second.unit_property("mail", "MainPID")

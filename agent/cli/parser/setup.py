@@ -189,6 +189,11 @@ def _config(commands: CommandGroup) -> None:
     _add_change_timeout(rollback)
     add_force_quorum(rollback)
     rollback.add_argument("--overwrite", action="store_true", help=_OVERWRITE_HELP)
+    rollback.add_argument(
+        "--use-outdated-mirror",
+        action="store_true",
+        help="restore a hierarchy although `kage unprotect` has since moved its data off the mirror",
+    )
     actions.add("path", "setup.config:path", "print the path of the configuration file that `kage` uses")
 
 

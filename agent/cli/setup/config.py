@@ -152,8 +152,22 @@ def read_validated_text(file: Path) -> str | None:
 
 def rollback(options: Namespace) -> int:
     """Run `kage config rollback`: activate a version from the configuration history on every node."""
-    version = _find_version(options, options.number)
+    from agent.config.records import find_outdated_mirrors  # noqa: PLC0415 (slow to load)
+
+    client, version = AgentClient(options.socket), _find_version(options, options.number)
     if version is None:
+        return exits.REFUSED
+    versions = client.versions()
+    later = [other.text for other in versions[versions.index(version) + 1 :]]
+    outdated = {} if options.use_outdated_mirror else find_outdated_mirrors(version.text, later)
+    for name, node in outdated.items():
+        print_error(
+            f"version {version.number} would run {name} on its mirror, which lacks everything that was "
+            f"written since `kage unprotect` moved the data to {node}; nothing was changed",
+            f"to keep the current data, run `kage protect` on {node}. To return to the mirror's data "
+            "nevertheless, add --use-outdated-mirror",
+        )
+    if outdated:
         return exits.REFUSED
     return apply_config_text(options, version.text, name=f"version {version.number}")
 

@@ -105,7 +105,10 @@ class UnusedRoutes:
     async def _clean_up(self, entry: RoutedAddress) -> bool:
         """Delete the unused routes of an address, and return whether its record is no longer needed."""
         handovers = self._context.state_dir / removal.DIRECTORY
-        if self._may_be_configured(entry) or await self._disk.run(lambda: any(handovers.glob("*.json"))):
+        leaving = await self._disk.run(lambda: {path.stem for path in handovers.glob("*.json")})
+        # The handover of a configured hierarchy is that of an abandoned attempt, which keeps no address.
+        leaving -= {spec.name for spec in self._context.config.cluster.hierarchies}
+        if leaving or self._may_be_configured(entry):
             return False
         if await self._disk.run(partial(_is_retained, entry.address)):
             return True

@@ -50,7 +50,7 @@ def find_address_units(addresses: Collection[str]) -> list[Path]:
 def delete_address_units(addresses: Collection[str]) -> None:
     """Delete the units that `find_address_units` returns."""
     for path in find_address_units(addresses):
-        system.systemctl("disable", "--no-reload", "--", path.name)
+        system.systemctl("disable", "--now", "--no-reload", "--", path.name)
         path.unlink()
         system.systemctl("daemon-reload")
 

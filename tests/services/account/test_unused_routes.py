@@ -87,12 +87,12 @@ def test_deletion_waits_for_other_resource_quorum_unprotect_and_aws(node: Node, 
     handover.parent.mkdir()
     handover.touch()
     _restart_with(node)
-    handover.unlink()
+    handover.rename(handover.with_stem("app11"))  # The handover of a configured hierarchy is abandoned.
     node.server.control.set_faults(throttle("ec2:DeleteRoute"))
-    _restart_with(node)
+    _restart_with(node, node.hierarchy(11))
     assert targets(node.server, world) == [node.eni] * 2
     node.server.control.set_faults()
-    _restart_with(node)
+    _restart_with(node, node.hierarchy(11))
     assert targets(node.server, world) == [None] * 2
 
 

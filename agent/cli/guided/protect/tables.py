@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import tomllib
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
@@ -12,6 +13,7 @@ from urllib.parse import urlsplit
 from agent.cli import exits
 from agent.cli.guided.entry_points.lookup import requested
 from agent.cli.guided.steps import StepError
+from agent.config.deletion import without_comments
 from agent.config.toml.editor import TomlEditor
 from agent.config.toml.positions import quoted, show_key
 
@@ -48,15 +50,12 @@ def slug(text: str) -> str:
 
 def without_resources(text: str, hierarchy: str, tags: Sequence[str]) -> str:
     """Return a configuration text without those of a hierarchy's resources `tags` that it has."""
-    editor = TomlEditor(text)
-    present = [
-        tag
-        for tag in tags
-        if tag in editor.values.get("hierarchy", {}).get(hierarchy, {}).get("resource", {})
-    ]
-    for tag in present:
-        editor.delete(("hierarchy", hierarchy, "resource", tag))
-    return editor.text() if present else text
+    present = tomllib.loads(text).get("hierarchy", {}).get(hierarchy, {}).get("resource", {})
+    for path in (("hierarchy", hierarchy, "resource", tag) for tag in tags if tag in present):
+        editor = TomlEditor(without_comments(text, path))
+        editor.delete(path)
+        text = editor.text()
+    return text
 
 
 def with_entries(text: str, hierarchy: str, key: str, entries: Sequence[object]) -> str:

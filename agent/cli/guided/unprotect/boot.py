@@ -15,6 +15,8 @@ from agent.system.atomic_file import replace_file
 from agent.system.text import shell_word
 from recovery_kits.systemd import guard
 
+ADDRESS_POLL_INTERVAL_S = 2
+
 
 def address_unit(name: str) -> str:
     """Return the name of the unit that adds the kept addresses of a service."""
@@ -22,7 +24,12 @@ def address_unit(name: str) -> str:
 
 
 def keep_addresses(name: str, addresses: Mapping[str, str], units: Sequence[str], config: Path) -> None:
-    """Add virtual addresses to their devices, now and at every boot."""
+    """Add virtual addresses to their devices, now, at every boot, and whenever they have been removed.
+
+    The unit ends once the configuration has an address again, because the cluster then moves that address.
+    """
+    patterns = (f'-e "^[^#]*address *= *.{ip_interface(address).ip}[^0-9a-f:]"' for address in addresses)
+    is_unmanaged = f'! grep -qs {" ".join(patterns)} "{config}"'
     lines = [
         f"{ADDRESS_UNIT_HEADER} It is skipped if a cluster has the address again.",
         "[Unit]",
@@ -31,12 +38,16 @@ def keep_addresses(name: str, addresses: Mapping[str, str], units: Sequence[str]
         "After=network-online.target",
         f"Before={' '.join(unit for unit in units if unit.endswith('.service'))}",
         "[Service]",
-        "Type=oneshot",
+        "Restart=on-failure",
+        f"RestartSec={ADDRESS_POLL_INTERVAL_S}",
+        f"ExecCondition=sh -c '{is_unmanaged}'",
     ]
+    repairs = ""
     for address, device in addresses.items():
-        pattern = f"^[^#]*address *= *.{ip_interface(address).ip}[^0-9a-f:]"
-        lines.append(f"""ExecCondition=sh -c '! grep -qs "{pattern}" "{config}"'""")
-        lines.append(f"ExecStart=ip address replace {address} dev {device}" + " nodad" * (":" in address))
+        add = f"ip address replace {address} dev {device}" + " nodad" * (":" in address)
+        lines.append(f"ExecStartPre={add}")
+        repairs += f"ip -o address show dev {device} to {ip_interface(address).ip} | grep -q . || {add}; "
+    lines.append(f"ExecStart=sh -c 'while sleep {ADDRESS_POLL_INTERVAL_S}; {is_unmanaged}; do {repairs}done'")
     lines += ["[Install]", "WantedBy=multi-user.target", ""]
     replace_file(guard.UNITS / address_unit(name), "\n".join(lines).encode(), mode=0o644)
     host.systemctl("enable", "--now", "--", address_unit(name))
@@ -58,7 +69,8 @@ def start(units: Sequence[str]) -> Iterator[str]:
 def enable(units: Sequence[str]) -> Iterator[str]:
     """Start the units at boot, and yield a message for each that nothing starts."""
     for unit in units:
-        if set(show(unit, "TriggeredBy")).isdisjoint(units):
+        # systemd cannot enable a mount unit that it has generated from /etc/fstab.
+        if set(show(unit, "TriggeredBy")).isdisjoint(units) and not _is_fstab_mount(unit):
             system.set_enabled(unit, enabled=True)
         if system.start_conf(unit) is not None:  # This wrapper starts the clusters whose mode is `auto`.
             system.set_enabled("postgresql.service", enabled=True)
@@ -66,4 +78,9 @@ def enable(units: Sequence[str]) -> Iterator[str]:
     for unit in units:
         if not system.unit_state(unit).enabled and not show(unit, STARTED_BY):
             command = f"systemctl add-wants multi-user.target {shell_word(unit)}"
-            yield f"nothing starts {unit} at boot; run `{command}`"
+            remedy = "remove its option noauto in /etc/fstab" if _is_fstab_mount(unit) else f"run `{command}`"
+            yield f"nothing starts {unit} at boot; {remedy}"
+
+
+def _is_fstab_mount(unit: str) -> bool:
+    return unit.endswith(".mount") and show(unit, "UnitFileState") == ["generated"]

@@ -136,7 +136,7 @@ class Inventory:
             elif kit == "systemd":
                 if parameters.unit.startswith("kagemusha-active@"):
                     yield f"{tag}: let multi-user.target start the units that {parameters.unit} starts"
-                elif not parameters.unit.endswith(GUARDABLE):
+                elif not parameters.unit.endswith((*GUARDABLE, ".mount")):
                     yield f"{tag}: enable {parameters.unit} on one node only"
             elif kit == "target-group" and parameters.deregister_on_remove:
                 yield f"{tag}: set deregister_on_remove = false to keep its clients, and repeat this command"

@@ -12,7 +12,6 @@ Invariants:
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import msgspec
@@ -20,16 +19,15 @@ import msgspec
 from agent.cli.guided.steps import StepError
 from agent.config import records
 from agent.config.additions import find_additions
+from agent.config.deletion import delete_hierarchy, without_comments
 from agent.config.tables import RECORDS_SINCE
 from agent.config.toml.editor import TomlEditor
 from agent.decoding import decode_json
 from agent.services.hosts.removal import DIRECTORY
 from agent.system.atomic_file import replace_file
+from recovery_kits.systemd.guard import GUARDABLE
 
 _RECEIPT_KEY = f"{records.RECEIPTS}."
-_PROTECT_COMMENT = re.compile(
-    r"^# Added by `kage protect`.*\n(?!\[hierarchy|# (?!Added|Returned))", re.MULTILINE
-)
 
 
 class Directory(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +51,11 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
     units: tuple[str, ...]  # In start order.
     has_data: bool
     addresses: tuple[str, ...] = ()  # The virtual IP addresses that the hierarchy had.
+
+    @property
+    def unreleasable_unit(self) -> str:
+        """Return a unit that cannot keep running when its resource stops, because it has no guard, or ""."""
+        return next((unit for unit in self.units if not unit.endswith(GUARDABLE)), "")
 
 
 class Handover(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,14 +106,8 @@ def without_hierarchy(text: str, receipt: Receipt) -> str:
         for other in read_receipts(text).values()
         if other.name != receipt.name and set(other.units).isdisjoint(receipt.units)
     } | {_RECEIPT_KEY + receipt.name: _fields_of(receipt)}
-    editor = TomlEditor(records.without_receipt_comments(text))
-    editor.delete(("hierarchy", receipt.name) if len(editor.values["hierarchy"]) > 1 else ("hierarchy",))
-    for name, table in editor.values.get("hierarchy", {}).items():
-        for key in ("after", "waits_for", "avoid"):
-            if receipt.name in table.get(key, ()):
-                editor.set_list(
-                    ("hierarchy", name, key), [item for item in table[key] if item != receipt.name]
-                )
+    editor = TomlEditor(without_comments(records.without_receipt_comments(text), ("hierarchy", receipt.name)))
+    delete_hierarchy(editor, receipt.name)
     as_data = set(records.read_keys(editor.values))
     if max(find_additions(editor.values).values(), default=0) >= RECORDS_SINCE:
         as_data.add(_RECEIPT_KEY + receipt.name)
@@ -121,7 +118,7 @@ def without_hierarchy(text: str, receipt: Receipt) -> str:
     tables = "".join(
         f"\n{records.render_receipt_table(key, fields)}" for key, fields in receipts.items() if key in as_data
     )
-    return comments + _PROTECT_COMMENT.sub("", editor.text().removeprefix("\ufeff")) + tables
+    return comments + editor.text().removeprefix("\ufeff") + tables
 
 
 def _fields_of(receipt: Receipt) -> dict[str, object]:

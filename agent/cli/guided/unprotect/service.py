@@ -107,8 +107,10 @@ class Planner:
         self._require_current_node(view, earlier)
         cluster, inventory = Cluster(options), Inventory(self.config, name, self.me)
         handover = self._describe_handover(view, inventory, earlier)
-        self._require_removable(cluster, handover)
+        self._require_removable(cluster, handover, is_stopped=view.owner is None)
         detail = "The units keep running."
+        if unit := handover.receipt.unreleasable_unit:
+            detail = f"Downtime: the units are restarted, because the cluster must stop {unit}."
         if handover.directories:
             if view.nodes[self.me].phase == "starting" and (failure := describe_failure(view)):
                 raise StepError(
@@ -190,7 +192,7 @@ class Planner:
             return replace(new, receipt=replace(new.receipt, id=earlier.receipt.id, standbys=standbys))
         return new
 
-    def _require_removable(self, cluster: Cluster, handover: Handover) -> None:
+    def _require_removable(self, cluster: Cluster, handover: Handover, *, is_stopped: bool) -> None:
         receipt = handover.receipt
         for unit in receipt.units:
             if (state := host.show_unit(unit)["LoadState"]) != "loaded":
@@ -206,7 +208,9 @@ class Planner:
                 "\n  ".join([f"the configuration would be invalid without {receipt.name}", *problems]),
                 "remove these references with `kage config edit`; nothing was changed",
             ) from error
-        trial = cluster.client.apply_config(self.config.text, dry_run=True)
+        # The agents reject the deletion of a running hierarchy, and may lack quorum for any other change
+        # once it has stopped.
+        trial = cluster.client.apply_config(text if is_stopped else self.config.text, dry_run=True)
         if not trial.accepted:
             raise StepError(f"the configuration cannot be changed now: {trial.text}", "nothing was changed")
 

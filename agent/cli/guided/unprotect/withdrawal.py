@@ -62,6 +62,8 @@ class Withdrawal:
         try:
             if self._handover.directories:
                 self._stop_with_copy()
+            elif self._handover.receipt.unreleasable_unit:
+                self._stop_with_units()
             else:
                 self._stop_without_units()
         except (StepError, HostError, OSError, ApiError, KeyboardInterrupt):
@@ -130,6 +132,12 @@ class Withdrawal:
         # The agent retries a failed start indefinitely, so the wait would never become idle.
         return Observation(blocker=describe_failure(view))
 
+    def _stop_with_units(self) -> None:
+        self._save()
+        self._outage.begin(self._handover.receipt.units)
+        self._has_stopped = True
+        self._stop()
+
     def _stop_without_units(self) -> None:
         cluster, units = self._cluster, self._handover.receipt.units
         self._save()
@@ -186,6 +194,9 @@ class Withdrawal:
                     guard.set_released(unit, released=False)
             if self._unconfined and self._client.config().text == self._confine(self._unconfined):
                 cluster.change(lambda _: self._unconfined)
+            # The next attempt needs the handover if an earlier one has left a stop, or dropped a standby.
+            if restart and set(self._handover.receipt.standbys) <= self._view().nodes.keys():
+                records.handover_path(cluster.options.state_dir, self._name).unlink(missing_ok=True)
         except (ApiError, StepError) as error:
             hint = "see `kage status`, and run the same command again"
             print_error(f"{self._name} may be stopped or without a standby: {error.text}", hint)
