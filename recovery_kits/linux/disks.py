@@ -17,6 +17,8 @@ from agent.system.atomic_file import replace_file
 from agent.system.blocking import BlockingRunner
 
 DISK_TIMEOUT_S = 0.5  # For I/O in the state directory. If a read times out, the device is not rejected.
+EBS_MODEL, INSTANCE_STORE_MODEL = "Amazon Elastic Block Store", "Amazon EC2 NVMe Instance Storage"
+INSTANCE_STORE_RISK = "is an instance store volume, which EC2 erases when the instance stops or is fenced"
 _UNSTABLE_NAME = re.compile(r"/dev/(nvme\d+n\d+|(sd|xvd|vd)[a-z]+)(p?\d+)?")
 
 
@@ -47,6 +49,19 @@ def persistent_id(name: str, sys: Path = Path("/sys")) -> str:
     candidates = (_read_attribute(disk / attribute) for attribute in ("wwid", "device/wwid", "device/serial"))
     disk_id = next(filter(None, candidates), "")
     return f"{disk_id} {partition}".strip() if disk_id else ""
+
+
+def disk_models(name: str, sys: Path = Path("/sys")) -> set[str]:
+    """Return the models of the disks beneath a block device, which may be a partition or be stacked."""
+    folder = (sys / "class/block" / name).resolve()
+    disk = folder.parent if (folder / "partition").exists() else folder
+    below = (disk_models(entry.name, sys) for entry in disk.glob("slaves/*"))
+    return {_read_attribute(disk / "device/model")}.union(*below) - {""}
+
+
+def is_instance_store(device: str, sys: Path = Path("/sys")) -> bool:
+    """Return whether a device is on an NVMe instance store volume. Xen instances do not reveal theirs."""
+    return INSTANCE_STORE_MODEL in disk_models(Path(device).resolve().name, sys)
 
 
 class DiskIdentityRecord:

@@ -14,6 +14,7 @@ from agent.system.addresses import require_local
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.linux import selinux
+from recovery_kits.linux.disks import INSTANCE_STORE_RISK, is_instance_store
 from recovery_kits.linux.kernel import lacks_option
 from recovery_kits.mirror.chunk_check import chunk_findings
 from recovery_kits.mirror.convert.filesystems import Filesystem
@@ -48,6 +49,7 @@ async def findings(
         *_program_findings(),
         *await _module_findings(tools),
         *await _disk_findings(spec, classify_disk, chunk_kib, mirror_exists=bool(tools.replicas.in_sync())),
+        *await asyncio.to_thread(_instance_store_findings, spec.disk),
         *await asyncio.to_thread(_network_findings, spec, quorum_was_forced=tools.site.quorum_was_forced),
         *_name_findings(spec.name),
         *await asyncio.to_thread(assembly_findings, configurations),
@@ -126,6 +128,11 @@ async def _disk_findings(
         )
         return [Finding(disk.problem, remedy, note=True), *findings]
     return findings
+
+
+def _instance_store_findings(path: str) -> list[Finding]:
+    remedy = "use an EBS volume, unless the data may be lost when all nodes stop"
+    return [Finding(f"{path} {INSTANCE_STORE_RISK}", remedy, note=True)] if is_instance_store(path) else []
 
 
 def _filesystem_finding(spec: MirrorSpec, problem: str, filesystem: Filesystem) -> Finding:

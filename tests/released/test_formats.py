@@ -40,7 +40,7 @@ pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
 ADDED_FIELDS = {
     "file-manifest": {"survey"},
     "files": {"surveyed"},
-    "host": {"places", "host_name"},
+    "host": {"places", "host_name", "free_disks", "is_instance_store"},
     "pool-agree": {"maintenance", "waited_ms"},
     "pool-order": {"why", "vacate"},
     "pool-report": {"vacates", "maintenance", "conditions", "command_values"},

@@ -77,6 +77,11 @@ def _protect(commands: CommandGroup) -> None:
         ),
     )
     parser.add_argument(
+        "--allow-instance-store",
+        action="store_true",
+        help="with --mirror, accept instance store volumes, which EC2 erases when an instance stops",
+    )
+    parser.add_argument(
         "--accept",
         metavar="FILE[:SETTING]",
         type=absolute_path,

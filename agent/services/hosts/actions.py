@@ -19,6 +19,7 @@ from agent.services.hosts.messages import (
     HostReport,
     HostRequest,
     Inspect,
+    ListDisks,
     Prepare,
     PrepareMirror,
     Retire,
@@ -36,6 +37,8 @@ def execute(request: HostRequest, state_dir: Path) -> HostReport:
         match request:
             case Inspect():
                 return _inspect(request, state_dir)
+            case ListDisks():
+                return HostReport(free_disks=mirror_setup.list_free_disks())
             case PrepareMirror():
                 _prepare_mirror(request, state_dir)
             case Prepare():

@@ -42,6 +42,10 @@ class Inspect(Request, frozen=True, kw_only=True, tag="inspect"):
     disk: AbsolutePath | None = None  # The disk of a new mirror.
 
 
+class ListDisks(Request, frozen=True, kw_only=True, tag="list-disks"):
+    """A request to list the EBS volumes that hold no recognised data. An agent of 0.4.0 rejects it."""
+
+
 class PrepareMirror(Request, frozen=True, kw_only=True, tag="prepare-mirror"):
     """A request to create the mirror's mount point, and to keep mdadm from assembling the mirror."""
 
@@ -78,7 +82,7 @@ class Delegate(Request, frozen=True, kw_only=True, tag="delegate"):
     keep_address: bool = False
 
 
-HostRequest = Inspect | PrepareMirror | Prepare | Revert | Retire | Delegate
+HostRequest = Inspect | ListDisks | PrepareMirror | Prepare | Revert | Retire | Delegate
 
 
 class UnitState(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,6 +109,7 @@ class DiskState(msgspec.Struct, frozen=True, kw_only=True):
     path: str  # A name that survives a reboot, if the disk has one.
     size_bytes: int
     is_blank: bool
+    is_instance_store: bool = False  # An agent of 0.4.0 does not report this.
 
 
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,6 +120,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     record: HostRecord = msgspec.field(default_factory=HostRecord)
     units: dict[str, UnitState] = {}
     disk: DiskState | None = None
+    free_disks: list[DiskState] = []  # The result of `ListDisks`.
     # The path to which `Prepare` would move each inspected directory. An agent of 0.4.0 reports none.
     places: dict[str, str] = {}
     host_name: str = ""  # The name of the inspected host. An agent of 0.4.0 reports none.

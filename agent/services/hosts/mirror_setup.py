@@ -6,13 +6,14 @@ import asyncio
 import os
 import re
 import uuid
+from contextlib import suppress
 from pathlib import Path
 
 from agent.services.hosts import system
 from agent.services.hosts.messages import DiskState, HostError
 from agent.system.atomic_file import replace_file
 from agent.system.programs import find_program
-from recovery_kits.linux.disks import is_unstable_name
+from recovery_kits.linux.disks import EBS_MODEL, disk_models, is_instance_store, is_unstable_name
 from recovery_kits.mirror.disk import DiskContent, inspect_disk
 from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.validation import assembly_findings
@@ -48,8 +49,22 @@ def describe_disk(disk: str) -> DiskState:
         found = asyncio.run(inspect_disk(disk, uuid.uuid4(), read, system.run_async))
     if found.content not in {DiskContent.BLANK, DiskContent.UNRECOGNISED}:
         raise HostError(found.problem, BLANK_DISK_HINT)
-    is_blank = found.content is DiskContent.BLANK
-    return DiskState(path=stable_name(disk), size_bytes=device_size_bytes(Path(disk)), is_blank=is_blank)
+    return DiskState(
+        path=stable_name(disk),
+        size_bytes=device_size_bytes(Path(disk)),
+        is_blank=found.content is DiskContent.BLANK,
+        is_instance_store=is_instance_store(disk),
+    )
+
+
+def list_free_disks(sys: Path = Path("/sys")) -> list[DiskState]:
+    """Return the EBS volumes that a new mirror could use."""
+    disks = []
+    for folder in sorted(sys.glob("block/nvme*")):
+        if disk_models(folder.name, sys) == {EBS_MODEL} and not any(folder.glob("holders/*")):
+            with suppress(HostError, OSError):  # The volume holds data, or is being detached.
+                disks.append(describe_disk(f"/dev/{folder.name}"))
+    return disks
 
 
 def needs_mdadm_change() -> bool:

@@ -15,7 +15,9 @@ from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.storage import Storage
 from agent.cli.guided.steps import StepError
 from agent.cli.operate import mirror_destructive
-from agent.services.hosts.messages import HostReport, HostRequest
+from agent.services.hosts import mirror_setup
+from agent.services.hosts.messages import DiskState, HostError, HostReport, HostRequest, ListDisks
+from recovery_kits.linux import disks as linux_disks
 
 CONFIG = '[cluster]\nname = "shop"\n'
 BLANK = DiskDetails(path="/dev/b", state="blank", size_bytes=100)
@@ -97,3 +99,55 @@ def test_creation_waits_until_formerly_in_sync_node_has_reported_its_blank_disk(
     cluster.client.mirror = fetch
     Storage(cluster, "db").step().apply()
     assert (len(created), reports) == (1, [])
+
+
+@pytest.mark.parametrize(
+    "disk",
+    [
+        DiskState(path="/dev/b", size_bytes=100, is_blank=True, is_instance_store=True),
+        DiskState(
+            path="/dev/disk/by-id/nvme-Amazon_EC2_NVMe_Instance_Storage_1", size_bytes=100, is_blank=True
+        ),
+    ],
+)
+def test_instance_store_is_refused_with_each_nodes_free_volumes_unless_allowed(disk):
+    cluster, volume = (
+        FakeCluster(BLANK, erase=""),
+        DiskState(path="/dev/vol", size_bytes=2**33, is_blank=True),
+    )
+
+    def respond(node, request):
+        if isinstance(request, ListDisks) and node == "db-02":
+            raise StepError("an older agent rejects the request")
+        return HostReport(
+            disk=disk if node == "db-02" else replace(volume, size_bytes=100), free_disks=[volume]
+        )
+
+    cluster.change_host, cluster.options.allow_instance_store = respond, False
+    with pytest.raises(StepError, match="/dev/b on db-02 is an instance store volume") as raised:
+        Storage(cluster, "db").require_usable_disk(1)
+    assert raised.value.hint.endswith("db-01: /dev/vol (8 GiB, blank)\n    db-02: unknown")
+    cluster.options.allow_instance_store = True
+    Storage(cluster, "db").require_usable_disk(1)
+
+
+def test_disks_are_classified_by_the_model_beneath_partitions_and_stacked_devices(tmp_path, monkeypatch):
+    def describe(disk):
+        if disk == "/dev/nvme0n1":
+            raise HostError("it holds a partition table")
+        return disk
+
+    ebs, ephemeral = "Amazon Elastic Block Store", "Amazon EC2 NVMe Instance Storage"
+    files = {f"nvme{number}n1/device/model": model for number, model in enumerate([ebs, ephemeral, ebs, ebs])}
+    files |= {"nvme1n1/nvme1n1p1/partition": "1", "dm-0/slaves/nvme1n1p1": "", "nvme3n1/holders/dm-1": ""}
+    for name, text in files.items():
+        (file := tmp_path / "block" / name).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"{text:40}\n")
+    (tmp_path / "class/block").mkdir(parents=True)
+    for folder in (*tmp_path.glob("block/*"), tmp_path / "block/nvme1n1/nvme1n1p1"):
+        (tmp_path / "class/block" / folder.name).symlink_to(folder)
+    names = ("nvme0n1", "nvme1n1", "nvme1n1p1", "dm-0", "absent")
+    found = [name for name in names if linux_disks.is_instance_store(f"/dev/{name}", tmp_path)]
+    assert found == ["nvme1n1", "nvme1n1p1", "dm-0"]
+    monkeypatch.setattr(mirror_setup, "describe_disk", describe)
+    assert mirror_setup.list_free_disks(tmp_path) == ["/dev/nvme2n1"]

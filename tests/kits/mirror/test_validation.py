@@ -86,6 +86,13 @@ async def test_fully_equipped_host_has_no_findings(place: MirrorSpec, run: Scrip
 
 
 @on_loop
+async def test_instance_store_volume_is_only_a_note(place, run, monkeypatch):
+    monkeypatch.setattr(validation, "is_instance_store", lambda disk: disk == place.disk)
+    (finding,) = await run_checks(place, run)
+    assert (finding.note, "instance store" in finding.problem) == (True, True)
+
+
+@on_loop
 async def test_all_missing_prerequisites_are_reported_together(
     place: MirrorSpec, run: ScriptedRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:

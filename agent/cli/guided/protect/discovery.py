@@ -13,7 +13,7 @@ from pathlib import Path
 
 from agent.cli import exits
 from agent.cli.guided import host
-from agent.cli.guided.protect import database, tables
+from agent.cli.guided.protect import database, storage, tables
 from agent.cli.guided.protect.application import Application, Directory, Unit
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.compared import compare_entries, data_entries
@@ -157,7 +157,7 @@ class Discovery:
                 f"the data in {paths[0]} is not replicated, so a failover would serve the other node's stale "
                 "or empty copy",
                 "attach a blank disk to every node, and add --mirror DISK; for shared storage, see "
-                "docs/how-to/choose-kits.md",
+                "docs/how-to/choose-kits.md" + storage.describe_free_disks(cluster),
             )
         if options.mirror and has_units and not paths and not has_mirror:
             hint = "add --data DIRECTORY, or name the application's database too"

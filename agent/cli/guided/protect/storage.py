@@ -10,12 +10,13 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from functools import partial
 from io import StringIO
 from itertools import count
 from pathlib import Path
 
+from agent.api.errors import ApiError
 from agent.api.reports.mirrors import DiskDetails, MirrorReport
 from agent.cli import exits
 from agent.cli.common.goals import (
@@ -33,10 +34,10 @@ from agent.cli.operate.mirror_new_disks import NEW_VOLUME_NOTE
 from agent.config.toml.positions import show_key
 from agent.services.hosts import mirror_setup
 from agent.services.hosts.directories import make_mount_point
-from agent.services.hosts.messages import Inspect, PrepareMirror
+from agent.services.hosts.messages import HostReport, Inspect, ListDisks, PrepareMirror
 from agent.services.hosts.mirror_setup import BLANK_DISK_HINT, mount_point
 from agent.system.programs import find_program
-from recovery_kits.linux.disks import is_unstable_name
+from recovery_kits.linux.disks import INSTANCE_STORE_MODEL, INSTANCE_STORE_RISK, is_unstable_name
 from recovery_kits.mirror.parameters import MirrorParameters
 
 INSPECTION_TIMEOUT_S = 120.0
@@ -66,6 +67,25 @@ def require_first_node(cluster: Cluster, name: str) -> None:
     existing = cluster.hierarchy(name)
     if existing and cluster.has_only_storage(name) and (first := existing["nodes"][0]) != cluster.me:
         raise StepError(f"the move of {name} was started on {first}", f"run this command on {first}")
+
+
+def describe_free_disks(cluster: Cluster) -> str:
+    """Return the lines that end a hint with each node's blank EBS volumes, or "" if no node has one."""
+    reports = dict[str, HostReport]()
+    for node in cluster.nodes:
+        with suppress(ApiError, StepError):  # The node is unreachable, or its agent is older.
+            reports[node] = cluster.change_host(node, ListDisks(hierarchy="mirror"))
+    if not any(report.free_disks for report in reports.values()):
+        return ""
+    lines = ["", "EBS volumes without recognised data:"]
+    for node in cluster.nodes:
+        disks = [
+            f"{disk.path} ({disk.size_bytes / 2**30:,.0f} GiB, "
+            + ("blank)" if disk.is_blank else "unrecognised content)")
+            for disk in reports.get(node, HostReport()).free_disks
+        ]
+        lines.append(f"  {node}: {', '.join(disks) or ('none' if node in reports else 'unknown')}")
+    return "\n  ".join(lines)
 
 
 def describe_downtime(paths: Sequence[str], *, is_copied: bool) -> str:
@@ -122,10 +142,26 @@ class Storage:
         """Raise StepError if a disk holds data or is too small, and replace unstable names of the disks."""
         if self.is_configured:
             return
+        try:
+            self._require_usable_disks(data_bytes)
+        except StepError as error:
+            raise StepError(
+                error.text, error.hint + describe_free_disks(self._cluster), error.code
+            ) from error
+
+    def _require_usable_disks(self, data_bytes: int) -> None:
         disks = dict[str, DiskDetails]()
         for node in self._reachable_nodes():
             request = Inspect(hierarchy=self.name, disk=self._disks[node])
             if disk := self._cluster.change_host(node, request).disk:
+                # An agent of 0.4.0 reveals the model only in the stable name.
+                is_ephemeral = disk.is_instance_store or INSTANCE_STORE_MODEL.replace(" ", "_") in disk.path
+                if is_ephemeral and not self._cluster.options.allow_instance_store:
+                    raise StepError(
+                        f"{self._disks[node]} on {node} {INSTANCE_STORE_RISK}",
+                        "use an EBS volume, or add --allow-instance-store if the data may be lost when all "
+                        "nodes stop",
+                    )
                 self._disks[node], state = disk.path, "blank" if disk.is_blank else "unrecognised"
                 disks[node] = DiskDetails(path=disk.path, size_bytes=disk.size_bytes, state=state)
                 if data_bytes > USABLE_SHARE * disk.size_bytes:

@@ -78,6 +78,7 @@ def command_line(options: Namespace) -> str:
     words += ["--no-vip"] * options.no_vip + {None: [], True: ["--route"], False: ["--no-route"]}[
         options.route
     ]
+    words += ["--allow-instance-store"] * options.allow_instance_store
     return shlex.join(["kage", "protect", options.service, *options.more_services, *words])
 
 
