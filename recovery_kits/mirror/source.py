@@ -322,7 +322,7 @@ class Source:
             try:
                 state = await self._array.state()
             except OSError as error:
-                # ENOENT and ENODEV only mean that a leg was removed during the read.
+                # ENOENT and ENODEV only mean that the array was stopped during the read.
                 if error.errno not in {errno.ENOENT, errno.ENODEV} and not self._state_error_logged:
                     self._state_error_logged = True
                     self._tools.log(f"cannot read the state of the array: {error}")

@@ -23,6 +23,7 @@ _SYS_DEV_BLOCK = Path("/sys/dev/block")  # includes partitions, unlike /sys/bloc
 WRITE_LIMIT = 4096  # A single write to a sysfs attribute must be shorter than this many bytes.
 CHECK = "check"
 FROZEN, IDLE = "frozen", "idle"  # values of `sync_action`
+_NOT_STARTED = frozenset({"clear", "inactive"})  # values of `array_state`
 _MAX_ATTRIBUTE_BYTES = 65_536  # An attribute is at most one memory page long.
 _UNSET_UUID = UUID(int=0)
 _READS, _SECTORS_READ, _WRITES = 0, 2, 4  # fields of `stat`; see Documentation/block/stat.rst
@@ -87,7 +88,7 @@ class ArrayState:
     @property
     def is_started(self) -> bool:
         """Return whether the array is started, so that it can be read and, unless `is_read_only`, written."""
-        return self.state not in {"clear", "inactive"}
+        return self.state not in _NOT_STARTED
 
     @property
     def is_read_only(self) -> bool:
@@ -139,7 +140,7 @@ def _state(block: Path) -> ArrayState:
         last_sync_action=_read_attribute(md / "last_sync_action", "none"),
         size_bytes=int(_read_attribute(block / "size")) * SECTOR,
         in_flight=_in_flight(block),
-        members=tuple(_member(directory) for directory in list_matching(md, "dev-*")),
+        members=_members(md),
         chunk_bytes=_chunk_bytes(md),
     )
 
@@ -202,6 +203,22 @@ def _block_directory(device: Path) -> Path:
 def _chunk_bytes(md: Path) -> int:
     has_bitmap = _read_attribute(md / "bitmap/location", "none") != "none"
     return int(_read_attribute(md / "bitmap/chunksize", "0")) if has_bitmap else 0
+
+
+def _members(md: Path) -> tuple[MemberState, ...]:
+    """Read the array's legs, except one that md is removing, whose directory outlives its attributes.
+
+    A stop of the array also removes the legs, which must not look like a running array without them.
+    """
+    members = []
+    for directory in list_matching(md, "dev-*"):
+        try:
+            members.append(_member(directory))
+        except OSError as error:
+            removed = error.errno in {errno.ENOENT, errno.ENODEV}
+            if not removed or _read_attribute(md / "array_state") in _NOT_STARTED:
+                raise
+    return tuple(members)
 
 
 def _member(folder: Path) -> MemberState:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
+import os
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -117,6 +119,28 @@ def test_attribute_that_changes_during_read_is_not_torn(
     monkeypatch.setattr(Path, "open", opened)
     state = read_state(block)
     assert (state.sync_fraction, state.sync_action, state.members[0].in_sync) == (0.125, "idle", True)
+
+
+@pytest.mark.parametrize("number", [errno.ENOENT, errno.ENODEV])
+def test_leg_that_is_removed_during_read_is_left_out_unless_array_has_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED)
+    add_member(block, "vda", "in_sync", "0")
+    add_member(block, "nbd0", "faulty", "none")
+    real, later_state = Path.open, "active"
+
+    def opened(path: Path, *arguments: Any, **options: Any) -> io.IOBase:
+        if path == block / "md/dev-nbd0/errors":
+            (block / "md/array_state").write_text(later_state)
+            raise OSError(number, os.strerror(number))
+        return real(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", opened)
+    assert [member.name for member in read_state(block).members] == ["vda"]
+    later_state = "clear"
+    with pytest.raises(OSError, match=os.strerror(number)):
+        read_state(block)
 
 
 def test_unparsable_attribute_raises_os_error(tmp_path: Path) -> None:
