@@ -46,7 +46,9 @@ BESIDE := nice -n 15 $(PYTEST) --durations $(SLOWEST) --timeout 3600 --numproces
 
 # tests/support/suites.py assigns each test to one of the suites quick, slow, lab and long.
 GUESTS := tests/lab tests/terraform
-# Its two guests are pinned to a processor each.
+# Even idle guests use processor time, so more of them at once would only slow each other down.
+FEWER_WORKERS := --numprocesses $(shell expr 3 \* $$(nproc) / 2)
+# Its two guests need a processor each.
 ALONE := tests/lab/test_protect.py
 IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS))
 
@@ -83,7 +85,7 @@ test-lab: lab lab-database setup-terraform ## Run the virtual machine and Terraf
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
-	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) -m lab $(GUESTS) --ignore $(ALONE); \
+	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) $(FEWER_WORKERS) -m lab $(GUESTS) --ignore $(ALONE); \
 	status=$$?; $(PYTEST) --durations $(SLOWEST) -m lab $(ALONE) && exit $$status
 endif
 

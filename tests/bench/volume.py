@@ -81,6 +81,8 @@ class Volume(Disk):
 class VolumeGuest(UmlGuest):
     """A User-Mode Linux guest whose /dev/vda is a `Volume`."""
 
+    is_pinned = False
+
     data: Volume
 
     def __init__(self, name: str, vpc: Machine, directory: Path, disk_mb: int) -> None:

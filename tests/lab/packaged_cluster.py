@@ -6,7 +6,6 @@ The service is a load balancer in front of an application that stores each reque
 from __future__ import annotations
 
 import json
-import os
 import re
 import subprocess
 from collections.abc import Callable, Iterator
@@ -155,10 +154,7 @@ class PackagedCluster(Instances):
         self._first_numbers = count(1, 1_000_000)
 
     def _guest(self, name: str) -> Guest:
-        guest = SoftdogGuest(name, self.vpc, self.directory, self.ROOT.image)
-        processors = sorted(os.sched_getaffinity(0))
-        guest.processor = processors[self.nodes.index(name) % len(processors)]
-        return guest
+        return SoftdogGuest(name, self.vpc, self.directory, self.ROOT.image)
 
     @property
     def standby(self) -> str:

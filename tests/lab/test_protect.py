@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from collections.abc import Iterator
@@ -83,19 +82,18 @@ find /var/lib /var/lib/postgresql/15 /mnt -maxdepth 1 -printf '%u:%m  %p\\n' 2>/
 PACKAGE_TRACES = ("/etc/ld.so.cache",)  # dpkg refreshes the linker's cache.
 
 
-class PinnedInstances(Instances):
-    """Instances that each run on a processor of their own."""
+class PostgresqlInstances(Instances):
+    """Instances that have Debian's PostgreSQL, and a watchdog that can be stopped."""
 
     def _guest(self, name: str) -> Guest:
-        guest, processors = super()._guest(name), sorted(os.sched_getaffinity(0))
+        guest = super()._guest(name)
         assert isinstance(guest, UmlGuest)
         # Unlike the kernel of an EC2 instance, this one defaults to a watchdog that cannot be stopped.
         guest.kernel_options = ("softdog.nowayout=0",)
-        guest.processor = processors[self.nodes.index(name) % len(processors)]
         return guest
 
 
-class MariadbInstances(PinnedInstances):
+class MariadbInstances(PostgresqlInstances):
     """Instances that have Debian's MariaDB instead of PostgreSQL."""
 
     ROOT = debian.MARIADB
@@ -106,7 +104,7 @@ def shop(request: pytest.FixtureRequest) -> Iterator[PostgresqlExample]:
     """Provide two hosts, whose route tables are tagged as by `kage aws setup`."""
     (package,) = build_cache.current().glob("*.deb")
     try:
-        lab = getattr(request, "param", PinnedInstances)(DISK_MB, {f"/root/{package.name}": package})
+        lab = getattr(request, "param", PostgresqlInstances)(DISK_MB, {f"/root/{package.name}": package})
     except image.LabUnavailableError as exc:
         pytest.skip(str(exc))
     with lab:
@@ -167,7 +165,7 @@ def list_files(guest: Guest) -> set[str]:
 @pytest.mark.parametrize(
     "shop",
     [
-        pytest.param(PinnedInstances, id="postgresql", marks=pytest.mark.lab),
+        pytest.param(PostgresqlInstances, id="postgresql", marks=pytest.mark.lab),
         pytest.param(MariadbInstances, id="mariadb"),
     ],
     indirect=True,

@@ -19,6 +19,7 @@ import stat
 import subprocess
 import sys
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 from tests.lab import image
@@ -34,6 +35,7 @@ LINE = "/dev/ttyS0"  # The guest's first serial line.
 BLOCK = 2  # The virtio device id of a block device.
 USER = 65_000  # Debian does not allocate this uid to any user.
 _SHUTDOWN_MESSAGE = re.compile(rb"reboot: (Power down|Restarting system|System halted)")
+_TURNS = count(int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")))
 # The guest shares the network namespace of the VPC, which has its tap devices.
 NAMESPACES = ("--pid", "--mount", "--ipc", "--uts", "--cgroup")
 # Arguments: SOCKET PROGRAM OPTIONS…. Executes the program with the socket as the kernel's first serial line.
@@ -75,16 +77,26 @@ def _require_readable(*paths: Path) -> None:
         assert path.stat().st_mode & stat.S_IROTH, f"{path}: {UNREADABLE}"
 
 
+def _next_processor() -> int:
+    """Return the host's processors in turn. Parallel test processes begin with different ones."""
+    processors = sorted(os.sched_getaffinity(0))
+    return processors[next(_TURNS) % len(processors)]
+
+
 class UmlGuest(Guest):
     """A User-Mode Linux guest, powered off until `boot`. `init.sh` builds its root from the directories in
     SHARED.
     """
 
     user = USER
-    # The host processor to which the guest is pinned from its next boot. Each system call of a guest switches
-    # between two host processes, which is much slower if that has to wake another processor.
-    processor: int | None = None
+    # Whether the guest runs on only one of the host's processors. Each system call of a guest switches
+    # between two host processes, which is slower if that has to wake another processor.
+    is_pinned = True
     kernel_options: tuple[str, ...] = ()
+
+    def __init__(self, name: str, vpc: Machine, directory: Path, disk_mb: int) -> None:
+        super().__init__(name, vpc, directory, disk_mb)
+        self._processor = _next_processor()
 
     def _is_running(self) -> bool:
         """Return whether the guest is powered on, and kill its kernel once that has logged a shutdown or
@@ -113,7 +125,7 @@ class UmlGuest(Guest):
             contained = ("unshare", *NAMESPACES, "--fork", "sh", "-euc", CONTAINED, "contained")
             places = (str(word) for pair in mounts.items() for word in pair)
             disks = (f"virtio_uml.device=/{name}:{BLOCK}" for name in blocks)
-            pinned = () if self.processor is None else ("taskset", "--cpu-list", str(self.processor))
+            pinned = ("taskset", "--cpu-list", str(self._processor)) if self.is_pinned else ()
             argv = (*pinned, *start, *contained, *places, "--", *root, *disks, *self._options(cards))
             self._process = self._vpc.spawn(*argv, log=self.console.name)
             self._channel = Channel(self.name, control, self._on_message)

@@ -77,12 +77,14 @@ def wait_until(
 ) -> None:
     """Poll `condition` until it is true. Raise WaitTimeoutError with `description` after `timeout_s`
     seconds.
+
+    A long wait polls less often, because most polls are requests that keep an agent busy.
     """
-    deadline = time.monotonic() + timeout_s
+    started = time.monotonic()
     while not condition():
-        if time.monotonic() > deadline:
+        if (waited_s := time.monotonic() - started) > timeout_s:
             raise WaitTimeoutError(f"condition not met within {timeout_s} s: {description}")
-        time.sleep(interval_s)
+        time.sleep(max(interval_s, min(waited_s / 10, 0.2)))
 
 
 class Process:

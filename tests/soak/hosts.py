@@ -17,7 +17,13 @@ from tests.lab import debian
 from tests.lab.channel import GuestUnresponsiveError
 from tests.lab.guest import Guest
 from tests.lab.instances import DISK, NewInstances
-from tests.lab.test_protect import AGENT_DROP_IN, AGENT_FOR_GUESTS, DISK_MB, KAGE_FOR_GUESTS, PinnedInstances
+from tests.lab.test_protect import (
+    AGENT_DROP_IN,
+    AGENT_FOR_GUESTS,
+    DISK_MB,
+    KAGE_FOR_GUESTS,
+    PostgresqlInstances,
+)
 from tests.machines import cloud
 from tests.machines.machine import POWER_OFF_COMMAND, Machine
 from tests.machines.managed_environment import ManagedEnvironment
@@ -197,7 +203,7 @@ class Containers(Hosts):
         self._boxes[node].machine.power_off()
 
 
-class _DatabaseInstances(PinnedInstances, NewInstances):
+class _DatabaseInstances(PostgresqlInstances, NewInstances):
     ROOT = debian.DATABASE
 
 
