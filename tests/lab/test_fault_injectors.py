@@ -81,7 +81,6 @@ def test_power_cut_keeps_flushed_writes_and_applies_policy_to_others(
     assert read_letters(guest, "/dev/vda") == set(left)
 
 
-@pytest.mark.lab  # CI runs this test on every kind of guest.
 def test_power_cut_loses_memory_and_unflushed_writes_to_state_filesystem(lab: VmLab, guest: Guest) -> None:
     mount, boot = "/" if isinstance(guest, InstalledGuest) else "/mnt/disk/", guest.read(BOOT_ID)
     # A journal commit or another program's fsync would also flush the test's writes.

@@ -48,7 +48,6 @@ def test_guest_clock_runs_at_host_rate(lab: VmLab) -> None:
     assert asked_again - answered - 0.02 <= after - before <= answered_again - asked + 0.02
 
 
-@pytest.mark.lab
 def test_guest_has_tools_and_kernel_modules_for_replication(lab: VmLab) -> None:
     guest = lab.guests["db-01"]
     guest.shell(
@@ -58,7 +57,6 @@ def test_guest_has_tools_and_kernel_modules_for_replication(lab: VmLab) -> None:
     assert guest.run("mdadm", "--detail", "--scan") == "", "no array comes up by itself"
 
 
-@pytest.mark.lab
 def test_guest_can_import_project_with_host_interpreter(lab: VmLab) -> None:
     assert "kage" in lab.guests["db-01"].run(
         sys.executable, "-c", "import agent; print('kage')", timeout_s=120

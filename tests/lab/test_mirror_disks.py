@@ -57,7 +57,9 @@ def test_verify_detects_corrupted_replica_and_full_resync_repairs_it(calm: Mirro
     assert calm.wait_job(SOURCE)["text"] == "the replicas are identical"
 
 
-@pytest.mark.parametrize("trouble", [DiskFault.HANG, DiskFault.FAIL, DiskFault.FULL], ids=str)
+@pytest.mark.parametrize(
+    "trouble", [DiskFault.HANG, DiskFault.FAIL, pytest.param(DiskFault.FULL, marks=pytest.mark.long)], ids=str
+)
 def test_target_with_unwritable_disk_is_dropped_only_after_voters_agree(
     calm: MirrorLab, trouble: DiskFault
 ) -> None:

@@ -10,7 +10,7 @@ from tests.lab.lab import ADDRESSES, DEFAULT_GUEST, VmLab
 from tests.lab.mirror_lab import MirrorLab, live_pids
 from tests.lab.writes import TIMEOUT_S
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 FIRST, SECOND, THIRD = NODES = tuple(ADDRESSES)
 

@@ -14,7 +14,7 @@ from tests.lab.mirror_lab import MirrorLab, count_differing_blocks, shut_down
 from tests.lab.writes import MOUNT
 from tests.support.logs import LOGS, tails
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 NEW, OLD = NODES
 
@@ -83,7 +83,6 @@ def test_mirror_created_on_newer_kernel_moves_to_older_kernel_and_back(mixed: Mi
     assert count_differing_blocks(mixed.lab) == 0
 
 
-@pytest.mark.long
 def test_filesystem_converted_on_newer_kernel_moves_to_older_kernel(mixed: MirrorLab) -> None:
     mixed.lab.guests[NEW].run("mkfs.ext4", "-q", "/dev/vda", "12M")
     initialize(mixed, "convert")

@@ -13,7 +13,7 @@ from tests.machines.machine import CommandFailedError
 from tests.machines.reference import NODES
 from tests.support.logs import LOGS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 FIRST, SECOND = NODES
 

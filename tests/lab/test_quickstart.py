@@ -247,6 +247,7 @@ def main_pid(lab: NewInstances, unit: str, node: str = "db-02") -> str:
     return lab.guests[node].shell(f"systemctl show --property MainPID --value {unit}").strip()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("verb", "active", "other"), [("reboot", "db-02", "db-01"), ("poweroff", "db-01", "db-02")]
 )
@@ -274,6 +275,7 @@ def test_owner_hands_over_service_before_reboot_or_poweroff(
     reader.wait_in_service(other, seen_by=active)
 
 
+@pytest.mark.long
 def test_systemd_restarts_killed_agent_and_service_keeps_running(lab: NewInstances) -> None:
     node = lab.guests["db-02"]
     node.shell(LENGTHEN_LEASE, timeout_s=WAIT_TIMEOUT_S)
@@ -287,6 +289,7 @@ def test_systemd_restarts_killed_agent_and_service_keeps_running(lab: NewInstanc
     assert main_pid(lab, "app") == web
 
 
+@pytest.mark.long
 def test_package_removal_keeps_service_running_and_configuration(lab: NewInstances) -> None:
     web = main_pid(lab, "app")
     lab.guests["db-02"].shell("apt-get remove --yes kagemusha", timeout_s=WAIT_TIMEOUT_S)

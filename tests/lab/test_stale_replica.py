@@ -29,7 +29,6 @@ def status_advice(cluster: MirroredCluster, node: str) -> str:
     return "\n".join(mirror_warnings(cluster.mirror(node)))
 
 
-@pytest.mark.lab
 def test_node_with_stale_replica_starts_nothing_and_advises_operator(cluster: MirroredCluster) -> None:
     owner = cluster.current_owner()
     other = OTHER[owner]

@@ -80,6 +80,7 @@ def test_pip_installs_wheel_with_locked_dependencies(
     assert_installation_works(root, environment, wheel_version(built.wheel))
 
 
+@pytest.mark.long
 def test_pip_installs_from_git(environment: Environment, root: ScratchRoot, tmp_path: Path) -> None:
     git("clone", "--quiet", "--shared", ROOT, tmp_path / "clone")
     environment.pip_install(f"git+{ROOT.as_uri()}", pinned=True)

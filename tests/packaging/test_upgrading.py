@@ -19,6 +19,7 @@ from tests.packaging.smoke import CONFIG
 from tests.released.checkout import RELEASED, ReleaseNotFoundError
 from tests.support.capabilities import SYSTEMD, require
 from tests.support.reset_guard import PROGRAM
+from tests.support.suites import newest_in_ci
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 SHOP = """
@@ -90,7 +91,7 @@ class Node:
         return tree
 
 
-@pytest.fixture(params=RELEASED)
+@pytest.fixture(params=newest_in_ci(RELEASED))
 def node(built: BuildArtifacts, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
     require(SYSTEMD)
     (released,) = build_cache.released(request.param).glob("*.deb")

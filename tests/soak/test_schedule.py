@@ -30,7 +30,7 @@ def test_invalid_schedule_is_rejected_with_the_known_names(text: str) -> None:
         schedule.parse(text)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(1_800)
 @needs(SYSTEMD, program("pg_createcluster"), program("dpkg-deb"), program("openssl"))
 def test_interrupted_restart_and_power_cut_violate_nothing(tmp_path: Path) -> None:

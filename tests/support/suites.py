@@ -6,6 +6,7 @@ A test that has no suite marker, neither its own nor its module's, gets the defa
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -48,6 +49,12 @@ def assign(items: list[pytest.Item]) -> None:
         if path.startswith("core/"):  # `make test-long` repeats these with KAGE_REPLAY=all.
             item.add_marker("exhaustive")
     items.sort(key=lambda item: item.get_closest_marker("start_first") is None)
+
+
+def newest_in_ci(releases: Sequence[str]) -> list[object]:
+    """Return `releases` as the parameters of an expensive test, which CI runs only for the newest."""
+    *older, newest = releases
+    return [*(pytest.param(release, marks=pytest.mark.long) for release in older), newest]
 
 
 def _default_suite(path: str) -> str:

@@ -11,6 +11,7 @@ from tests.cluster.cluster import MAX_OUTAGE_S, RESOURCE, TIMEOUT_S, Cluster, no
 from tests.machines.lab import CONFIG, HIERARCHY, NODES
 from tests.machines.settings import Settings, overlay
 from tests.released.checkout import FIRST_RELEASE, RELEASED, VERSIONS
+from tests.support.suites import newest_in_ci
 
 pytestmark = pytest.mark.cluster
 
@@ -124,7 +125,7 @@ def check_key_of_0_4_0(cluster: Cluster, release: str) -> None:
 
 
 @pytest.mark.parametrize("dark", [ORIGINAL_SPELLINGS], indirect=True, ids=["original-spellings"])
-@pytest.mark.parametrize("release", RELEASED)
+@pytest.mark.parametrize("release", newest_in_ci(RELEASED))
 def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, release: str) -> None:
     for node in NODES:
         dark.install(node, release)

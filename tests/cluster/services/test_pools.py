@@ -238,6 +238,7 @@ def test_rolling_update_causes_no_failed_request(shop: Shop) -> None:
     assert shop.backend_down_count() == before, "nobody is alarmed by what is meant"
 
 
+@pytest.mark.long
 def test_leaking_instance_is_restarted_without_failed_requests(shop: Shop) -> None:
     (shop.home / "leaks").write_text(LEAK_SCRIPT)
     config = shop.home / "cluster.toml"
