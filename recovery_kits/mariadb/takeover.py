@@ -131,7 +131,11 @@ def _plugins(directory: Path, options: str, pids: Collection[int]) -> Iterator[t
     """Yield the plugin libraries that the server has loaded or is configured to load, with the reason."""
     real = directory.resolve()
     for pid in pids:  # The mapped files cover INSTALL PLUGIN, INSTALL COMPONENT and loadable functions.
-        for line in Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines():
+        try:
+            maps = Path(f"/proc/{pid}/maps").read_text(errors="replace")
+        except (FileNotFoundError, ProcessLookupError):  # The process has exited.
+            continue
+        for line in maps.splitlines():
             path = Path(line.split(None, 5)[-1].removesuffix(" (deleted)"))
             if path.parent == real:
                 yield directory / path.name, "a loaded plugin"

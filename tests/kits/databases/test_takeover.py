@@ -133,7 +133,8 @@ def test_loaded_plugins_are_found_in_the_memory_map() -> None:
     ]
     library = Path(libraries[0])
     pid = int(Path("/proc/self").resolve().name)
-    assert (library, "a loaded plugin") in set(mariadb_takeover._plugins(library.parent, "", [pid]))
+    exited = 2**22 + 1  # This is above the highest possible process ID.
+    assert (library, "a loaded plugin") in set(mariadb_takeover._plugins(library.parent, "", [exited, pid]))
 
 
 def test_config_tree_survives_an_include_cycle_and_lists_missing_files(tmp_path: Path) -> None:
