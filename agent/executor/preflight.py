@@ -142,7 +142,8 @@ def provider_of(
     `active` is None if the caller cannot know which resources run. Both the finding and the dependency must
     then name the part, or nothing above a dependency that may provide anything would ever be reported.
     """
-    if finding.access or (active is None and not finding.of):
+    # No dependency grants access to AWS, or unmasks a unit.
+    if finding.access or finding.code == "masked" or (active is None and not finding.of):
         return None
     parts = {finding.of} if finding.of else set(kits[tag].looks_at)
     for dependency in sorted(dependencies_of(cluster, tag)):

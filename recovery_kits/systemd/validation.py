@@ -23,7 +23,7 @@ def load_findings(unit: UnitStatus) -> list[Finding]:
             )
         ]
     if unit.load == "masked":
-        return [Finding(f"{name} is masked", f"systemctl unmask {shell_word(name)}")]
+        return [Finding(f"{name} is masked", f"systemctl unmask {shell_word(name)}", code="masked")]
     if unit.load != "loaded":
         return [Finding(f"systemd cannot load {name}: {unit.load}", f"systemctl status {shell_word(name)}")]
     return []
