@@ -31,6 +31,7 @@ ABSENT = "absent"
 KINDS = ("file", "program", "user", "group", "link", "listing", "locale")
 MAX_HASHED_BYTES = 64 * 1024 * 1024  # A larger file is compared by its size instead of its digest.
 _MAX_PEM_BYTES = 1024 * 1024
+_MAX_CHAIN_LENGTH = 5  # A file with more certificates is a trust store.
 _TIMEOUT_S = 3.0
 _MAX_DISK_CALLS = 4
 _NO_EXCLUSIONS = Scope()
@@ -181,6 +182,17 @@ def read_certificates(path: Path) -> list[Certificate]:
         return x509.load_pem_x509_certificates(text)
     except ValueError:
         return []
+
+
+def is_credential(path: Path) -> bool:
+    """Return whether a file holds a private key or a certificate chain. This blocks."""
+    try:
+        with path.open("rb") as opened:
+            if b"PRIVATE KEY-----" in opened.read(_MAX_PEM_BYTES):
+                return True
+        return 0 < len(read_certificates(path)) <= _MAX_CHAIN_LENGTH
+    except OSError:
+        return False
 
 
 def _user_fingerprint(name: str) -> str:

@@ -244,6 +244,12 @@ class Readiness:
         moving = [kit.storage().root for kit in self._kits().values() if isinstance(kit, ProvidesStorage)]
         return Scope(self._may_differ(HierarchyId(name)), moving)
 
+    def storage_roots(self, name: str) -> list[Path]:
+        """Return the directories that follow a hierarchy, with the bind mounts first."""
+        kits = self._kits()
+        own = [kits[tag] for tag in reversed(self._tags(name)) if tag in kits]
+        return [kit.storage().root for kit in own if isinstance(kit, ProvidesStorage)]
+
     async def compared_items(self, name: str) -> list[Same]:
         """Return, on the owner, the single items that the standbys compare."""
         if name not in self._served or time.monotonic() - self._served[name][0] > ITEMS_TTL_S:
@@ -478,7 +484,7 @@ class Readiness:
             return [(fact.about, _mismatch(fact, value, owner)) for fact, value in mismatches]
         paths = {fact: differing_paths(fact.item(), value, fact.value) for fact, value in mismatches}
         programs = [fact.name for fact in paths if fact.kind == "program"]
-        notes = await self.upgrades.explain(owner, set(chain(*paths.values())), programs)
+        notes = await self.upgrades.explain(owner, set(chain(*paths.values())), programs, any_order=True)
         found = list[tuple[str, Finding]]()
         of_kits = {fact.name for fact in paths if fact.about != COMPARE}
         for fact, value in mismatches:

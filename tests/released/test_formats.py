@@ -38,7 +38,8 @@ pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
 
 # The JSON fields that were added to released topics. Releases that lack a field ignore it.
 ADDED_FIELDS = {
-    "file-manifest": {"survey"},
+    "file-manifest": {"survey", "notes", "images"},
+    "file-origins": {"unordered_digest"},
     "files": {"surveyed"},
     "host": {"places", "host_name", "free_disks", "is_instance_store"},
     "pool-agree": {"maintenance", "waited_ms"},

@@ -7,11 +7,16 @@ import os
 import subprocess
 from collections import defaultdict
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agent.runtime.comparison import discovery, packages, scope
+from agent.core.ids import NodeId
+from agent.executor import preflight
+from agent.runtime.comparison import discovery, packages, scope, upgrades
 from agent.runtime.comparison.scope import Scope
+from recovery_kits.systemd.validation import load_findings
 from tests.support.capabilities import needs, program
 from tests.support.waiting import on_loop
 
@@ -78,6 +83,18 @@ def test_directory_omits_leftovers_accepted_files_and_moving_storage(
         rules.expand(entries)
 
 
+def test_masked_unit_is_not_attributed_to_an_inactive_filesystem(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(preflight, "dependencies_of", lambda *_: ["data"])
+    kits = {"app": Mock(looks_at=("files",)), "data": Mock(brings=("files",))}
+    providers = [
+        preflight.provider_of(
+            Mock(), kits, "app", load_findings(SimpleNamespace(name="app", load=load))[0], active=()
+        )
+        for load in ("masked", "not-found")
+    ]
+    assert providers == [None, "data"]
+
+
 def test_accepted_setting_hides_only_its_own_lines() -> None:
     rules = Scope([Path("/a:server-id")])
     assert rules.shared_part("/a", b" SERVER_ID=1\r\nserver-id-bits 2\n") == b"server-id-bits 2\n"
@@ -112,3 +129,28 @@ async def test_rpm_reports_conffiles_digests_and_version_order(
     for newer in ("0:1.10-1", "0:1.9-2.el9", "1:0.1-1"):
         assert await database.is_newer(newer, "0:1.9-1")
         assert not await database.is_newer("0:1.9-1", newer)
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "is_note"),
+    [
+        ("# site\na = 1\nb = x,\n  y\n", "# site\nb = x,\n  y\na = 1\n", True),
+        ("a = 1\nb = x,\n  y\n", "a = 1\n  y\nb = x,\n", False),
+        ("a = 1\nb = 2\n", "b = 3\na = 1\n", False),
+        ("a = 1\na = 2\n", "a = 2\na = 1\n", False),
+        ("A=1\nB=$A\n", "B=$A\nA=1\n", False),
+        ("a = 1\n[part]\n", "[part]\na = 1\n", False),
+        ("a = 1\ninclude = x\n", "include = x\na = 1\n", False),
+    ],
+)
+@on_loop
+async def test_other_order_is_a_note_only_for_independent_settings(
+    tmp_path: Path, ours: str, theirs: str, is_note: bool
+) -> None:
+    async def ask_owner(_owner, _method, query):
+        file.write_text(theirs)
+        return await explainer._find_origins(query)
+
+    (file := tmp_path / "main.cf").write_text(ours)
+    explainer = upgrades.Upgrades(AsyncMock(owners=AsyncMock(return_value={})), Mock(call=ask_owner))
+    assert bool(await explainer.explain(NodeId("a"), [str(file)], any_order=True)) == is_note

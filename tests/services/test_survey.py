@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec import structs
 
 from agent.cli.common.config_files import StandbyFile, summarize
+from agent.cli.guided.protect import compared
 from agent.runtime.comparison import usage
 from agent.runtime.comparison.scope import Scope
-from agent.services.config_files import service, survey
+from agent.runtime.fingerprint import is_credential
+from agent.services.config_files import images, service, survey
 from agent.services.config_files.messages import Difference, FileRequest, FileState, Survey
 from tests.runtime.test_comparison import create
 from tests.runtime.test_readiness import pair
@@ -62,6 +65,30 @@ async def test_owner_serves_no_file_that_identifies_its_host(tmp_path: Path) -> 
     assert (manifest.survey.files["/etc/passwd"], served.content) == (survey.EXISTS, b"")
 
 
+@on_loop
+async def test_data_named_after_the_owner_is_a_note(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "first")
+    (data,) = create(tmp_path, "data/mnesia/rabbit@first")
+    async with pair(tmp_path) as agents:
+        monkeypatch.setattr(agents[0].readiness, "storage_roots", lambda _name: [tmp_path / "data"])
+        owner, _ = (service.ConfigFiles(agent.context, agent.readiness) for agent in agents)
+        (name,) = agents[0].node.context.machines
+        (note,) = (await owner.submit(PEER, FileRequest("compare", name))).notes
+        assert f"the host name first is part of {data}" in note
+        assert await owner._find_host_named_data(name, Scope([Path(data)])) == []
+
+
+@on_loop
+async def test_only_images_that_a_unit_runs_are_compared() -> None:
+    owner = AsyncMock(return_value="docker.io/library/redis:latest 1\nlocalhost/app:2 2\nlocalhost/app:1 3\n")
+    commands = ["/usr/bin/podman run --rm redis", "podman run localhost/app:2", "/bin/echo run app:1"]
+    found, _ = await images.find_images(owner, commands)
+    assert await images.describe_differences(AsyncMock(return_value="localhost/app:2 9\n"), found) == [
+        "the image docker.io/library/redis:latest is missing on this standby",
+        "the image localhost/app:2 differs on this standby",
+    ]
+
+
 @pytest.mark.parametrize(
     ("path", "named", "is_selected"),
     [
@@ -82,26 +109,66 @@ def test_surveyed_file_is_selected_by_its_name_or_application(
 
 def test_notes_name_two_files_of_each_directory() -> None:
     paths = ["/etc/php/1", "/etc/php/cli/2", "/etc/php/3", "/etc/other"]
-    assert summarize([Difference(path, FileState(), None) for path in paths]) == [
+    differences = [Difference(path, FileState(), None) for path in paths]
+    assert summarize(differences, 10)[0] == [
         "/etc/php/1 exists only on the owner",
         "/etc/php/cli/2 exists only on the owner (1 more in /etc/php)",
         "/etc/other exists only on the owner",
     ]
+    assert summarize(differences, 1) == (["/etc/php/1 exists only on the owner"], 3)
 
 
-def test_observed_files_of_the_host_and_of_state_become_no_entries() -> None:
-    host = "/etc/passwd /etc/nsswitch.conf /etc/pam.d/app /etc/ssl/openssl.cnf /etc/wireguard/wg0.conf"
-    other = "/var/lib/app/state /tmp/a /usr/lib/x86_64-linux-gnu/gconv/modules /usr/bin/sh /opt/data/a"
-    own = "/etc/app.conf /etc/app/a /opt/app/etc/b /usr/share/app/web/c"
-    files = [
-        *f"{host} {other} {own}".split(),
-        *(f"/{top}/many/{n}" for top in ("etc", "opt") for n in range(6)),
-    ]
-    entries = usage.entries_for(map(Path, files), Scope(moving=[Path("/opt/data")]))
-    assert {str(entry): usage.is_required(entry) for entry in entries} == {
-        **dict.fromkeys(("/etc/app.conf", "/etc/app/a", "/opt/app/etc/b", "/etc/many/**"), True),
-        **dict.fromkeys(("/opt/many/**", "/usr/share/app/**"), False),
-    }
+def classify(installed: str, state: str = "") -> tuple[dict[str, bool], usage.Usage]:
+    files = {Path(name): name in state.split() for name in f"{installed} {state}".split()}
+    result = usage.classify(files, Scope(moving=[Path("/opt/data")]))
+    return {str(entry): usage.is_required(entry) for entry in (*result.entries, *result.programs)}, result
+
+
+def test_observed_files_of_the_host_and_of_state_are_not_required() -> None:
+    host = "/etc/passwd /etc/nsswitch.conf /etc/pam.d/app /etc/ssl/openssl.cnf /etc/ldap/ldap.conf"
+    other = "/tmp/a /usr/lib/x86_64-linux-gnu/gconv/modules /opt/data/a /usr/bin/crun /usr/share/app/web/c"
+    own = "/etc/app.conf /etc/app/a /etc/ldap/slapd.d/cn.ldif /opt/app/etc/b /home/ann/app/main.js"
+    many = " ".join(f"/etc/many/{number}" for number in range(6))
+    entries, result = classify(f"{host} {other} {own} {many}", "/etc/app/leases /srv/shop/cart")
+    notes = "/opt/app/** /home/ann/app/** /srv/shop/** /usr/share/app/** /usr/bin/crun"
+    assert entries == dict.fromkeys([*own.split(), "/etc/many/**"], True) | dict.fromkeys(
+        notes.split(), False
+    )
+    assert result.uncovered == []
+
+
+def test_observed_files_that_no_comparison_covers_are_listed() -> None:
+    entries, result = classify("/var/lib/app/keys/1 /home/ann/.config/a /var/log/a", "/data/x/1 /srv/rows")
+    assert entries == {}
+    assert list(map(str, result.uncovered)) == ["/data/x", "/home/ann", "/srv/rows", "/var/lib/app"]
+
+
+def test_large_application_outside_etc_requires_the_files_nearest_to_its_top() -> None:
+    entries, _ = classify(" ".join(["/opt/app/settings", *(f"/opt/app/lib/{n}" for n in range(99))]))
+    assert (entries["/opt/app/settings"], entries["/opt/app/**"]) == (True, False)
+    assert sum(entries.values()) == usage.MAX_REQUIRED_FILES
+
+
+def test_observed_key_in_a_directory_of_the_host_is_required(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(usage, "is_credential", lambda path: "key" in path.name)
+    entries, _ = classify("/etc/ssl/private/a.key /etc/ssl/certs/bundle /etc/letsencrypt/archive/b/key3.pem")
+    assert entries == dict.fromkeys(("/etc/ssl/private/a.key", "/etc/letsencrypt/live/b/**"), True)
+
+
+def test_private_key_is_a_credential_but_other_text_is_not(tmp_path: Path) -> None:
+    (tmp_path / "key").write_text("-----BEGIN EC PRIVATE KEY-----")
+    (tmp_path / "cnf").write_text("[req]")
+    assert [is_credential(tmp_path / name) for name in ("key", "cnf", "absent")] == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [({}, "app was not seen to read any file"), ({Path("/var/lib/a/b"): True}, "files in /var/lib/a, which")],
+)
+def test_protect_reports_what_the_observation_does_not_cover(files: dict[Path, bool], expected: str) -> None:
+    application, observer = Mock(uses=[], compare=[], units=["app"]), Mock(gap="", files=lambda: files)
+    entries, (note,) = compared.find_usage("app", application, observer, [])
+    assert (entries, expected in note) == ([], True)
 
 
 def test_host_without_fanotify_is_reported_and_causes_no_error(monkeypatch: pytest.MonkeyPatch) -> None:

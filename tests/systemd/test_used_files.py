@@ -64,6 +64,7 @@ def check_protect_reports_other_password_and_missing_link_to_the_data(cluster: C
     assert "the file /srv/uploads is missing" in output
     assert tomllib.loads(owner.run("cat", "/etc/kagemusha/cluster.toml"))["hierarchy"]["blog"]["uses"] == [
         *("/etc/at-start.conf", "/etc/login/password", "/etc/theme/**", "/srv/uploads"),
+        owner.run("realpath", "/usr/bin/python3"),
         owner.run("python3", "-IS", "-c", "import os; print(os.path.dirname(os.__file__) + '/**')"),
         "/usr/share/blog/**",
     ]

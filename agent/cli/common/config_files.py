@@ -82,8 +82,11 @@ def describe_difference(difference: Difference) -> str:
     return f"{path} {contents}is {here} on the standby, but {there} on the owner"
 
 
-def summarize(differences: Sequence[Difference]) -> list[str]:
-    """Return sentences about the first differences in each application's directory, such as /etc/php."""
+def summarize(differences: Sequence[Difference], limit: int) -> tuple[list[str], int]:
+    """Return up to `limit` sentences about the first differences in each directory, such as /etc/php.
+
+    Also return the number of differences that no sentence names.
+    """
     groups = defaultdict[tuple[str, ...], list[Difference]](list)
     for difference in differences:
         parts = Path(difference.path).parts
@@ -93,7 +96,7 @@ def summarize(differences: Sequence[Difference]) -> list[str]:
         sentences += map(describe_difference, group[:MAX_NOTES_PER_DIRECTORY])
         if more := len(group[MAX_NOTES_PER_DIRECTORY:]):
             sentences[-1] += f" ({more} more in {Path(*parts)})"
-    return sentences
+    return sentences[:limit], len(differences) - len(sentences[:limit])
 
 
 def differs_inside(difference: Difference) -> bool:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
-from agent.api.analysis.lookup import require_hierarchy
+from agent.api.analysis.lookup import find_hierarchy, require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, NotOffered
-from agent.api.reports import ReadyView, ShortfallView, StandbyView
+from agent.api.reports import ReadyView, ShortfallView, StandbyView, StatusReport
 from agent.cli import exits
 from agent.cli.common.config_files import describe_difference, differs_inside, summarize
 from agent.cli.ui.screen import Cell, Page, Row, Screen
@@ -20,16 +21,24 @@ from agent.services.config_files.messages import FileReport, FileRequest
 from agent.system.service_view import ServiceView
 
 MAX_FILE_NOTES = 10
+PORT_TIMEOUT_S = 1.0
 _READINESS_LABELS = {True: ("ready", "green"), False: ("not ready", "bold red"), None: ("unknown", "yellow")}
 
 
 def show_ready(options: Namespace) -> int:
     """Run `kage ready`: exit with 0 only if all standbys can take over and all owners can stop."""
     client, name = AgentClient(options.socket), options.name
+    status = client.status()
     if name is not None:
-        name = require_hierarchy(client.status(), name).name
+        name = require_hierarchy(status, name).name
     report = [
-        replace(view, standbys=[_with_discovered(client, view, standby) for standby in view.standbys])
+        replace(
+            view,
+            standbys=[
+                _with_discovered(client, view, _with_ports(status, view, standby))
+                for standby in view.standbys
+            ],
+        )
         for view in client.ready()
         if name in {None, view.hierarchy}
     ]
@@ -39,6 +48,33 @@ def show_ready(options: Namespace) -> int:
         Screen.for_stdout().show(ready_page(report))
     ready = all(standby.ready for view in report for standby in view.standbys)
     return exits.OK if ready and not any(view.obstacles for view in report) else exits.REFUSED
+
+
+def _with_ports(status: StatusReport, view: ReadyView, standby: StandbyView) -> StandbyView:
+    """Add a note for each port of the service that is filtered or in use at the standby's own address."""
+    hierarchy, addresses = find_hierarchy(status, view.hierarchy), dict[str, str]()
+    for node in status.nodes:
+        if paths := [path for path in node.paths if path.state == "up"]:
+            path = min(paths, key=lambda path: path.priority)
+            addresses |= {node.name: path.remote, status.node: path.local}
+    if hierarchy is None or view.owner not in addresses or standby.node not in addresses:
+        return standby
+    from agent.cli.common.ports import describe_standby_ports  # noqa: PLC0415 (it loads asyncio)
+
+    # Unless a standby reaches a port on the owner, a firewall between the nodes says nothing about clients.
+    tags = {
+        int(path.address.rpartition(":")[2]): path.tag
+        for path in hierarchy.client_paths
+        if path.node != view.owner and path.state == "ok"
+    }
+    balancers = {resource.tag for resource in hierarchy.resources if resource.kit == "haproxy"}
+    pair, notes = {node: addresses[node] for node in (view.owner, standby.node)}, list(standby.remarks)
+    for port, tag in sorted(tags.items()):
+        with suppress(OSError):  # The service binds only its virtual address.
+            notes += describe_standby_ports(
+                pair, view.owner, port, PORT_TIMEOUT_S, may_listen=tag in balancers
+            )
+    return replace(standby, remarks=notes)
 
 
 def _with_discovered(client: AgentClient, view: ReadyView, standby: StandbyView) -> StandbyView:
@@ -56,9 +92,12 @@ def _with_discovered(client: AgentClient, view: ReadyView, standby: StandbyView)
         for found in (report.differences, report.surveyed)
     )
     notes = [*standby.remarks, *report.notes, *map(describe_difference, files[:MAX_FILE_NOTES])]
-    notes += summarize(surveyed)[:MAX_FILE_NOTES]
+    sentences, unnamed = summarize(surveyed, MAX_FILE_NOTES)
+    notes += sentences
     if files or surveyed:
-        notes.append(f"`kage ready {view.hierarchy} --diff` shows all differences in files")
+        more = unnamed + len(files[MAX_FILE_NOTES:])
+        hint = f"`kage ready {view.hierarchy} --diff` shows all differences in files"
+        notes.append(f"{hint}, including {more} that these notes do not name" if more else hint)
     if report.error:
         notes.append(f"cannot search for further differences: {report.error}")
     return replace(standby, remarks=notes)

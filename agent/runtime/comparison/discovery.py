@@ -48,6 +48,7 @@ _STATIC = re.compile(
     r".*\.(conf|cfg|cnf|ini|toml|ya?ml|properties|env|sh|py|rb|pl|php|[cm]?js|jar)"
     r"|.*(/(etc|conf|config)/|conf|settings)[^/]*\.(json|xml)|/usr/local/(etc|s?bin)/.*"
 )
+_PACKAGED_CODE = re.compile(r"(/usr)?/(s?bin|lib|lib64|libexec)/(?!debug/|\.build-id/).+")
 
 Properties = Mapping[str, str]
 
@@ -57,7 +58,8 @@ class Application(NamedTuple):
 
     entries: list[Path]  # in the syntax of `compare`
     accounts: list[Same]
-    in_use: Collection[str] = ()  # the loaded programs and libraries, and the directories of open logs
+    in_use: Collection[str] = ()  # the packaged and the loaded code, and the directories of open logs
+    commands: Collection[str] = ()  # the units' `ExecStart`
 
 
 async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], scope: Scope) -> Application:
@@ -69,14 +71,19 @@ async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], sc
     for unit in {name for status in statuses.values() for name in (*status.activates, *status.members)}:
         statuses[unit] = await query_unit(run, unit)
     entries, accounts, in_use = set[Path](), set[Same](), set[str]()
+    commands = list[str]()
     await packages.refresh()
     for unit, status in statuses.items():
         properties = await _show(run, unit)
+        commands.append(properties["ExecStart"])
         related = await _related_packages(packages, properties)
         conffiles = await packages.conffiles(related)
         entries |= await asyncio.to_thread(_find_entries, properties, related, conffiles, scope)
         accounts |= await asyncio.to_thread(_find_accounts, properties, status.pids())
         in_use |= await asyncio.to_thread(paths_in_use, status.pids()[:MAX_PROCESSES])
+        # No observation sees the code that runs only for a client's login, a reload or a stop.
+        in_use.update(re.findall(r"\{ path=(/\S+)", "\n".join(properties[key] for key in _COMMANDS)))
+        in_use.update(filter(_PACKAGED_CODE.fullmatch, await packages.files(related)))
     trees = [entry.parent for entry in entries if entry.name == TREE]
     return Application(
         sorted(
@@ -86,6 +93,7 @@ async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], sc
         ),
         sorted(accounts, key=str),
         sorted(in_use),
+        commands,
     )
 
 
@@ -141,7 +149,9 @@ def _find_entries(
         return str(path).isprintable() and not (always_differs(path) or scope.moves(path))
 
     return {file for file in files if is_compared(file) and not file.is_dir()} | {
-        path / TREE for path in directories if is_compared(path) and path.is_dir() and not _is_shared(path)
+        path / TREE
+        for path in set(directories)
+        if path.is_dir() and is_compared(path) and not _is_shared(path)
     }
 
 

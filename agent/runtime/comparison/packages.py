@@ -85,6 +85,20 @@ class PackageDatabase:
         output = await self._query("--show", r"--showformat=${Conffiles}\n", *sorted(packages))
         return dict(re.findall(r"^ ?(/.*) ([0-9a-f]{32})(?: obsolete)?$", output, re.MULTILINE))
 
+    async def files(self, packages: Collection[str]) -> list[str]:
+        """Return the files and directories of `packages`."""
+        if not packages:
+            return []
+        output = await self._query("-ql" if self._tool == "rpm" else "--listfiles", *sorted(packages))
+        return re.findall(r"^/.*$", output, re.MULTILINE)
+
+    async def base_system(self) -> set[str]:
+        """Return the packages without which the host itself does not work. rpm does not record this."""
+        if self._tool == "rpm":
+            return set()
+        output = await self._query("--show", r"--showformat=${Priority} ${Package}\n")
+        return set(re.findall(r"^required (\S+)$", output, re.MULTILINE))
+
     async def digests(self, package: str) -> dict[str, str]:
         """Return the digest of the packaged contents of each file of a package."""
         if self._tool == "rpm":

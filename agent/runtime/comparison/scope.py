@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache, cached_property
 from pathlib import Path
 
 from agent.executor.data_placement import links_of, resolve
@@ -31,10 +32,11 @@ _HOST_WIDE = re.compile(
     r"|(ca-certificates|cron|java|python|ImageMagick|hosts|pam)([-.\d].*|tab)?|netconfig|nscd\.conf|resolvconf"
     r"|services|protocols|networks|rpc|localtime|timezone"
     r"|mime\.types|login\.defs|environment|shells|profile|bash\.bashrc|sudoers|sub[ug]id|default|sysconfig|opt"
-    r"|systemd|security|selinux|apparmor|ssl|pki|crypto-policies|gnutls|gss|ldap|sssd|alternatives|fonts|perl"
+    r"|systemd|security|selinux|apparmor|ssl|pki|crypto-policies|gnutls|gss|sssd|alternatives|fonts|perl"
     r"|terminfo|apt|dpkg|dbus-1|udev|containers|docker|dhcp|iproute2|iptables|ufw|firewalld|wireguard|ppp"
     r"|krb5\..*|letsencrypt|hostid|adjtime|machine-info|motd|issue.*|iscsi|zfs|amazon|credstore.*|\..*|.*-"
 )
+_WILDCARD = re.compile(r"[*?[]")
 _WITH_SETTING = re.compile(r"(.*):([\w.-]+)")
 _SETTING = re.compile(rb"\s*(?:export\s+)?\"?([\w.-]+)")
 
@@ -48,8 +50,15 @@ class Scope:
 
     def accepts(self, path: str) -> bool:
         """Return whether the operator has accepted every difference in a file."""
-        roots = (entry.parent if entry.name == TREE else entry for entry in self.may_differ)
-        return any(Path(path).is_relative_to(root) for root in roots)
+        return bool(self.may_differ) and _as_prefix(Path(path)).startswith(self._accepted_prefixes)
+
+    @cached_property
+    def _accepted_prefixes(self) -> tuple[str, ...]:
+        return tuple(_as_prefix(entry.parent if entry.name == TREE else entry) for entry in self.may_differ)
+
+    @cached_property
+    def _moving_prefixes(self) -> tuple[str, ...]:
+        return tuple(_as_prefix(path) for root in self.moving for path in (root, resolve(root)))
 
     def shared_part(self, path: str, content: bytes) -> bytes:
         """Return the contents of a file without the lines of the settings that may differ."""
@@ -82,8 +91,9 @@ class Scope:
 
     def moves(self, path: Path) -> bool:
         """Return whether a path leads to storage that follows the service. Performs blocking disk I/O."""
-        return any(
-            path.is_relative_to(root) or resolve(path).is_relative_to(resolve(root)) for root in self.moving
+        prefixes = self._moving_prefixes
+        return bool(prefixes) and (
+            _as_prefix(path).startswith(prefixes) or _as_prefix(os.path.realpath(path)).startswith(prefixes)
         )
 
     def expand(self, entries: Iterable[Path]) -> list[str]:
@@ -91,10 +101,10 @@ class Scope:
 
         Performs blocking disk I/O, and raises OSError if there are more than `MAX_FILES`.
         """
-        found = set[str]()
+        found, moves = set[str](), cache(self.moves)
         for entry in entries:
             for path in self._walk(entry.parent) if entry.name == TREE else [entry]:
-                if not self.accepts(str(path)) and not self.moves(path.parent):
+                if not self.accepts(str(path)) and not moves(path.parent):
                     found.update(name for name in map(str, self._with_target(path)) if name.isprintable())
                 if len(found) > MAX_FILES:
                     text = f"{entry} raises the number of compared files above {MAX_FILES}"
@@ -123,20 +133,25 @@ class Scope:
                 yield target
 
 
+def _as_prefix(path: Path | str) -> str:
+    """Return a path with a final slash, for prefix tests, which are much faster than `is_relative_to`."""
+    return f"{str(path).rstrip('/')}/"
+
+
 def split_setting(entry: str) -> tuple[str, str]:
     """Split an entry of `may_differ` into its path, and its setting or ""."""
     match = _WITH_SETTING.fullmatch(entry)
     return (match[1], match[2]) if match else (entry, "")
 
 
-def always_differs(path: Path) -> bool:
+def always_differs(path: Path | str) -> bool:
     """Return whether a file is expected to differ between nodes, and is compared only if it is named."""
     return bool(_PER_HOST.fullmatch(str(path)) or is_leftover(path))
 
 
-def is_leftover(path: Path) -> bool:
+def is_leftover(path: Path | str) -> bool:
     """Return whether a file's name marks it as a backup, or as the product of a running program."""
-    return bool(_LEFTOVER.fullmatch(path.name))
+    return bool(_LEFTOVER.fullmatch(str(path).rpartition("/")[2]))
 
 
 def is_host_wide(path: Path) -> bool:
@@ -144,15 +159,21 @@ def is_host_wide(path: Path) -> bool:
     _, *parts = path.parts
     if parts[:1] != ["etc"] or len(parts) == 1:
         return len(parts) < (3 if parts[:1] in (["usr"], ["var"]) else 2)
+    if parts[1] in {"ldap", "openldap"}:  # The server's directories lie beside the clients' settings.
+        return parts[2:] in ([], ["ldap.conf"])
     return bool(_HOST_WIDE.fullmatch(parts[1])) and not (parts[1] == "opt" and parts[2:])
 
 
 def selects(entries: Iterable[Path | str], path: Path | str) -> bool:
     """Return whether one of `entries`, which have the syntax of `compare` or are patterns, covers a path."""
-    return any(
-        Path(path).is_relative_to(entry.parent) if entry.name == TREE else Path(path).match(str(entry))
-        for entry in map(Path, entries)
-    )
+    file = Path(path)
+    for entry in map(str, entries):
+        if entry.endswith(f"/{TREE}"):
+            if _as_prefix(file).startswith(entry.removesuffix(TREE)):
+                return True
+        elif entry == str(file) or (_WILDCARD.search(entry) and file.match(entry)):
+            return True
+    return False
 
 
 def is_distributed(path: str) -> bool:

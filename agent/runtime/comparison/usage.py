@@ -3,7 +3,8 @@
 Invariants:
 - The observer receives only notifications, so no process ever waits for it.
 - The kernel's queue and the number of recorded files are bounded, and a loss is reported in `gap`.
-- No file of the host, and none that has changed during the observation, becomes an entry.
+- No file of the host, and none that may be the application's state, is required to be the same on a standby.
+- An observed file that no comparison covers is listed, unless it is packaged, temporary, a cache or a log.
 """
 
 from __future__ import annotations
@@ -15,26 +16,39 @@ import struct
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
+from typing import NamedTuple
 
-from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_host_wide
+from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide
+from agent.runtime.fingerprint import is_credential
 
 MAX_OBSERVED_FILES = 10_000
-MAX_FILES_PER_DIRECTORY = 5  # If an application has read more, one entry selects the whole directory.
+MAX_FILES_PER_DIRECTORY = 5  # If an application has read more in a directory of /etc, one entry selects it.
+MAX_REQUIRED_FILES = 20  # The limit for one application's directory outside /etc.
 DRAIN_S = 1.0  # The time for the events that are still queued when an observation ends.
 _MAX_DESCRIPTORS = 32  # A process opens its logs first.
-_FILESYSTEMS = ("/", "/etc", "/usr", "/opt")
+_FILESYSTEMS = ("/", "/etc", "/usr", "/usr/local", "/opt", "/srv", "/home", "/var", "/var/lib", "/var/www")
 _EVENT = struct.Struct("IBBHQii")  # struct fanotify_event_metadata, which ends with a descriptor and a PID
-_FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_CLOSE_NOWRITE = 0x1, 0x2, 0x10
+_FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_CLOSE_NOWRITE, _FAN_OPEN_EXEC = 0x1, 0x2, 0x10, 0x1000
 _FAN_MARK_ADD, _FAN_MARK_FILESYSTEM, _AT_FDCWD = 0x1, 0x100, -100
 # The directory of one application's code. Other places hold its state, or libraries of the host.
 _CODE = re.compile(
-    r"(/(opt|srv|var/www|usr/local(/\w+)?|usr/(share|lib|libexec))/"
-    r"(?!(locale|zoneinfo|systemd|ssl|terminfo|ca-certificates|[^/]*-linux-[^/]*)/)[^/]+)(/.*)?"
+    r"(/(opt|srv|var/www|home/[^/]+|usr/local(/\w+)?|usr/(share|lib|libexec))/"
+    r"(?!\.|(locale|zoneinfo|systemd|ssl|terminfo|ca-certificates|[^/]*-linux-[^/]*)/)[^/]+)(/.*)?"
 )
+_PROGRAMS = (Path("/usr/bin"), Path("/usr/sbin"))
+_RENEWED = Path("/etc/letsencrypt/archive")  # Each renewal adds files here, and changes the links in `live`.
+
+
+class Usage(NamedTuple):
+    """The result of an observation."""
+
+    entries: list[Path]  # for `uses`
+    programs: list[Path]  # the packaged programs, which may also become entries
+    uncovered: list[Path]  # the directories with files that are neither compared nor replicated
 
 
 class Observer:
@@ -60,15 +74,15 @@ class Observer:
                 stack.callback(stop.set)
             yield
 
-    def files(self) -> list[Path]:
-        """Return the observed files that are not the application's state. Performs blocking disk I/O."""
-        found = list[Path]()
+    def files(self) -> dict[Path, bool]:
+        """Return the observed files, each with whether it may be the application's state. This blocks."""
+        found = dict[Path, bool]()
         for path in map(Path, sorted(self._files)):
             with suppress(OSError):  # The file was temporary.
                 status = path.stat()
                 is_installed = path.is_relative_to("/etc") or status.st_uid in {0, os.geteuid()}
-                if is_installed and path.is_file() and status.st_mtime < self._started_at:
-                    found.append(path)
+                if path.is_file():
+                    found[path] = not is_installed or status.st_mtime >= self._started_at
         return found
 
     def _read(self, group: int, units: set[str], stop: threading.Event) -> None:
@@ -102,7 +116,7 @@ class Observer:
 
 
 def _subscribe(stack: ExitStack) -> int:
-    """Return a fanotify group that reports each file that is closed after reading. May raise OSError."""
+    """Return a fanotify group that reports each file that is executed or was read. May raise OSError."""
     import ctypes  # noqa: PLC0415 (the agent imports this module, but never observes)
 
     libc = ctypes.CDLL(None, use_errno=True)
@@ -116,7 +130,7 @@ def _subscribe(stack: ExitStack) -> int:
     group = checked(libc.fanotify_init(_FAN_CLOEXEC | _FAN_NONBLOCK, flags))
     stack.callback(os.close, group)
     # A mark on a mount would miss the units that have a mount namespace of their own.
-    mark, mask = _FAN_MARK_ADD | _FAN_MARK_FILESYSTEM, ctypes.c_uint64(_FAN_CLOSE_NOWRITE)
+    mark, mask = _FAN_MARK_ADD | _FAN_MARK_FILESYSTEM, ctypes.c_uint64(_FAN_CLOSE_NOWRITE | _FAN_OPEN_EXEC)
     for path in filter(os.path.isdir, _FILESYSTEMS):
         checked(libc.fanotify_mark(group, mark, mask, _AT_FDCWD, os.fsencode(path)))
     return group
@@ -130,29 +144,52 @@ def _is_member(pid: int, units: set[str]) -> bool:
     return not units.isdisjoint(re.split(r"[/\n]", groups))
 
 
-def entries_for(files: Iterable[Path], scope: Scope) -> list[Path]:
-    """Return the entries of `uses` for the files that an application has read."""
+def classify(files: Mapping[Path, bool], scope: Scope) -> Usage:
+    """Decide how each of the files from `Observer.files` is compared. Performs blocking disk I/O."""
+    settings, code = list[Path](), defaultdict[Path, list[Path]](list)
+    programs, uncovered = set[Path](), set[Path]()
+    for file, may_be_state in files.items():
+        is_temporary = str(file).startswith(("/tmp/", "/var/tmp/")) or "__pycache__" in file.parts  # noqa: S108
+        if is_temporary or not str(file).isprintable() or always_differs(file) or scope.moves(file):
+            continue
+        if file.is_relative_to("/etc"):  # The comparison of the rest of /etc covers what gets no entry.
+            settings += [] if may_be_state else [file]
+        elif file.parent in _PROGRAMS:
+            programs.add(file)
+        elif (match := _CODE.fullmatch(str(file))) and not (may_be_state and match[1] == str(file)):
+            code[Path(match[1])].append(file)
+        elif not is_distributed(str(file)):
+            uncovered.add(Path(*file.parts[: 4 if file.is_relative_to("/var") else 3]))
+    entries = set(_settings_entries(settings))
+    for directory, members in code.items():
+        # An application keeps its settings and its entry points nearer to the top than its libraries.
+        required = sorted(
+            (file for file in members if not (files[file] or is_distributed(str(file)))),
+            key=lambda file: (len(file.parts), file),
+        )[:MAX_REQUIRED_FILES]
+        entries.update(required)
+        if members != [directory]:
+            entries.add(directory / TREE)
+    return Usage(sorted(entries), sorted(programs), sorted(uncovered))
+
+
+def _settings_entries(files: Iterable[Path]) -> Iterator[Path]:
+    """Yield the entries for files in /etc. Of those in the host's directories, only credentials get one."""
     groups = defaultdict[Path, list[Path]](list)
     for file in files:
-        if always_differs(file) or "__pycache__" in file.parts or scope.moves(file):
-            continue
-        if file.is_relative_to("/etc") and not is_host_wide(file):
+        if not is_host_wide(file):
             groups[file if is_host_wide(file.parent) else file.parent].append(file)
-        elif match := _CODE.fullmatch(str(file)):
-            groups[Path(match[1])].append(file)
-    entries = list[Path]()
-    for directory, members in sorted(groups.items()):
-        is_own = any(map(directory.is_relative_to, ("/etc", "/opt", "/usr/local")))
-        if is_own and len(members) <= MAX_FILES_PER_DIRECTORY:
-            entries += members
-        elif members != [directory]:
-            entries.append(directory / TREE)
-    return [entry for entry in entries if str(entry).isprintable()]
+        elif file.parent.parent == _RENEWED:
+            yield _RENEWED.with_name("live") / file.parent.name / TREE
+        elif is_credential(file):
+            yield file
+    for directory, members in groups.items():
+        yield from members if len(members) <= MAX_FILES_PER_DIRECTORY else [directory / TREE]
 
 
 def is_required(entry: Path) -> bool:
     """Return whether a difference in an entry of `uses` makes a standby not ready, or gives only a note."""
-    return entry.name != TREE or entry.is_relative_to("/etc")
+    return entry.is_relative_to("/etc") or not (entry.name == TREE or entry.parent in _PROGRAMS)
 
 
 def paths_in_use(pids: Iterable[int]) -> set[str]:

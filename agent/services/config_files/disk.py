@@ -18,6 +18,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -46,8 +47,11 @@ def read_file(path: Path, scope: Scope) -> tuple[FileState | None, bytes]:
         return None, b""
     with os.fdopen(descriptor, "rb") as file:
         content, state = file.read(MAX_FILE_BYTES + 1), _ownership(os.fstat(descriptor))
-        shared = digest = hashlib.file_digest(file, lambda: hashlib.sha256(content)).hexdigest()
-    if len(content) <= MAX_FILE_BYTES:
+        hashed = hashlib.sha256(content)
+        if len(content) > MAX_FILE_BYTES:
+            hashlib.file_digest(file, lambda: hashed)
+    shared = digest = hashed.hexdigest()
+    if len(content) <= MAX_FILE_BYTES and scope.settings(str(path)):
         shared = hashlib.sha256(scope.shared_part(str(path), content)).hexdigest()
     return replace(state, digest=digest, shared_digest=shared, is_pem=bool(_PEM.search(content))), content
 
@@ -150,12 +154,19 @@ def _open_directory(path: Path) -> Iterator[int]:
 
 
 def _ownership(status: os.stat_result) -> FileState:
-    user, group = str(status.st_uid), str(status.st_gid)
-    with suppress(KeyError):
-        user = pwd.getpwuid(status.st_uid).pw_name
-    with suppress(KeyError):
-        group = grp.getgrgid(status.st_gid).gr_name
+    user, group = _names(status.st_uid, status.st_gid, int(time.monotonic()))
     return FileState(user=user, group=group, mode=stat.S_IMODE(status.st_mode))
+
+
+@lru_cache(maxsize=32)
+def _names(uid: int, gid: int, _second: int) -> tuple[str, str]:
+    """Return the names of a user and a group. The last argument limits the age of a cached result."""
+    user, group = str(uid), str(gid)
+    with suppress(KeyError):
+        user = pwd.getpwuid(uid).pw_name
+    with suppress(KeyError):
+        group = grp.getgrgid(gid).gr_name
+    return user, group
 
 
 def _numeric_ids(state: FileState) -> tuple[int, int]:

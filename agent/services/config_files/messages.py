@@ -59,6 +59,14 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     omitted: dict[str, str] = {}  # the reason for each file or directory that was not surveyed
 
 
+class Image(msgspec.Struct, frozen=True):
+    """A tagged image in the store of a container engine."""
+
+    engine: Literal["docker", "podman"]
+    name: str
+    id: str
+
+
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The compared files and accounts on the owner."""
 
@@ -69,6 +77,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     files: dict[str, FileState] = {}
     accounts: list[tuple[Literal["user", "group"], str, str]] = []  # the kind, name and fingerprint
     survey: Survey | None = None  # Release 0.4.0 sends none.
+    notes: list[str] = []  # the risks that only the owner can see
+    images: list[Image] = []  # the container images that the units run
 
 
 class FileContent(msgspec.Struct, frozen=True, kw_only=True):

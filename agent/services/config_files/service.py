@@ -22,12 +22,13 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import message
 from agent.executor.data_placement import resolve
 from agent.runtime.comparison.discovery import discover
+from agent.runtime.comparison.host_names import HostNamedData
 from agent.runtime.comparison.scope import TREE, Scope, is_distributed, selects
 from agent.runtime.comparison.usage import is_required
 from agent.runtime.context import ServiceContext
 from agent.runtime.fingerprint import HostFacts
 from agent.runtime.readiness import COMPARISON_VERSION, Readiness
-from agent.services.config_files import disk, survey
+from agent.services.config_files import disk, images, survey
 from agent.services.config_files.messages import (
     MAX_FILE_BYTES,
     TIMEOUT_S,
@@ -44,6 +45,7 @@ from recovery_kits.contract import CommandFailed, Same
 
 OWNER_TIMEOUT_S, DISK_TIMEOUT_S = 30.0, 10.0
 SURVEY_VERSION = 5  # the first protocol version that compares all of /etc
+MAX_SEARCHED_ENTRIES = 5_000  # `kage protect` has time for a deeper search.
 _MAX_REPLY_BYTES = 8 << 20
 _ERRORS = (CommandFailed, OSError, ValueError, PeerUnavailableError)  # A refusal is a ValueError.
 _CHANGED = "the file or the cluster has changed since the comparison; run the command again"
@@ -132,13 +134,16 @@ class ConfigFiles:
             for item, value in (await self._facts.fingerprints(theirs)).items()
             if value != theirs[item]
         ]
-        return FileReport(differences=differences, notes=[*notes, *omissions], surveyed=surveyed)
+        notes += await images.describe_differences(self._readiness.run_command, manifest.images)
+        return FileReport(
+            differences=differences, notes=[*notes, *omissions, *manifest.notes], surveyed=surveyed
+        )
 
     async def _take_survey(self, entries: Sequence[str], scope: Scope) -> Survey:
         try:
             return await self._survey_disk.run(lambda: survey.take(entries, scope))
         except OSError as error:
-            roots = (entry.removesuffix(f"/{TREE}") for entry in (survey.ETC, *entries))
+            roots = (survey.ETC, *(str(Path(*Path(entry).parent.parts[:3])) for entry in entries))
             return Survey(omitted=dict.fromkeys(roots, _describe(error)))
 
     async def _compare_survey(
@@ -253,7 +258,20 @@ class ConfigFiles:
         )
         files = await self._disk.run(lambda: _read_states(manifest, scope))
         used = [*map(str, config.uses.get(name, ())), *application.in_use]
-        return replace(manifest, files=files, survey=await self._take_survey(used, scope))
+        named_images, notes = await images.find_images(readiness.run_command, application.commands)
+        notes += await self._find_host_named_data(name, scope)
+        taken = await self._take_survey(used, scope)
+        return replace(manifest, files=files, survey=taken, notes=notes, images=named_images)
+
+    async def _find_host_named_data(self, name: HierarchyId, scope: Scope) -> list[str]:
+        """Return a note if the top of a hierarchy's storage has data that is named after this host."""
+        roots = self._readiness.storage_roots(name)
+        try:
+            return await self._survey_disk.run(
+                lambda: HostNamedData(roots, MAX_SEARCHED_ENTRIES, scope.accepts).describe()
+            )
+        except OSError as error:
+            return [f"cannot search the data for the name of {self._context.me}: {_describe(error)}"]
 
     async def _handle_content_request(self, request: tuple[str, str]) -> FileContent:
         name, path = request

@@ -14,6 +14,7 @@ import re
 import stat
 import time
 from collections.abc import Collection, Iterator, Sequence
+from functools import cache
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -27,6 +28,7 @@ MAX_FILES = 8_000  # Their states fit into one RPC message, together with those 
 MAX_DIFFERENCES = 500
 BUDGET_S = 5.0
 EXISTS = FileState()  # The state of a file whose contents are expected to differ.
+_EXHAUSTED = "the comparison has reached its limit of files or time"
 # Each host generates these paths in /etc for itself, and even their names may differ.
 _GENERATED = re.compile(
     r"\.[^/]*|[^/]*-|sub[ug]id|adjtime|hostid|machine-info|motd|ld\.so\.cache|blkid\.tab|rc.\.d|iscsi|zfs"
@@ -38,31 +40,35 @@ _GENERATED = re.compile(
 
 def take(entries: Sequence[str], scope: Scope) -> Survey:
     """Return the states of the files in /etc, and of those that `entries` select."""
-    survey, deadline = Survey(entries=list(entries)), time.monotonic() + BUDGET_S
+    survey, deadline = Survey(), time.monotonic() + BUDGET_S
+    moving, moves = set(map(os.path.realpath, scope.moving)), cache(scope.moves)
     roots = {str(path): True for path in sorted(Path(ETC).iterdir())}
     # Single files come first, so that a large directory cannot use up the limits.
     for entry in sorted(map(Path, entries), key=lambda entry: entry.name == TREE):
-        roots.setdefault(str(entry.parent if entry.name == TREE else entry), entry.name == TREE)
+        root = str(entry.parent if entry.name == TREE else entry)
+        roots[root] = roots.get(root, False) or entry.name == TREE
     for root, is_tree in roots.items():
-        if not root.isprintable() or scope.moves(Path(root).parent):
+        if not root.isprintable() or moves(parent := Path(root).parent):
             continue
         files = dict[str, FileState]()
-        for path, state in _walk(root, scope, survey.omitted, is_tree=is_tree):
+        for path, state in _walk(root, scope, moving, survey, is_tree=is_tree):
             files[path] = state
             if len(files) > (MAX_FILES - len(survey.files)) * 3 // 4 or time.monotonic() > deadline:
-                survey.omitted[root] = "the comparison has reached its limit of files or time"
+                survey.omitted[root if is_tree else str(parent)] = _EXHAUSTED
                 break
         else:
             survey.files.update(files)
+            if files and parent != Path(ETC):  # The standby surveys only what can be compared.
+                survey.entries.append(f"{root}/{TREE}" if is_tree else root)
     return survey
 
 
 def _walk(
-    root: str, scope: Scope, omitted: dict[str, str], *, is_tree: bool
+    root: str, scope: Scope, moving: Collection[str], survey: Survey, *, is_tree: bool
 ) -> Iterator[tuple[str, FileState]]:
-    pending, moving = [root], set(map(os.path.realpath, scope.moving))
+    pending, omitted = [root], survey.omitted
     while pending:
-        path = Path(name := pending.pop())
+        name = pending.pop()
         if scope.accepts(name) or (name.startswith(f"{ETC}/") and _GENERATED.fullmatch(name, len(ETC) + 1)):
             continue
         try:
@@ -70,9 +76,9 @@ def _walk(
             if not name.isprintable():
                 omitted[ascii(name)] = "its name is not printable"
             elif stat.S_ISDIR(status.st_mode) and is_tree:
-                if not (always_differs(path) or os.path.realpath(name) in moving):
+                if not (always_differs(name) or os.path.realpath(name) in moving):
                     pending += (f"{name}/{child.name}" for child in os.scandir(name))
-            elif state := _describe(path, status, scope):
+            elif name not in survey.files and (state := _describe(name, status, scope)):
                 yield name, state
         except (FileNotFoundError, NotADirectoryError):
             continue
@@ -80,16 +86,16 @@ def _walk(
             omitted[name] = error.strerror or "it cannot be read"
 
 
-def _describe(path: Path, status: os.stat_result, scope: Scope) -> FileState | None:
+def _describe(path: str, status: os.stat_result, scope: Scope) -> FileState | None:
     if stat.S_ISDIR(status.st_mode):
         return EXISTS
     if always_differs(path):
         # A database in /etc is usually a lookup table that each host compiles from a text file.
-        is_needed = not is_leftover(path) or path.suffix == ".db"
-        return EXISTS if is_needed and "kagemusha" not in path.name else None
-    if stat.S_ISREG(status.st_mode) and (is_distributed(str(path)) or status.st_size > MAX_FILE_BYTES):
+        is_needed = not is_leftover(path) or path.endswith(".db")
+        return EXISTS if is_needed and "kagemusha" not in Path(path).name else None
+    if stat.S_ISREG(status.st_mode) and (is_distributed(path) or status.st_size > MAX_FILE_BYTES):
         return FileState(shared_digest=str(status.st_size))
-    return disk.read_file(path, scope)[0]
+    return disk.read_file(Path(path), scope)[0]
 
 
 def find_differences(theirs: Survey, ours: Survey, known: Collection[str]) -> list[Difference]:

@@ -10,8 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from agent.api.reports import DrilledHierarchy, DrillReport, PlanWanted
-from agent.cli.guided.protect import host_names, takeover
+from agent.cli.guided.protect import takeover
 from agent.cli.guided.steps import StepError
+from agent.runtime.comparison import host_names
 from agent.services.hosts import actions
 from agent.services.hosts.messages import Inspect
 from tests.api.example_reports import hierarchy, move_plan, status
@@ -132,7 +133,7 @@ def test_silent_standby_and_untested_port_are_noted(cluster, monkeypatch, errors
         if host in errors:
             raise errors[host]
 
-    monkeypatch.setattr(takeover, "require_open_port", require_open_port)
+    monkeypatch.setattr("agent.cli.common.ports.require_open_port", require_open_port)
     notes = list(takeover.describe_firewalls(cluster, hierarchy(), 8000))
     assert all(note.startswith(start) for note, start in zip(notes, expected, strict=True))
 

@@ -7,14 +7,15 @@ from __future__ import annotations
 import json
 
 import pytest
+from msgspec.structs import replace
 
-from agent.api.reports import HierarchyView, ReadyView
+from agent.api.reports import ClientPathView, HierarchyView, ReadyView
 from agent.api.views.readiness import ready_view
-from agent.cli.show.ready import ready_page
+from agent.cli.show.ready import _with_ports, ready_page
 from agent.core.ids import NodeId
 from agent.runtime.readiness import Shortfall, StandbyCheck
 from agent.system.service_view import ServiceView
-from tests.api.example_reports import hierarchy
+from tests.api.example_reports import hierarchy, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 from tests.cli.golden_text import assert_matches_golden
@@ -116,3 +117,25 @@ def test_failed_trial_alone_does_not_refuse_switchover(agent, kage, monkeypatch,
     agent.ready_views = [make_ready_view([StandbyCheck("groupware", 1.0, shortfalls, "db-01")])]
     kage("switchover", "groupware", "--no-wait")
     assert bool(agent.commands) == moves
+
+
+@pytest.mark.parametrize(
+    ("probe", "error", "expected"),
+    [
+        ("ok", TimeoutError("timed out"), ["db-02 does not answer on port 80 of 10.0.6.4"]),
+        ("ok", None, ["another process listens on port 80 of db-02"]),
+        ("ok", ConnectionRefusedError(), []),
+        ("unverified", TimeoutError(), []),
+    ],
+)
+def test_filtered_or_occupied_port_of_a_standby_is_a_note(monkeypatch, probe, error, expected) -> None:
+    def require_open_port(host, *_):
+        if error and host == "10.0.6.4":
+            raise error
+
+    monkeypatch.setattr("agent.cli.common.ports.require_open_port", require_open_port)
+    path = ClientPathView(tag="web", address="10.1.0.9:80", node=STANDBY, state=probe)
+    view = make_ready_view([READY])
+    standby = _with_ports(status(replace(hierarchy(), client_paths=[path])), view, view.standbys[0])
+    assert standby.ready
+    assert all(note.startswith(start) for note, start in zip(standby.remarks, expected, strict=True))

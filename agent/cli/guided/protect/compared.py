@@ -12,7 +12,7 @@ from agent.executor.data_placement import links_of
 from agent.runtime.comparison.discovery import discover, discover_by_data
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope, selects
-from agent.runtime.comparison.usage import Observer, entries_for
+from agent.runtime.comparison.usage import Observer, classify, is_required
 from agent.services.hosts.messages import HostError
 from agent.services.hosts.system import run_async
 from recovery_kits.systemd.unit import QUERY_ERRORS
@@ -40,8 +40,38 @@ def data_entries(named: Sequence[Path], moving: Iterable[Path]) -> list[str]:
     return [str(path) for path in (*links, *settings) if not scope.moves(path.parent)]
 
 
-def used_entries(application: Application, observer: Observer, moving: Iterable[str]) -> list[str]:
-    """Return what an application is known or has been seen to use, unless another entry selects it."""
-    observed = entries_for(observer.files(), Scope(moving=list(map(Path, moving))))
-    names = {*application.uses, *map(str, observed)}
-    return sorted(name for name in names if not selects([*application.compare, *(names - {name})], name))
+def find_usage(
+    name: str, application: Application, observer: Observer, moving: Iterable[str]
+) -> tuple[list[str], list[str]]:
+    """Return the entries for what an application is known or was seen to use, and notes about the gaps."""
+    files = observer.files()
+    usage, notes = classify(files, Scope(moving=list(map(Path, moving)))), list[str]()
+    if observer.gap:
+        notes.append(f"not all files that {name} uses were observed, because {observer.gap}.")
+    elif not files and application.units:
+        notes.append(
+            f"{name} was not seen to read any file, so only the files that its units and packages declare "
+            "must match on a standby. List any others in `uses`."
+        )
+    if usage.uncovered:
+        notes.append(
+            f"{name} also reads files in {', '.join(map(str, usage.uncovered))}, which are neither "
+            "replicated nor compared. Data there needs --data, and settings need an entry in `uses`."
+        )
+    names = {*application.uses, *map(str, usage.entries), *asyncio.run(_own_programs(usage.programs))}
+    required = {entry for entry in names if is_required(Path(entry))}
+    entries = [entry for entry in names if not selects([*application.compare, *(required - {entry})], entry)]
+    return sorted(entries), notes
+
+
+async def _own_programs(programs: Sequence[Path]) -> list[str]:
+    """Return the programs that are not part of the base system, such as `sed`."""
+    packages, paths = PackageDatabase(run_async), list(map(str, programs))
+    if not paths:
+        return []
+    try:
+        await packages.refresh()
+        owners, base = await packages.owners(paths), await packages.base_system()
+    except (HostError, *QUERY_ERRORS):
+        return paths
+    return [path for path in paths if owners.get(path) not in base]

@@ -184,9 +184,9 @@ class Procedure:
         cluster, application, name = self._cluster, self._application, self._name
         mounts = cluster.resources("filesystem", of=name)
         moving = [*self._data, *(table["mount_point"] for _, _, table in mounts if "mount_point" in table)]
-        if gap := cluster.observer.gap:
-            self._result_notes.append(f"not all files that {name} uses were observed, because {gap}.")
-        if not (entries := compared.used_entries(application, cluster.observer, moving)):
+        entries, notes = compared.find_usage(name, application, cluster.observer, moving)
+        self._result_notes += notes
+        if not entries:
             return []
         text = tables.with_entries(tables.append(cluster.text, self._unit_tables()), name, "uses", entries)
         if (report := cluster.client.apply_config(text, dry_run=True)).accepted:

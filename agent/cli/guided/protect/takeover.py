@@ -17,14 +17,14 @@ from agent.api.analysis.lookup import find_hierarchy
 from agent.api.reports import DrillReport, HierarchyView, StatusReport
 from agent.cli import exits
 from agent.cli.common.polling import Observation, Waiter
-from agent.cli.common.ports import require_open_port
+from agent.cli.common.ports import describe_standby_ports
 from agent.cli.common.standby import find_ready_standby
 from agent.cli.guided.protect.address import node_address
 from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.host_names import REMEDY, HostNamedData
 from agent.cli.guided.steps import StepError
 from agent.cli.operate.drill import run_drill
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
+from agent.runtime.comparison.host_names import REMEDY, HostNamedData
 from agent.services.hosts.messages import Inspect
 
 PORT_TIMEOUT_S = 2.0
@@ -42,29 +42,15 @@ def find_host_named_data(cluster: Cluster, view: HierarchyView) -> HostNamedData
 
 def describe_firewalls(cluster: Cluster, view: HierarchyView, port: int | None) -> Iterator[str]:
     """Yield a note for each standby that is silent on a port, and for each port that cannot be tested."""
-
-    def find_error(node: str, number: int) -> OSError | None:
-        try:
-            require_open_port(str(node_address(cluster, node)), number, PORT_TIMEOUT_S)
-        except OSError as error:
-            return error
-        return None
-
-    if view.owner is None or not (standbys := sorted(view.nodes.keys() - {view.owner})):
+    if view.owner is None or len(view.nodes) < 2:
         return
+    addresses = {node: str(node_address(cluster, node)) for node in view.nodes}
     ports = {int(path.address.rpartition(":")[2]) for path in view.client_paths}
     for number in sorted(ports | ({port} if port else set())):
-        if find_error(view.owner, number):
+        try:
+            yield from describe_standby_ports(addresses, view.owner, number, PORT_TIMEOUT_S)
+        except OSError:
             yield f"port {number} was not tested on the standbys: {view.owner}'s own address does not answer."
-            continue
-        for node in standbys:
-            # Nothing listens on a standby, so a refusal shows that the port is not filtered.
-            if (error := find_error(node, number)) and not isinstance(error, ConnectionRefusedError):
-                yield (
-                    f"{node} does not answer on port {number} of {node_address(cluster, node)} "
-                    f"({error.strerror or error}), although {view.owner} does. Check that its firewall and "
-                    "its security groups admit the clients."
-                )
 
 
 def offer_test(options: Namespace) -> bool:

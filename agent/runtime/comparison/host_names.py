@@ -9,7 +9,7 @@ import os
 import re
 import socket
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice, product
 from pathlib import Path
@@ -26,10 +26,18 @@ _HARMLESS = re.compile(
 class HostNamedData:
     """The files and directories below `roots` whose names contain this host's name."""
 
-    def __init__(self, roots: Sequence[Path]) -> None:
+    def __init__(
+        self,
+        roots: Sequence[Path],
+        limit: int = MAX_ENTRIES,
+        accepts: Callable[[str], bool] = lambda _path: False,
+    ) -> None:
+        """Search about `limit` entries, and omit the paths that the operator `accepts`. This blocks."""
         self._host = socket.gethostname().partition(".")[0]
         self._pattern = re.compile(rf"(?<![A-Za-z0-9]){re.escape(self._host)}(?![A-Za-z0-9])")
-        self.paths = sorted(islice(self._search(roots), MAX_FOUND))
+        self.paths = sorted(
+            path for path in islice(self._search(roots, limit), MAX_FOUND) if not accepts(str(path))
+        )
 
     def describe(self) -> list[str]:
         """Return a note about the data, if there is any."""
@@ -53,8 +61,8 @@ class HostNamedData:
                 found[other] = max(entry.lstat().st_ctime_ns for entry in entries)
         return found
 
-    def _search(self, roots: Sequence[Path]) -> Iterator[Path]:
-        pending, seen, remaining = deque(roots), set[tuple[int, int]](), MAX_ENTRIES
+    def _search(self, roots: Sequence[Path], remaining: int) -> Iterator[Path]:
+        pending, seen = deque(roots), set[tuple[int, int]]()
         while pending and remaining > 0:
             directory = pending.popleft()
             try:
