@@ -40,6 +40,7 @@ def parse_arguments() -> argparse.Namespace:
         metavar="KIND:TARGET",
         help="apply this damage instead of the seeded ones; may be repeated",
     )
+    parser.add_argument("--damages-only", action="store_true", help="skip the life cycle after kage protect")
     parser.add_argument("--release", metavar="COMMIT", help="run this commit's product, not the work tree's")
     parser.add_argument("--smoke", action="store_true", help="run the applications and damages of CI")
     options = parser.parse_args()
@@ -66,7 +67,7 @@ def run_application(name: str, seed: int, product: Path, options: argparse.Names
         log = cleanup.enter_context((logs / "commands.log").open("w"))
         try:
             Trial(Site(application, product, log, cleanup), report, seed, announce).run(
-                options.damages, named
+                options.damages, named, damages_only=options.damages_only
             )
         except (
             StepError,
@@ -100,7 +101,7 @@ def format_table(reports: Sequence[Report]) -> str:
     }
     totals = [sum(column) for column in zip(*rows.values(), strict=True)]
     return "\n".join(
-        f"{name:12}" + "".join(f"{cell:>{len(title) + 2}}" for cell, title in zip(row, COLUMNS, strict=True))
+        f"{name:14}" + "".join(f"{cell:>{len(title) + 2}}" for cell, title in zip(row, COLUMNS, strict=True))
         for name, row in [("application", COLUMNS), *rows.items(), ("total", totals)]
     )
 

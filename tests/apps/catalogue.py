@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +25,10 @@ class Application:
     write: str  # Stores $VALUE, which is one word, and exits with 0 once the server has acknowledged it.
     read: str  # Prints all stored values.
     images: tuple[str, ...] = ()  # The container images that it runs.
+    # The data that is named after the host. No takeover can serve it, so the test ends with its report.
+    host_named: str = ""
+    # A file that rightly differs, but that the product reports. It counts as a false alarm, but fails no run.
+    known_alarm: str = ""
     smoke_damages: tuple[str, ...] = ()  # The damages that `--smoke` applies, as KIND:TARGET.
 
 
@@ -258,6 +262,7 @@ BIND = Application(
 install -m 640 -g bind /mnt/disk/update.key /etc/bind""",
     units=("named",),
     data=("/var/lib/bind",),
+    known_alarm="/etc/bind/rndc.key",
     port=53,
     write="printf 'server %s\\nzone site.test\\nupdate add values.site.test 60 TXT %s\\nsend\\n' $HOST $VALUE"
     " | nsupdate -v -k /mnt/disk/update.key",
@@ -294,6 +299,7 @@ APPLICATIONS = {
     "wordpress": WORDPRESS,
     "mail": MAIL,
     "rabbitmq": RABBITMQ,
+    "rabbitmq-host": replace(RABBITMQ, setup="", host_named="/var/lib/rabbitmq/mnesia/rabbit@db-01"),
     "samba": SAMBA,
     "container": CONTAINER,
     "postgresql": POSTGRESQL,

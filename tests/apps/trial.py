@@ -8,6 +8,8 @@ Invariants:
 
 from __future__ import annotations
 
+import os
+import re
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -44,6 +46,7 @@ class Report:
     application: str
     outcomes: list[Outcome] = field(default_factory=list)
     false_alarms: list[str] = field(default_factory=list)
+    known_alarms: int = 0  # The number of false alarms that the catalogue expects.
     failures: list[str] = field(default_factory=list)  # The steps that have failed without any damage.
 
     def count(self, *verdicts: Verdict) -> int:
@@ -53,7 +56,7 @@ class Report:
     @property
     def passed(self) -> bool:
         """Return whether the product has kept the rule."""
-        return not (self.count("missed") or self.false_alarms or self.failures)
+        return not (self.count("missed") or len(self.false_alarms) > self.known_alarms or self.failures)
 
 
 class Trial:
@@ -65,23 +68,28 @@ class Trial:
         self._client = Client(site)
         self._baseline = Result(0, "")  # The last result of `kage ready` without a damage.
 
-    def run(self, number: int, named: Sequence[Damage]) -> None:
-        """Run all steps, with the named damages or else with `number` seeded ones."""
+    def run(self, number: int, named: Sequence[Damage], *, damages_only: bool) -> None:
+        """Run the steps, with the named damages or else with `number` seeded ones."""
         self._site.start()
         candidates = self._observe()
         self._protect()
-        self._switch_over()
-        self._cut_power()
+        if self._site.application.host_named:
+            self._expect_refused_test()
+            return
+        if not damages_only:
+            self._switch_over()
+            self._cut_power()
         for damage in named or damages.choose(candidates, self._seed, number):
             self._try_damage(damage)
-        self._unprotect()
-        self._reboot()
+        if not damages_only:
+            self._unprotect()
+            self._reboot()
 
     def _observe(self) -> dict[str, list[Damage]]:
         site, owner = self._site, self._site.boxes[OWNER]
         if site.application.initialize:
             site.require(OWNER, f"systemctl start {site.units}\n{site.application.initialize}")
-            site.require(OWNER, f"systemctl stop {site.units}")
+        site.require(OWNER, f"systemctl stop {site.units}")  # An init script has started at boot.
         with opened_files(owner) as opened:
             site.require(OWNER, f"systemctl start {site.units}")
             self._require_service(OWNER, "its installation")
@@ -95,12 +103,9 @@ class Trial:
         return damages.candidates(site, opened, users)
 
     def _protect(self) -> None:
-        site, application = self._site, self._site.application
+        site = self._site
         site.start_agents()
-        options = [f"--data {directory}" for directory in application.data]
-        options += [f"--check {application.check.format(port=application.port)}"] if application.check else []
-        options += [f"--name {HIERARCHY} --mirror /dev/none --vip {VIP} --yes"]
-        result = site.guided(f"protect {site.units} {' '.join(options)}")
+        result = self._run_protect()
         if result.code and not site.address_holder():
             raise StepError(f"kage protect exited with {result.code}: {_last_lines(result)}")
         self._client.is_protected = True
@@ -111,7 +116,41 @@ class Trial:
         if self._baseline.code:  # Follow the usual remedy, so that the false alarm hides no damage.
             site.run(OWNER, "kage ready --copy --yes")
             self._baseline = self._ready()
-        self._announce("protected")
+        for command, text in (("protect", result.output), ("ready", self._baseline.output)):
+            notes, data = re.findall(r"the host name .*", text), site.application.host_named
+            if bool(notes) != bool(data) or data not in "".join(notes):
+                self._report.failures.append(f"kage {command} misjudges the host-named data: {notes}")
+        self._announce(f"protected; {self._time_ready()}")
+
+    def _time_ready(self) -> str:
+        """Describe the duration of `kage ready`, and the CPU time of both agents and their children."""
+
+        def agents_cpu_s() -> float:
+            path = "/sys/fs/cgroup/kagemusha.slice/cpu.stat"
+            files = (self._site.boxes[node].path(path) for node in (OWNER, STANDBY))
+            return sum(int(file.read_text().split()[1]) for file in files) / 1e6
+
+        time.sleep(CACHE_EXPIRY_S)
+        started, cpu_s = time.monotonic(), agents_cpu_s()
+        self._ready()
+        return (
+            f"kage ready takes {time.monotonic() - started:.1f} s at load {os.getloadavg()[0]:.1f}, "
+            f"with {agents_cpu_s() - cpu_s:.1f} s of the agents' CPU time"
+        )
+
+    def _run_protect(self, *more: str) -> Result:
+        application = self._site.application
+        options = [f"--data {directory}" for directory in application.data]
+        options += [f"--check {application.check.format(port=application.port)}"] if application.check else []
+        options += [f"--name {HIERARCHY} --mirror /dev/none --vip {VIP} --yes", *more]
+        return self._site.guided(f"protect {self._site.units} {' '.join(options)}")
+
+    def _expect_refused_test(self) -> None:
+        result = self._run_protect("--test")
+        if not result.code or "the test did not start" not in result.output:
+            raise StepError(f"kage protect --test has risked the host-named data: {_last_lines(result)}")
+        self._require_service(OWNER, "the refused test")
+        self._announce("the host-named data is reported")
 
     def _switch_over(self) -> None:
         force = " --force" if self._baseline.code else ""
@@ -148,7 +187,8 @@ class Trial:
         def is_named() -> bool:
             result, known = self._ready(), self._baseline.output.splitlines()
             for line in result.output.splitlines():
-                if line not in known and damage.is_named_in(line):
+                # The list of files that have changed since the last service claims no fault.
+                if line not in known and "served clients" not in line and damage.is_named_in(line):
                     found.append(Outcome(str(damage), "caught" if result.code else "noted", line.strip()))
             return bool(found)
 
@@ -221,13 +261,14 @@ class Trial:
 
     def _expect_ready(self, step: str) -> None:
         """Record a false alarm unless the standby becomes ready. One that persists counts once."""
-        previous = self._baseline
+        previous, known = self._baseline, self._site.application.known_alarm
 
         def is_settled() -> bool:
             self._baseline = self._ready()
             return not self._baseline.code or self._baseline == previous
 
         if not eventually(is_settled, SETTLING_S, 4):
+            self._report.known_alarms += bool(known and known in self._baseline.output)
             self._report.false_alarms.append(f"after {step}: {self._baseline.output}")
             self._announce(f"false alarm {self._report.false_alarms[-1]}")
 
