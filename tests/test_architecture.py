@@ -364,6 +364,7 @@ def test_import_of_specific_kit_by_config_is_detected(tree: Path) -> None:
 # The loops of `kage` that wait for something other than the end of an operation in the agents.
 OTHER_LOOPS = {
     "guided/inviter.py": "a file lock, and hosts that have no agent yet",
+    "guided/protect/writers.py": "other processes to leave a directory",
     "setup/invite.py": "a host that has no agent yet",
     "operate/outage_probe.py": "the service's port, as a client",
     "operate/snapshot_volumes.py": "the EC2 API",

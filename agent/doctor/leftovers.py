@@ -25,6 +25,7 @@ from agent.doctor.contract import DoctorVerdict, FactUnavailableError, ok, warni
 from agent.system import leftovers
 from agent.system.text import shell_word
 from recovery_kits.filesystem.mounts import read_mounts
+from recovery_kits.systemd.guard import requires_mount
 
 ROOT, STATE_DIR = Path("/"), Path("/var/lib/kagemusha")
 WALK_TIMEOUT_S = 4.0  # Applies separately to the search and to all measurements.
@@ -54,6 +55,7 @@ class Leftovers:
 
     found: tuple[Leftover, ...] = ()
     is_complete: bool = True
+    occupied: tuple[Path, ...] = ()  # The resources' mount points that have files while nothing is mounted.
 
 
 def find_leftovers(config: Config, node: NodeId) -> Leftovers:
@@ -80,7 +82,16 @@ def find_leftovers(config: Config, node: NodeId) -> Leftovers:
             info = path.lstat()  # A bind mount shows the same entry under a second path.
             if (key := (info.st_dev, info.st_ino)) not in found:
                 found[key] = _describe(path, deadline)
-    return Leftovers(tuple(found.values()), is_readable and walk.is_complete and len(paths) <= MAX_FINDINGS)
+    is_complete = is_readable and walk.is_complete and len(paths) <= MAX_FINDINGS
+    return Leftovers(tuple(found.values()), is_complete, tuple(_occupied(points)))
+
+
+def _occupied(points: Collection[Path]) -> Iterator[Path]:
+    """Yield the guarded mount points that have files. The `filesystem` kit reports the others."""
+    for point in sorted(set(points) - {Path(mount.mount_point) for mount in read_mounts()}):
+        with suppress(OSError), os.scandir(point) as entries:
+            if any(entries) and requires_mount(point):
+                yield point
 
 
 def check_leftovers(facts: Leftovers | FactUnavailableError) -> Iterator[DoctorVerdict]:
@@ -110,6 +121,11 @@ def check_leftovers(facts: Leftovers | FactUnavailableError) -> Iterator[DoctorV
             )
         else:
             yield ok(f"only root can enter {item.path}, which holds copies of application data ({item.size})")
+    for point in facts.occupied:
+        yield warning(
+            f"files were written to {point} while its data was not mounted here; they are not replicated",
+            "copy those that you need to the active node, and keep their writer from running on a standby",
+        )
     if not facts.is_complete:
         yield warning(
             "the search for copies of application data has reached its limit, or did not run as root",

@@ -78,6 +78,7 @@ def _inspect(request: Inspect, state_dir: Path) -> HostReport:
         disk=mirror_setup.describe_disk(request.disk) if request.disk else None,
         places=places,
         host_name=socket.gethostname(),
+        accounts=system.local_accounts() if request.units else {},
         has_unfinished_move=move_journal_path(state_dir, request.hierarchy).exists(),
     )
 

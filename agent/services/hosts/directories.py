@@ -8,8 +8,10 @@ Invariants:
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
+import stat
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -21,6 +23,8 @@ from agent.system.text import shell_word
 from recovery_kits.filesystem.mounts import is_below, read_mounts
 
 ORIGINAL_SUFFIX = ".before-kagemusha"
+STRAY_SUFFIX = ".unused"  # For the files that were created in a bare mount point.
+REPLACE_ATTEMPTS = 20
 # A directory of an application may neither contain one of these trees nor be inside one.
 _SYSTEM_TREES = (
     *("/boot", "/dev", "/proc", "/run", "/sys", "/bin", "/sbin", "/lib", "/lib64"),
@@ -71,6 +75,24 @@ def rename(old: Path, new: Path) -> None:
     remove_private_parents(old)
 
 
+def replace_directory(new: Path, path: Path, suffix: str) -> list[Path]:
+    """Rename `new` to `path`, and return the private places to which any files at `path` have moved."""
+    places = list[Path]()
+    while True:
+        if has_entries(path):
+            places.append(leftovers.unused_path(path, suffix))
+            rename(path, places[-1])
+        try:
+            rename(new, path)
+        except OSError as error:  # Another process may have created a file in the meantime.
+            if error.errno not in {errno.ENOTEMPTY, errno.EEXIST} or len(places) >= REPLACE_ATTEMPTS:
+                raise
+            if not has_entries(path):
+                raise
+        else:
+            return places
+
+
 def original_place(path: Path) -> Path:
     """Return the private path that a directory gets if it is replaced now."""
     return leftovers.unused_path(path, ORIGINAL_SUFFIX)
@@ -118,14 +140,18 @@ def secure(path: Path) -> Path:
 
 
 def make_mount_point(path: Path, original: Path | None = None) -> None:
-    """Create a directory that every user can reach, with the owner, mode, ACL and label of any `original`."""
+    """Create a directory that every user can reach, and that only root can write to.
+
+    It gets the group, the label and the other permissions of any `original`.
+    """
     for directory in (*reversed(path.parents), path):
         if not directory.exists():
             directory.mkdir()
             directory.chmod(0o755)
     if original is not None and original.exists():
-        os.chown(path, original.stat().st_uid, original.stat().st_gid)
+        os.chown(path, os.geteuid(), original.stat().st_gid)
         shutil.copystat(original, path)
+        path.chmod(stat.S_IMODE(original.stat().st_mode) & ~0o022)  # This also limits the entries of an ACL.
     system.run("sync", "--", str(path.parent))
 
 
@@ -135,9 +161,7 @@ def put_back(path: Path, original: Path | None) -> None:
         if path.is_dir() and not has_entries(path):
             path.rmdir()
     elif original.exists():
-        if has_entries(path):  # A package script has created files beneath the mount point.
-            rename(path, leftovers.unused_path(path, ".unused"))
-        rename(original, path)
+        replace_directory(original, path, STRAY_SUFFIX)
 
 
 def _private_parents(place: Path) -> list[Path]:

@@ -124,6 +124,8 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     # The path to which `Prepare` would move each inspected directory. An agent of 0.4.0 reports none.
     places: dict[str, str] = {}
     host_name: str = ""  # The name of the inspected host. An agent of 0.4.0 reports none.
+    accounts: dict[str, int] = {}  # The local users and groups, if units were inspected. 0.4.0 reports none.
+    occupied: list[str] = []  # The former mount points that have files after `Retire`. 0.4.0 reports none.
     has_unfinished_move: bool = False  # `kage protect` has begun to move this host's data to the mirror.
     guards: list[str] = []  # The files of the start guards that remain after `Retire`.
     exit_code: int | None = None  # The result of `Delegate`, or None while its command runs.

@@ -74,7 +74,11 @@ def retire(request: Retire, state_dir: Path) -> HostReport:
             asyncio.run(guard.install_guard(system.run_async, unit))
     record = forget(state_dir, request.hierarchy)
     replace_file(_retirement_path(state_dir, request.hierarchy), request.receipt.encode())
-    return HostReport(record=record, guards=[str(path) for unit in units for path in guard.guard_files(unit)])
+    return HostReport(
+        record=record,
+        guards=[str(path) for unit in units for path in guard.guard_files(unit)],
+        occupied=[path for path in record.originals if directories.has_entries(Path(path))],
+    )
 
 
 def is_retired(state_dir: Path, hierarchy: str, receipt: str) -> bool:

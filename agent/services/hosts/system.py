@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from agent.services.hosts.messages import HostError, UnitState
@@ -16,6 +17,7 @@ from recovery_kits.systemd import guard
 from recovery_kits.systemd.unit import query_unit
 
 TIMEOUT_S = 3_600.0  # A large database can take this long to shut down, or to be flushed to disk.
+MAX_ACCOUNTS = 1_000  # Of each kind.
 ENABLED = frozenset({"enabled", "enabled-runtime"})
 POSTGRESQL_CONFIGS = Path("/etc/postgresql")
 _DEBIAN_POSTGRESQL = re.compile(r"postgresql@([^-]+)-(.+)\.service")
@@ -56,6 +58,17 @@ def run(program: str, *arguments: str) -> str:
     if done.returncode:
         raise HostError(f"`{command}` failed: {last_lines(done.stderr or done.stdout)}")
     return done.stdout
+
+
+def local_accounts() -> dict[str, int]:
+    """Return the IDs in /etc/passwd and /etc/group, under keys such as "user postgres" and "group mail"."""
+    accounts = dict[str, int]()
+    for kind, file in (("user", "/etc/passwd"), ("group", "/etc/group")):
+        with suppress(FileNotFoundError):
+            entries = re.findall(r"(?m)^([\w.$-]+):[^:\n]*:(\d+):", Path(file).read_text(errors="replace"))
+            for name, number in entries[:MAX_ACCOUNTS]:
+                accounts.setdefault(f"{kind} {name}", int(number))
+    return accounts
 
 
 def kage_command() -> list[str]:

@@ -17,7 +17,7 @@ from agent.doctor import leftovers as doctor
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict, FactUnavailableError
 from agent.runtime.comparison.scope import Scope
 from agent.services.hosts import actions, removal, system
-from agent.services.hosts.messages import HostRecord, HostReport, Inspect, Prepare, Revert
+from agent.services.hosts.messages import HostRecord, HostReport, Inspect, Prepare, Retire, Revert
 from agent.services.hosts.record import save_record
 from agent.system import leftovers
 
@@ -68,6 +68,23 @@ def test_original_moves_to_the_announced_place_and_returns_unchanged(
     assert not execute(Revert, data).error
     assert (names(data.parent), data.stat()[:6]) == (["data"], before)
     assert names(f"{private_directory}{data}.unused") == ["from-a-package"]
+
+
+def test_bare_mount_point_is_writable_only_by_root_and_its_files_are_reported(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data.chmod(0o2777)
+    if os.geteuid() == 0:
+        os.chown(data, 33, 33)
+    execute(Prepare, data)
+    assert (data.stat().st_uid, data.stat().st_mode & 0o7777) == (os.geteuid(), 0o2755)
+    monkeypatch.setattr(doctor, "requires_mount", lambda _: True)
+    assert DoctorOutcome.WARNING not in {verdict.outcome for verdict in examine(data)}
+    (data / "from-cron").touch()
+    assert examine(data)[-1].text.startswith(f"files were written to {data} ")
+    report = Report()
+    report.add_leftovers("b", removal.retire(Retire(hierarchy="app", receipt="1"), doctor.STATE_DIR))
+    assert report.notes[-1].startswith(f"files were written to {data} ")
 
 
 def test_rollback_removes_the_empty_private_directory(data: Path, private_directory: Path) -> None:

@@ -6,6 +6,7 @@ import os
 import shutil
 import struct
 from argparse import Namespace
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -41,6 +42,7 @@ class Host(Cluster):
         self.is_up, self.is_guarded, self.fails_on_mirror, self.writes = True, False, False, 0
         self.calls_left, self.fault = -1, BaseException()
         self.beside = list[str]()  # The leftovers of release 0.4.0.
+        self.job: Callable[[], None] = lambda: None  # Runs before each external operation.
         for name in (*NAMES, "mirror"):
             (folder / name).mkdir(parents=True)
         self._operate()
@@ -65,6 +67,7 @@ class Host(Cluster):
             (trial, "start_and_verify", self._verify),
             (trial, "set_mounted", self._set_mounted),
             (writers, "_processes", tuple),
+            (writers, "BLOCK_DEVICES", folder),
             (directories, "mounts_in", lambda path: [str(path)] * (path.name in self.mounted)),
             (migration, "mount_point", lambda _: folder / "mirror"),
             (os, "fsync", lambda _: None),
@@ -113,6 +116,7 @@ class Host(Cluster):
                 assert log.tell() == self.writes, "an acknowledged write is missing"
                 log.write(b"x")
         self.writes += self.is_up
+        self.job()
         names = {path.name for path in self.folder.iterdir()}
         assert names <= {*NAMES, "mirror", "state", *self.beside}, "a copy is beside the data"
         self.calls_left -= 1
@@ -130,6 +134,7 @@ def test_failure_at_any_operation_leaves_the_service_up_as_before(
         if host.calls_left > 0:
             break
         assert (host.is_up, host.is_guarded, host.is_mounted) == (True, False, False)
+        assert not list((host.folder / "mirror").rglob("log")), "the rollback has left its copy"
         host.protect()
         assert (host.is_up, host.is_mounted) == (True, True)
     assert calls > 15
@@ -152,11 +157,42 @@ def test_kill_at_any_operation_of_move_or_rollback_loses_no_write(
     assert calls > 30
 
 
+@pytest.mark.parametrize("fails", [False, True])
+def test_every_successful_write_of_an_outside_job_is_in_the_live_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, fails: bool
+) -> None:
+    host, stored = Host(tmp_path, monkeypatch), set[str]()
+
+    def live() -> Path:
+        return tmp_path / ("mirror" * ("uploads" in host.mounted)) / "uploads"
+
+    def store() -> None:
+        with suppress(FileNotFoundError):  # Like root, the job can write to a bare mount point.
+            (live() / f"job-{len(stored)}").touch()
+            stored.add(f"job-{len(stored)}")
+
+    host.job, host.fails_on_mirror = store, fails
+    host.protect()
+    assert (host.is_up, host.is_mounted) == (True, not fails)
+    assert {path.name for path in live().glob("job-*")} == stored
+
+
+def test_process_that_enters_the_directory_during_the_copy_causes_a_rollback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = Host(tmp_path, monkeypatch)
+    monkeypatch.setattr(writers, "_processes", lambda: [Path(f"/proc/{os.getpid()}")])
+    monkeypatch.setattr(writers, "GRACE_S", 0)
+    monkeypatch.setattr(host.outage, "begin", lambda _: monkeypatch.chdir(tmp_path / "uploads"))
+    host.protect()
+    assert (host.is_up, host.is_mounted, Path.cwd()) == (True, False, tmp_path / "uploads")
+
+
 def test_run_after_a_kill_restarts_the_service_before_it_copies_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host, was_up = Host(tmp_path, monkeypatch), list[bool]()
-    monkeypatch.setattr(writers, "require_none", Mock(side_effect=[KilledError, None]))
+    monkeypatch.setattr(writers, "require_none", Mock(side_effect=[[], KilledError, [], []]))
     monkeypatch.setattr(host.outage, "begin", lambda _: was_up.append(host.is_up))
     with pytest.raises(KilledError):
         host.protect()
@@ -226,7 +262,10 @@ def test_copy_keeps_hard_links_pipes_and_acls_and_inherits_none(tmp_path: Path) 
     assert not tree_copy.differs(source, target)
 
 
-def test_writer_outside_the_units_is_refused_and_a_reader_is_not(tmp_path: Path) -> None:
+def test_writer_outside_the_units_is_refused_and_a_reader_is_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writers, "GRACE_S", 0)
     with (tmp_path / "file").open("w"), pytest.raises(StepError, match=f"process {os.getpid()} "):
         writers.require_none([str(tmp_path)], ["app.service"])
     with (tmp_path / "file").open():

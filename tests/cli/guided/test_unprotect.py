@@ -298,6 +298,46 @@ def test_last_pass_tolerates_the_agents_probe_but_no_other_writer(directory: Dir
         stage(directory, lambda _: Path(directory.source, "late").touch())
 
 
+@pytest.mark.parametrize(("name", "is_merged"), [("new/file", True), ("sub/file", True), ("rows", False)])
+def test_file_that_appears_in_the_bare_mount_point_is_merged_or_reported(
+    directory: Directory, name: str, *, is_merged: bool
+) -> None:
+    shutil.rmtree(target := Path(directory.target))
+    Path(directory.source, "sub").mkdir()
+    staged = replace(stage(directory), since_ns=1)
+    (target / name).parent.mkdir(parents=True)
+    (target / name).write_text("job")
+    problems, backups = data.install(staged), data.list_backups([staged])
+    assert ((target / name).read_text(), contents(directory.target)["rows"]) == (
+        "job" if is_merged else "current",
+        "current",
+    )
+    assert list(map(contents, backups)) == [{name: "job"}] * (not is_merged)
+    assert [backups[0] in problem for problem in problems] == [True] * (not is_merged)
+
+
+@pytest.mark.parametrize("is_of_release_0_4", [False, True])
+def test_earlier_files_beneath_the_mount_are_not_merged(
+    directory: Directory, *, is_of_release_0_4: bool
+) -> None:
+    Path(directory.target, "rows").unlink()
+    staged = stage(directory)
+    assert data.install(replace(staged, since_ns=None) if is_of_release_0_4 else staged) == []
+    assert contents(directory.target) == contents(directory.source)
+
+
+def test_open_file_of_another_process_prevents_plan_unmount_and_last_pass(
+    directory: Directory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(data.writers, "GRACE_S", 0)
+    copy = data.StagedCopy([directory], lambda _: None)
+    for step in (lambda: data.require_no_writers([directory], []), copy.prepare_unmount, copy.complete):
+        with Path(directory.source, "rows").open("a"), pytest.raises(StepError, match="writes to"):
+            step()
+    with Path(directory.source, "rows").open():
+        assert "it is terminated" in data.require_no_writers([directory], [])[0]
+
+
 def test_data_that_would_fill_the_disk_is_refused(
     directory: Directory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

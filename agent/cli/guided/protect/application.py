@@ -66,6 +66,11 @@ class Application(msgspec.Struct, frozen=True, kw_only=True):
         return [unit.name for unit in self.units]
 
     @property
+    def unit_and_job_names(self) -> list[str]:
+        """Return the names of the units, and of the services that they trigger or wrap."""
+        return [name for unit in self.units for name in (unit.name, *unit.jobs)]
+
+    @property
     def paths(self) -> list[str]:
         """Return the directories as the application knows them."""
         return [directory.path for directory in self.directories]

@@ -6,6 +6,7 @@ journal on this node records which side has the newest data, so that a repeated 
 Invariants:
 - The copies become authoritative only when they are complete and durable, and when a guard keeps the units
   from starting on the originals. Until then, a repeated run copies again.
+- The last pass reads the originals only after they have left their paths and have no writers (`writers`).
 - An authoritative copy is never overwritten, and an original is never modified or deleted.
 - The application returns to an original only if the copy is unchanged. Otherwise, the copy is copied back.
 - The units and their mounts become resources only after this move, so no other node can start them during it,
@@ -14,10 +15,11 @@ Invariants:
 
 from __future__ import annotations
 
+import glob
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,18 +30,19 @@ from agent.cli.guided import host
 from agent.cli.guided.protect import engines, trial, writers
 from agent.cli.guided.protect.application import Application, Directory
 from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.tree_copy import TreeCopy, differs, total_bytes
+from agent.cli.guided.protect.tree_copy import TreeCopy, Usage, differs, measure, total_bytes
 from agent.cli.guided.steps import StepError
 from agent.decoding import decode_json
 from agent.services.hosts import directories, system
 from agent.services.hosts.mirror_setup import mount_point
-from agent.services.hosts.record import load_record, move_journal_path
+from agent.services.hosts.record import load_record, move_journal_path, save_record
 from agent.system import leftovers
 from agent.system.atomic_file import replace_file
 from recovery_kits.systemd import guard
 
 MAX_SHARE_OF_FREE_SPACE = 0.9  # Copying data back must not fill the disk.
 STAGING_DIRECTORY = ".kagemusha-partial"  # On the mirror. It never has the only copy of a file.
+RESERVE_BYTES, RESERVE_SHARE = 100_000_000, 0.02  # The smaller of these stays free on the mirror.
 
 
 class Journal(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,6 +52,7 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True):
     arguments: list[str]  # The services and directories that the operator has named.
     command: str  # The command that resumes the move.
     is_copied: bool = False  # The copies are authoritative.
+    is_sealed: bool = False  # The originals may have left their paths. The host's record has their places.
 
 
 def journal_path(cluster: Cluster, name: str) -> Path:
@@ -79,6 +83,23 @@ def describe_originals(cluster: Cluster, application: Application, *, is_copied:
     ]
 
 
+def require_room(root: Path, usages: Mapping[str, Usage]) -> None:
+    """Raise StepError unless the mounted mirror at `root` has room for directories with these usages."""
+    disk, reusable = os.statvfs(root), measure(root / STAGING_DIRECTORY)
+    size = sum(usage.size for usage in usages.values())
+    size += min(RESERVE_BYTES, int(RESERVE_SHARE * disk.f_blocks * disk.f_frsize))
+    inodes = sum(usage.inodes for usage in usages.values())
+    free, free_inodes = disk.f_bavail * disk.f_frsize + reusable.size, disk.f_favail + reusable.inodes
+    if size > free:
+        lack = f"{size / 1e6:,.0f} MB are needed, and {free / 1e6:,.0f} MB are free"
+    elif disk.f_files and inodes > free_inodes:
+        lack = f"{inodes:,} inodes are needed, and {free_inodes:,} are free"
+    else:
+        return
+    hint = "enlarge the mirror with `kage mirror grow`, or use --name and --mirror for a mirror of its own"
+    raise StepError(f"{root} has no room for {', '.join(usages)}: {lack}", hint)
+
+
 class Migration:
     """The move of one application. The mirror's filesystem must be mounted on this node."""
 
@@ -91,6 +112,7 @@ class Migration:
         servers = [unit.server for unit in self._application.units if unit.server and widens]
         self._widened = [Path(server.data) for server in servers if server.kit == "postgresql"]
         self.has_failed = False  # This run has tried the move, and the application has not answered.
+        self.notes = list[str]()  # The files that other processes have written, and that are not in the data.
 
     def run(self, on_progress: Callable[[str], None]) -> float:
         """Move the data or continue doing so, and return the application's downtime in seconds."""
@@ -108,13 +130,11 @@ class Migration:
             if not (copy := Path(directory.copy)).exists():
                 copy.parent.mkdir(mode=0o700, exist_ok=True)  # The original's parent may be private.
                 directories.rename(self._staging(directory), copy)
-        unmounted = [path for path in application.paths if not directories.mounts_in(Path(path))]
-        cluster.change_host(
-            cluster.me, replace(application.prepare_request(), units=[], directories=unmounted)
-        )
+        if not self.journal.is_sealed:  # Release 0.4.0 moved the originals only after the copy.
+            self._move_aside([path for path in application.paths if not directories.mounts_in(Path(path))])
         self._may_have_run = True  # Any process can write to a mounted copy.
         for directory in application.directories:
-            trial.set_mounted(cluster, directory, mounted=True)
+            self._mount(directory)
         for unit in self._guarded:
             guard.allow_start(unit.name, unit.jobs)
         for data in self._widened:
@@ -130,24 +150,93 @@ class Migration:
         if self.journal.is_copied:
             if self._may_have_run:
                 self._require_way_back()
+                writers.require_none(self._mounted_copies(), application.unit_and_job_names)
             for unit in self._guarded:
                 guard.forbid_start(unit.name)
             system.stop_units(application.unit_names)
+            if self._may_have_run:  # The unmount would kill a writer.
+                writers.require_none(self._mounted_copies())
             for directory in application.directories:
                 trial.set_mounted(self._cluster, directory, mounted=False)
             if self._may_have_run:
                 copied_back = [item.path for item in application.directories if self._copy_back(item)]
-            self._cluster.change_host(self._cluster.me, replace(application.revert_request(), units=[]))
-            for data in self._widened:
-                engines.set_listen_everywhere(data, enabled=False)
-            self._save(is_copied=False)
+            self._save(is_copied=False, is_sealed=True)
             for directory in application.directories:
                 with suppress(OSError):  # The next attempt reports a copy that has kept its name.
                     Path(directory.copy).rename(self._staging(directory))
                     Path(directory.copy).parent.rmdir()  # This succeeds only after the last copy.
-        self._cluster.change_host(self._cluster.me, replace(application.revert_request(), directories=[]))
+        try:
+            self._restart_on_originals()
+        finally:  # Other services may need the space on the mirror.
+            for directory in application.directories:
+                shutil.rmtree(self._staging(directory), ignore_errors=True)
         journal_path(self._cluster, application.name).unlink(missing_ok=True)
         return copied_back
+
+    def _restart_on_originals(self) -> None:
+        cluster, request = self._cluster, self._application.revert_request()
+        if self.journal.is_sealed:
+            earlier = set(self._stray_places())
+            cluster.change_host(cluster.me, replace(request, units=[]))
+            for path, place in sorted(set(self._stray_places()) - earlier):
+                self.notes += writers.adopt_strays(place, path)
+            for data in self._widened:
+                engines.set_listen_everywhere(data, enabled=False)
+            self._save(is_copied=False, is_sealed=False)
+        cluster.change_host(cluster.me, replace(request, directories=[]))
+
+    def _stray_places(self) -> list[tuple[Path, Path]]:
+        return [
+            (path, place)
+            for path in map(Path, self._application.paths)
+            for place in leftovers.private_path(path).parent.glob(
+                f"{glob.escape(path.name)}{directories.STRAY_SUFFIX}*"
+            )
+        ]
+
+    def _mounted_copies(self) -> list[str]:
+        return [path for item in self._application.directories for path in (item.path, item.copy)]
+
+    def _move_aside(self, paths: list[str]) -> None:
+        request = replace(self._application.prepare_request(), units=[], directories=paths)
+        self._cluster.change_host(self._cluster.me, request)
+
+    def _seal(self) -> list[Path]:
+        """Take the originals away from their paths, and return their places once they have no writers."""
+        state_dir, application = self._cluster.options.state_dir, self._application
+        record = load_record(state_dir, application.name)
+        for path in application.paths:  # A rollback must not put back the original of a deleted resource.
+            record.originals.pop(path, None)
+        save_record(state_dir, application.name, record)
+        self._save(is_copied=False, is_sealed=True)
+        for path in application.paths:
+            self._move_aside([path])
+            with suppress(OSError):  # Without the mount point, root's writes fail too.
+                Path(path).rmdir()
+        originals = [self._original(path) or Path(path) for path in application.paths]
+        writers.require_none(list(map(str, originals)))
+        return originals
+
+    def _mount(self, directory: Directory) -> None:
+        """Mount a copy, and merge into it the files that the mount hides."""
+        path = Path(directory.path)
+        if directories.mounts_in(path):
+            trial.set_mounted(self._cluster, directory, mounted=True)
+            return
+        directories.make_mount_point(path, self._original(directory.path))
+        bare = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            trial.set_mounted(self._cluster, directory, mounted=True)
+            if names := os.listdir(bare):  # noqa: PTH208 (a path would lead to the mount)
+                strays = leftovers.unused_path(path, directories.STRAY_SUFFIX)
+                directories.make_private_parents(strays / names[0])
+                for name in names:
+                    os.rename(name, strays / name, src_dir_fd=bare)
+                via = (self._staging(directory), Path(directory.copy))
+                self.notes += writers.adopt_strays(strays, path, via=via)
+                shutil.rmtree(via[0], ignore_errors=True)
+        finally:
+            os.close(bare)
 
     def _copy(self, on_progress: Callable[[str], None]) -> float:
         application, device = self._application, self._root.stat().st_dev
@@ -167,13 +256,15 @@ class Migration:
             )
 
         if journal_path(self._cluster, application.name).exists():  # A killed run may have stopped the units.
-            self._cluster.change_host(self._cluster.me, replace(application.revert_request(), directories=[]))
+            self._restart_on_originals()
         copies = list(map(new_copy, application.directories))
-        self._save(is_copied=False)
+        require_room(self._root, {path: measure(Path(path)) for path in application.paths})
+        self._save(is_copied=False, is_sealed=False)
         self._cluster.change_host(self._cluster.me, application.prepare_request(keeps_running=True))
         for copy in copies:
             copy.copy_live(writers.mapped_files())
         _flush(self._root)  # This shortens the flush during the outage.
+        writers.require_none(application.paths, application.unit_and_job_names)
         self._cluster.outage.begin(application.unit_names)
         system.close_guards(
             [unit.name for unit in self._guarded], [self._root, *map(Path, application.paths)]
@@ -181,13 +272,13 @@ class Migration:
         stopped_at_s = time.monotonic()
         on_progress(f"stopping {', '.join(application.unit_names)}")
         system.stop_units(application.unit_names)
-        writers.require_none(application.paths)
-        for copy in copies:
+        for copy, original in zip(copies, self._seal(), strict=True):
+            copy.follow_source(original)
             copy.copy_idle()
         _flush(self._root)
         if self._root.stat().st_dev != device:
             raise StepError(f"{self._root} was unmounted while the data was being copied")
-        self._save(is_copied=True)
+        self._save(is_copied=True, is_sealed=True)
         return stopped_at_s
 
     def _require_way_back(self) -> None:
@@ -221,8 +312,8 @@ class Migration:
         """Return the place of an incomplete copy, in a directory that only root can enter."""
         return self._root / STAGING_DIRECTORY / directory.tag
 
-    def _save(self, *, is_copied: bool) -> None:
-        journal = replace(self.journal, is_copied=is_copied)
+    def _save(self, *, is_copied: bool, is_sealed: bool) -> None:
+        journal = replace(self.journal, is_copied=is_copied, is_sealed=is_sealed)
         if is_copied:  # If the write is interrupted, the file may have the new content.
             self.journal = journal
         replace_file(journal_path(self._cluster, self._application.name), msgspec.json.encode(journal))

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -109,7 +110,7 @@ class Move:
             except RejectedError:
                 _rename(self.target, self.staging)
                 _rename(self.retired, self.essential)
-                host.systemctl("start", "--", self.server.unit)
+                self._restart_original()
                 raise
             return stopped_at_s
 
@@ -150,8 +151,12 @@ class Move:
         finally:
             ignore_signals()
             if not self.is_committed:
-                host.systemctl("start", "--", unit)
+                self._restart_original()
         return stopped_at_s
+
+    def _restart_original(self) -> None:
+        host.systemctl("start", "--", self.server.unit)
+        shutil.rmtree(self.staging, ignore_errors=True)
 
     def _retire(self) -> None:
         """Retire the original, unless its server has been started since it was stopped."""

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 from agent.cli.guided import host
-from agent.cli.guided.protect import database, trial, writers
+from agent.cli.guided.protect import database, jobs, trial, writers
 from agent.cli.guided.protect.application import Application
 from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.migration import require_room
+from agent.cli.guided.protect.tree_copy import Usage
 from agent.cli.guided.steps import StepError
+from agent.services.hosts import system
 from agent.services.hosts.messages import HostReport, Inspect
+from agent.services.hosts.mirror_setup import mount_point
+
+MAX_OWNED_ENTRIES = 1_000  # The readiness check compares the owners of as many entries of a directory.
 
 
 def inspect_host(cluster: Cluster, application: Application, node: str) -> HostReport:
@@ -58,11 +67,77 @@ def require_working(cluster: Cluster, application: Application, active: str | No
                     f"correct --check or repair {unit.name}; the cluster would restart a service "
                     "that fails its check",
                 )
+    if application.directories and not Path("/proc/self/ns/mnt").samefile("/proc/1/ns/mnt"):
+        raise StepError(
+            "this command has a private mount namespace, so systemd would not see its mounts",
+            "put `nsenter --target 1 --mount` before the command",
+        )
+
+
+def require_movable_data(
+    cluster: Cluster, application: Application, usages: Mapping[str, Usage], reports: Mapping[str, HostReport]
+) -> list[str]:
+    """Raise StepError unless the directories in `usages` can move without a loss, and return the notes."""
+    if (root := mount_point(application.name)).is_mount():
+        require_room(root, usages)
+    owners = _find_owners(list(usages))
+    notes = [note for node, report in reports.items() for note in _compare_owners(node, owners, report)]
     if application.directories:
-        if not Path("/proc/self/ns/mnt").samefile("/proc/1/ns/mnt"):
+        notes += writers.describe_tolerated(
+            writers.require_none(application.paths, application.unit_and_job_names)
+        )
+    notes += [
+        f"{usage.linked} has a hard link outside {path}. After the move, they are separate files."
+        for path, usage in usages.items()
+        if usage.linked
+    ]
+    users = [account.removeprefix("user ") for account in owners if account.startswith("user ")]
+    protected = [
+        *application.unit_names,
+        *(table.get("unit", "") for _, _, table in cluster.resources("systemd")),
+    ]
+    return notes + jobs.describe_jobs(list(usages), users, protected)
+
+
+def describe_missing_votes(cluster: Cluster) -> list[str]:
+    """Return a note if a standby would have no quorum after a failure of this node."""
+    status = cluster.client.status()
+    absent = [node.name for node in status.nodes if node.standing not in {"self", "alive"}]
+    votes = len(status.nodes) + bool(status.arbiter)
+    if status.quorum != "majority" or 2 * (votes - len(absent) - 1) > votes:
+        return []
+    remedy = f"Start the agent on {', '.join(absent)}" if absent else "Add a witness or an arbiter"
+    return [f"no standby will be ready, because it would have no quorum if {cluster.me} failed. {remedy}."]
+
+
+def _find_owners(paths: list[str]) -> dict[str, int]:
+    """Return the local accounts, except root's, that own the directories or their direct entries."""
+    ids = set[tuple[str, int]]()
+    for path in map(Path, paths):
+        for entry in (path, *islice(path.iterdir(), MAX_OWNED_ENTRIES - 1)):
+            with suppress(FileNotFoundError):
+                info = entry.lstat()
+                ids |= {("user", info.st_uid), ("group", info.st_gid)}
+    owners = dict[str, int]()
+    for account, number in system.local_accounts().items():
+        if number and (key := (account.partition(" ")[0], number)) in ids:
+            ids.remove(key)  # Only the first name of an ID is compared.
+            owners[account] = number
+    return owners
+
+
+def _compare_owners(node: str, owners: Mapping[str, int], report: HostReport) -> list[str]:
+    """Raise StepError if an owner has another ID on a node. Return a note for each one that it lacks."""
+    for account, number in owners.items():
+        kind, _, name = account.partition(" ")
+        if (other := report.accounts.get(account, number)) != number:
             raise StepError(
-                "this command has a private mount namespace, so systemd would not see its mounts",
-                "put `nsenter --target 1 --mount` before the command",
+                f"the {account} owns data with the ID {number}, but has the ID {other} on {node}",
+                f"on {node}, stop the application, run `{kind}mod --{kind[0]}id {number} {name}`, and change "
+                "the owner of its files there",
             )
-        jobs = [job for unit in application.units for job in unit.jobs]
-        writers.require_none(application.paths, [*application.unit_names, *jobs])
+    return [
+        f"the {account} owns data, but is not a local account on {node}, where it needs the ID {number}."
+        for account, number in owners.items()
+        if report.accounts and account not in report.accounts
+    ]

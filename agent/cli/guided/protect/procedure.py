@@ -37,7 +37,7 @@ from agent.cli.guided.protect.migration import (
 )
 from agent.cli.guided.protect.outside_clients import OutsideClients
 from agent.cli.guided.protect.standby import describe_moves
-from agent.cli.guided.protect.tree_copy import total_bytes
+from agent.cli.guided.protect.tree_copy import measure
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.terminal import ProgressLine, print_line
 from agent.config.edit import with_nodes
@@ -71,7 +71,8 @@ class Procedure:
         added = [node for node in cluster.nodes if len(self._nodes) == 1 and node not in self._nodes]
         self._all_nodes = [*self._nodes, *added]
         view = cluster.view(name)
-        self._is_copied = journal.is_copied or bool(standalone and database.is_move_committed(cluster, name))
+        self._is_copied = journal.is_copied or journal.is_sealed  # The originals can no longer be inspected.
+        self._is_copied |= bool(standalone and database.is_move_committed(cluster, name))
         is_joining = view is not None and not (self._storage and cluster.has_only_storage(name))
         self._active = view.owner if view and is_joining and not self._is_copied else cluster.me
         tags = [tag for _, tag, _ in cluster.resources("systemd", *ENGINES, of=name)]
@@ -87,6 +88,7 @@ class Procedure:
         self._migration = (
             Migration(cluster, journal, widens=self._widens) if application.directories else None
         )
+        self._findings = list[str]()  # The notes of the checks.
         self._changed_hosts, self._reports = list[str](), dict[str, HostReport]()
         self._is_committed, self._result_notes = not application.units, list[str]()
 
@@ -146,8 +148,11 @@ class Procedure:
             nodes = [] if cluster.outdated else self._all_nodes
             reports = {node: preflight.inspect_host(cluster, application, node) for node in nodes}
             preflight.require_working(cluster, application, self._active)
+            self._findings += preflight.describe_missing_votes(cluster)
             if self._storage:
-                self._storage.require_usable_disk(sum(total_bytes(Path(path)) for path in self._data))
+                usages = {path: measure(Path(path)) for path in self._data}
+                self._storage.require_usable_disk(sum(usage.size for usage in usages.values()))
+                self._findings += preflight.require_movable_data(cluster, application, usages, reports)
         text = self._storage.tables if self._storage and not self._storage.is_configured else ""
         text += self._unit_tables() + address_tables
         named = f" --hierarchy {name}" if self._storage and cluster.options.hierarchy else ""
@@ -253,6 +258,7 @@ class Procedure:
         disks.mount_here()
         with ProgressLine(enabled=not self._cluster.options.json) as progress:
             downtime_s = migration.run(progress.update)
+        self._result_notes += migration.notes
         if not (self._cluster.options.json or self._is_copied):
             print_line(f"The service is online again after {downtime_s:.0f} s.")
 
@@ -343,11 +349,12 @@ class Procedure:
         return [
             f"The service runs and boots on {cluster.me} as it did before.",
             *(f"{path} had changed on the mirror, and was copied back." for path in copied_back),
+            *(f"Note: {note}" for note in (self._migration.notes if self._migration else ())),
         ]
 
     def _notes(self) -> Iterator[str]:
         application, options = self._application, self._cluster.options
-        yield from application.notes
+        yield from (*application.notes, *self._findings)
         yield from self._storage.notes() if self._storage else ()
         if application.compare:
             yield f"each standby must have the same {', '.join(application.compare)}; see --accept."

@@ -3,6 +3,7 @@
 Invariants:
 - The source is only read.
 - A complete copy has the same owners, modes, times, hard links, ACLs, labels and other extended attributes.
+- A sparse file stays sparse.
 - No symbolic link is followed, even if the application's user puts one in the place of a scanned entry.
 - A pass skips a file only if an earlier pass of the same `TreeCopy` copied it, and neither the file nor its
   copy has changed since. Whatever an earlier run has left in the target is therefore never trusted.
@@ -15,7 +16,7 @@ import os
 import shutil
 import stat
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -23,6 +24,7 @@ from typing import NamedTuple
 
 # Timestamps are coarse, so a further write to a file that was modified this recently may not change them.
 TIMESTAMP_MARGIN_NS = 2_000_000_000
+BLOCK_BYTES = 4_096
 
 
 class Entry(NamedTuple):
@@ -63,9 +65,59 @@ def _scan(root: Path, skip: Collection[Path] = ()) -> dict[Path, Entry]:
     return found
 
 
+class Usage(NamedTuple):
+    """The needs of a copy of a tree."""
+
+    size: int  # In bytes, without holes, and with each file rounded up to a whole block.
+    inodes: int
+    linked: Path | None = None  # A file that also has a hard link outside the tree.
+
+
+def measure(root: Path, skip: Collection[Path] = ()) -> Usage:
+    """Return the needs of a copy of a tree, which need not exist."""
+    entries = scan(root, skip) if root.exists() else {}
+    links = Counter((entry.device, entry.inode) for entry in entries.values())
+    size, inodes, linked = 0, len(links), None
+    for name, entry in entries.items():
+        if not stat.S_ISREG(entry.mode):
+            size += entry.size
+        elif names := links.pop((entry.device, entry.inode), 0):
+            with suppress(FileNotFoundError, NotADirectoryError):
+                info = (root / name).lstat()
+                size += -(-min(info.st_size, info.st_blocks * 512) // BLOCK_BYTES) * BLOCK_BYTES
+                linked = root / name if info.st_nlink > names else linked
+    return Usage(size, inodes, linked)
+
+
 def total_bytes(root: Path) -> int:
-    """Return the combined size of the entries of a tree."""
-    return sum(entry.size for entry in scan(root).values())
+    """Return the space that a copy of a tree needs."""
+    return measure(root).size
+
+
+def merge(source: Path, target: Path, since_ns: int) -> bool:
+    """Move a tree's entries into another tree on its filesystem, delete it, and return True.
+
+    Return False and move nothing if a file's name is taken, or if an entry to move predates `since_ns`.
+    """
+    source, target = source.resolve(), target.resolve()
+    entries, shared = _scan(source), dict[Path, None]()
+    for name, entry in entries.items():
+        other = target / name
+        if stat.S_ISDIR(entry.mode) and other.is_dir() and not other.is_symlink():
+            shared[name] = None
+        elif entry.changed_ns < since_ns or os.path.lexists(other):
+            return False
+    for name in (name for name in entries if name not in shared and name.parent in shared):
+        with _pin_parent(source / name) as old, _pin_parent(target / name) as new:
+            if stat.S_ISDIR(entries[name].mode):
+                old.rename(new)
+            else:  # Unlike a rename, this fails if the name has been taken in the meantime.
+                os.link(old, new, follow_symlinks=False)
+                old.unlink()
+    for name in reversed(shared):
+        with _pin_parent(source / name) as old:
+            old.rmdir()
+    return True
 
 
 def differs(original: Path, copy: Path) -> bool:
@@ -101,6 +153,10 @@ class TreeCopy:
         self._source, self._target = _with_real_parent(source), _with_real_parent(target)
         self._on_progress = on_progress
         self._copied = dict[Path, tuple[Entry, Entry]]()
+
+    def follow_source(self, source: Path) -> None:
+        """Continue with the source at the path to which it has been renamed."""
+        self._source = _with_real_parent(source)
 
     def copy_live(self, mapped: Collection[Path] = ()) -> None:
         """Copy a tree that is in use. Writes to the memory-`mapped` files may not change their timestamps."""
@@ -198,13 +254,32 @@ class TreeCopy:
                     os.mknod(new, kind | 0o600, info.st_rdev)
             with _pin(self._target / name, kind) as target:
                 if kind == stat.S_IFREG:
-                    shutil.copyfile(source, target)
+                    _copy_content(source, target, info)
                 os.chown(target, info.st_uid, info.st_gid)
                 _copy_attributes(source, target)
                 if kind != stat.S_IFLNK:
                     target.chmod(stat.S_IMODE(info.st_mode))
                 os.utime(target, ns=(info.st_atime_ns, info.st_mtime_ns))
         self._copied[name] = entry, _entry(self._target / name)
+
+
+def _copy_content(source: Path, target: Path, info: os.stat_result) -> None:
+    if info.st_blocks * 512 >= info.st_size:
+        shutil.copyfile(source, target)
+        return
+    with source.open("rb", buffering=0) as reader, target.open("wb", buffering=0) as writer:
+        end = 0
+        while end < info.st_size:
+            try:
+                start = reader.seek(end, os.SEEK_DATA)
+                end = reader.seek(writer.seek(start), os.SEEK_HOLE)
+            except OSError as error:
+                if error.errno != errno.ENXIO:
+                    raise
+                break  # The rest is a hole.
+            while start < end and (sent := os.sendfile(writer.fileno(), reader.fileno(), start, end - start)):
+                start += sent
+        writer.truncate(info.st_size)
 
 
 def _with_real_parent(path: Path) -> Path:

@@ -3,6 +3,7 @@
 Invariants:
 - The mirror is only read, and the files that a copy replaces are renamed instead of being deleted.
 - Both are kept in a private directory, except on a database's own volume, where they stay in its directory.
+- The last pass begins only when no other process has the mirror's files open for writing (`writers`).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import glob
 import os
 import shutil
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,21 +21,27 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.cli.guided import host
-from agent.cli.guided.protect.tree_copy import TreeCopy, scan
+from agent.cli.guided.protect import writers
+from agent.cli.guided.protect.tree_copy import TreeCopy, measure
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect.moved_database import BACKUP_SUFFIX, restore_postgresql_config
 from agent.cli.guided.unprotect.records import Directory
 from agent.services.hosts.directories import (
-    has_entries,
     make_private_parents,
     remove_private_parents,
     rename,
+    replace_directory,
     require_private,
 )
+from agent.services.hosts.removal import show
 from agent.system import leftovers
 from recovery_kits.filesystem.mounts import read_mounts
 
 RESERVE_BYTES = 100_000_000  # The copy must not fill a disk on which the agent stores its votes.
+# In a private mount namespace, this gives the empty directory beneath a mount to root.
+_SEAL_SCRIPT = (
+    'umount --lazy "$0"; mountpoint -q "$0" || [ "$(ls -A "$0")" ] || { chown 0 "$0"; chmod go-w "$0"; }'
+)
 
 
 def staging_path(directory: Directory) -> Path:
@@ -83,6 +91,31 @@ def require_room(directories: Sequence[Directory], managed: Sequence[str]) -> in
     return total
 
 
+@host.step_errors()
+def require_no_writers(directories: Sequence[Directory], units: Sequence[str]) -> list[str]:
+    """Raise StepError if a process outside `units` keeps writing to the data, and return the plan's notes."""
+    jobs = [job for unit in units for job in show(unit, "Triggers,ConsistsOf")]
+    holders = writers.require_none(_paths(directories), [*units, *jobs])
+    readers = [
+        f"{holder.text}. As in a switchover, it is terminated if it keeps the data from being unmounted."
+        for holder in holders
+        if not holder.writes
+    ]
+    return [*writers.describe_tolerated(holders), *readers[:1]]
+
+
+def _paths(directories: Sequence[Directory]) -> list[str]:
+    return [*(item.source for item in directories), *_mounted_targets(directories)]
+
+
+def _mounted_targets(directories: Sequence[Directory]) -> list[str]:
+    targets = []
+    for directory in directories:
+        with suppress(FileNotFoundError):
+            targets += [directory.target] if Path(directory.source).samefile(directory.target) else []
+    return targets
+
+
 class StagedCopy:
     """One attempt to copy the directories. It never trusts the files of an earlier attempt."""
 
@@ -101,6 +134,7 @@ class StagedCopy:
             )
 
         self._copies = {directory: prepare(directory) for directory in directories}
+        self._since_ns = time.time_ns()
 
     def copy_live(self) -> None:
         """Copy the files while the service runs, which shortens its outage."""
@@ -108,12 +142,23 @@ class StagedCopy:
             copy.copy_live(_mapped_files(directory))
             _flush(staging_path(directory))
 
+    def prepare_unmount(self) -> None:
+        """Close the bare mount points, and wait for the writers, which an unmount would kill."""
+        for target in _mounted_targets(list(self._copies)):
+            with suppress(StepError):  # Release 0.4.0 gave the mount point to the data's owner.
+                host.run("unshare", "--mount", "sh", "-ec", _SEAL_SCRIPT, target)
+        writers.require_none(_paths(list(self._copies)))
+
     def complete(self) -> tuple[Directory, ...]:
         """Complete the copies of a stopped service, and return the directories with their inodes."""
+        writers.require_none(_paths(list(self._copies)))
         for directory, copy in self._copies.items():
             copy.copy_idle()
             _flush(staging_path(directory))
-        return tuple(replace(item, inode=staging_path(item).stat().st_ino) for item in self._copies)
+        return tuple(
+            replace(item, inode=staging_path(item).stat().st_ino, since_ns=self._since_ns)
+            for item in self._copies
+        )
 
 
 @host.step_errors()
@@ -132,9 +177,9 @@ def _delete(staging: Path) -> None:
 
 
 @host.step_errors()
-def install(directory: Directory) -> None:
-    """Give a complete copy its final name, unless it has that name already."""
-    staging, target = staging_path(directory), Path(directory.target)
+def install(directory: Directory) -> list[str]:
+    """Give a complete copy its final name, unless it has that name already, and return the problems."""
+    staging, target, problems = staging_path(directory), Path(directory.target), list[str]()
     if (beside := _staging_beside(directory)).exists() and beside.lstat().st_ino == directory.inode:
         staging = beside
     backup = target / f"{BACKUP_SUFFIX}-{directory.inode}"
@@ -149,12 +194,13 @@ def install(directory: Directory) -> None:
     if copy == staging and directory.is_volume:
         _exchange_entries(staging, backup)
     elif copy == staging:
-        if has_entries(target):
-            rename(target, leftovers.unused_path(target, BACKUP_SUFFIX))
-        rename(staging, target)
+        for place in replace_directory(staging, target, BACKUP_SUFFIX):
+            if directory.since_ns is not None:
+                problems += writers.adopt_strays(place, target, since_ns=directory.since_ns)
     if directory.postgresql_config:
         restore_postgresql_config(target, Path(directory.postgresql_config))
     _flush(target)
+    return problems
 
 
 def _exchange_entries(staging: Path, backup: Path) -> None:
@@ -183,17 +229,12 @@ def list_backups(directories: Sequence[Directory]) -> list[str]:
 
 
 def _size(root: Path, skip: Sequence[str]) -> int:
-    entries = scan(root, [Path(name) for name in skip]) if root.exists() else {}
-    return sum(entry.size for entry in entries.values())
+    return measure(root, [Path(name) for name in skip]).size
 
 
 def _mapped_files(directory: Directory) -> set[Path]:
     """Return the source's files that a process has mapped, directly or through the bind mount."""
-    names = set[str]()
-    for maps in Path("/proc").glob("[0-9]*/maps"):
-        with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            lines = maps.read_text(errors="surrogateescape").splitlines()
-            names.update(line.split(None, 5)[-1] for line in lines)
+    names = set(map(str, writers.mapped_files()))
     return {
         Path(directory.source, name.removeprefix(prefix))
         for prefix in (f"{directory.source}/", f"{directory.target}/")

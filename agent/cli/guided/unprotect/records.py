@@ -39,6 +39,7 @@ class Directory(msgspec.Struct, frozen=True, kw_only=True):
     postgresql_config: str = ""  # The file from which `kage protect` moved the settings to the mirror.
     is_volume: bool = False  # The host has its own filesystem on `target`, which cannot be renamed.
     inode: int = 0  # Identifies the complete copy across its rename. It is 0 while there is none.
+    since_ns: int | None = None  # The start of the attempt. A later file at `target` belongs to the data.
 
 
 class Receipt(msgspec.Struct, frozen=True, kw_only=True):

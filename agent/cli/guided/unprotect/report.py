@@ -25,6 +25,11 @@ class Report(msgspec.Struct, kw_only=True):
             self.notes.append(
                 f"move {', '.join(exposed)} on {node}, where a web server may publish the files."
             )
+        if host.occupied:
+            self.notes.append(
+                f"files were written to {', '.join(host.occupied)} while {node} was a standby. They are not "
+                "part of the service's data; copy those that you need."
+            )
         if host.record.files:
             self.notes.append(f"{node} keeps the changes for the mirror: {', '.join(host.record.files)}.")
         if host.guards:

@@ -120,6 +120,8 @@ class Planner:
                 )
             points = [str(parameters.mount_point) for parameters in inventory.select("filesystem").values()]
             size = data.require_room(handover.directories, points if view.owner else [])
+            if view.owner and all(item.unit for item in inventory.applications.values()):
+                self.report.notes += data.require_no_writers(handover.directories, handover.receipt.units)
             amount = f"{size / 1e6:,.0f} MB" if view.owner else "the data"
             detail = (
                 f"Copies {amount} from the mirror to the local disk while the service runs.\n"
@@ -242,9 +244,12 @@ class Planner:
         if (handover := records.load_handover(self.options.state_dir, name)) is None:
             raise StepError(f"{records.handover_path(self.options.state_dir, name)} is missing")
         for directory in handover.directories:
-            data.install(directory)
+            self.report.problems += data.install(directory)
         if backups := data.list_backups(handover.directories):
-            self.report.notes.append(f"outdated files are kept in {', '.join(backups)}.")
+            self.report.notes.append(
+                f"the files that the data has replaced are kept in {', '.join(backups)}. Before you delete "
+                "them, check whether a job has written any while the mirror was not mounted."
+            )
         self.report.notes += [
             f"move that backup out of {directory.target}, where the server may take it for a database."
             for directory in handover.directories

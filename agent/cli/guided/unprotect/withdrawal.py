@@ -106,10 +106,10 @@ class Withdrawal:
             self._outage.begin(self._handover.receipt.units)
             self._has_stopped = True
             self._require_current_data()
+            self._stop_resources(applications)
+            copy.prepare_unmount()
             # Unmounting the directories also excludes writers that the cluster does not manage.
-            for tag in reversed([*self._inventory.binds, *applications]):
-                _require_accepted(self._client.stop_alone(tag, above=True))
-                cluster.await_goal(self._name, resource_stopped(tag))
+            self._stop_resources(self._inventory.binds)
             last_event = self._client.events(1)[-1].id
             term = self._require_current_data(stopped=applications).term
             self._handover = replace(self._handover, directories=copy.complete())
@@ -123,6 +123,11 @@ class Withdrawal:
             for event in events
         ):
             raise StepError(f"{self._name} was started or moved while its data was being copied")
+
+    def _stop_resources(self, tags: Collection[Tag]) -> None:
+        for tag in reversed(list(tags)):
+            _require_accepted(self._client.stop_alone(tag, above=True))
+            self._cluster.await_goal(self._name, resource_stopped(tag))
 
     @staticmethod
     def _has_started(view: HierarchyView) -> Observation:

@@ -1,0 +1,195 @@
+"""Tests what the plan of `kage protect` finds: other writers, jobs, a lack of room, owners and votes."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from agent.cli.guided import host
+from agent.cli.guided.protect import jobs, preflight, tree_copy, writers
+from agent.cli.guided.protect.application import Application
+from agent.cli.guided.protect.migration import STAGING_DIRECTORY, require_room
+from agent.cli.guided.protect.tree_copy import TreeCopy, Usage, measure
+from agent.cli.guided.steps import StepError
+from agent.services.hosts import system
+from agent.services.hosts.messages import HostReport
+from recovery_kits.filesystem.mounts import parse_mountinfo
+
+# Unlike Python's mmap, the C library keeps no descriptor of a mapped file.
+MAP = """import ctypes; file = os.open("data/file", os.O_RDWR)
+ctypes.CDLL(None).mmap(None, ctypes.c_size_t(1), 3, 1, file, ctypes.c_long(0)); os.close(file)"""
+ROOT_MOUNT = "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n"
+CONTAINER_ROOT = "1 0 0:50 / / rw - overlay overlay rw\n"
+
+
+@pytest.mark.parametrize(
+    ("code", "use"),
+    [
+        ("os.chdir('data')", "has its working directory in"),
+        ("os.open('data', os.O_RDONLY)", "has opened the directory"),
+        ("os.open('link', os.O_WRONLY)", "writes to"),
+        (MAP, "has mapped"),
+    ],
+    ids=["shell", "directory", "link", "mapping"],
+)
+def test_process_that_could_keep_writing_is_refused_and_stays_alive(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, use: str
+) -> None:
+    (data := tmp_path / "data").mkdir()
+    (data / "file").write_text("x")
+    (tmp_path / "link").symlink_to("data/file")
+    monkeypatch.setattr(writers, "GRACE_S", 0)
+    command = [sys.executable, "-Sc", f"import os\n{code}\nprint(flush=True); os.read(0, 1)"]
+    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout
+        assert process.stdout.readline()
+        with pytest.raises(StepError, match=f"process {process.pid} .* {use} {data}"):
+            writers.require_none([str(data)], ["app.service"])
+        assert process.poll() is None
+
+
+def test_short_jobs_are_awaited_and_a_container_is_tolerated_until_the_units_stop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    first, second = (writers.Holder(f"job {number}", "") for number in (1, 2))
+    container = writers._process_holder(1, {1: "0::/machine.slice/libpod-53.scope"}, "writes")
+    monkeypatch.setattr(time, "sleep", Mock())
+    monkeypatch.setattr(writers, "_find_holders", Mock(side_effect=[[first], [second, container]]))
+    assert writers.require_none(["/data"], ["app.service"]) == [container]
+    monkeypatch.setattr(writers, "_find_holders", find := Mock(side_effect=[[first], [container], []]))
+    assert (writers.require_none(["/data"]), find.call_count) == ([], 3)
+
+
+@pytest.mark.parametrize(
+    ("root", "mount", "is_found"),
+    [
+        (ROOT_MOUNT, "/srv/data/in /home/ftp rw", True),
+        (CONTAINER_ROOT, "/srv/data /srv/data rw", True),
+        (ROOT_MOUNT, "/srv/data /srv/data rw", False),  # ReadWritePaths= of a service.
+        (ROOT_MOUNT, "/srv/data /backup ro", False),
+        (ROOT_MOUNT, "/srv /other rw", False),
+        (ROOT_MOUNT, "/srv/database /other rw", False),
+    ],
+)
+def test_mount_counts_only_if_it_would_keep_writing_to_the_original(
+    root: str, mount: str, *, is_found: bool
+) -> None:
+    view = writers._View(["/srv/data"], parse_mountinfo(ROOT_MOUNT))
+    mounts = parse_mountinfo(f"{root}2 1 8:1 {mount} - ext4 /dev/sda1 rw")
+    assert len(list(view.describe_mounts(mounts))) == is_found
+
+
+def test_directory_is_found_under_its_path_in_a_container() -> None:
+    view = writers._View(["/srv/data"], parse_mountinfo(ROOT_MOUNT))
+    mounts = parse_mountinfo(f"{CONTAINER_ROOT}2 1 8:1 /srv /host rw - ext4 /dev/sda1 rw")
+    assert view.aliases(mounts) == ["/host/data"]
+
+
+def test_sparse_file_stays_sparse_and_counts_with_its_blocks(tmp_path: Path) -> None:
+    (source := tmp_path / "source").mkdir()
+    with (source / "image").open("wb") as file:
+        for offset in (1 << 20, 5 << 20):
+            file.seek(offset)
+            file.write(os.urandom(5_000))
+        file.truncate(16 << 20)
+    TreeCopy(source, tmp_path / "copy", lambda _: None).copy_idle()
+    assert (tmp_path / "copy/image").read_bytes() == (source / "image").read_bytes()
+    assert (tmp_path / "copy/image").stat().st_blocks * 512 < 1 << 20
+    assert 10_000 < tree_copy.total_bytes(source) < 1 << 20
+
+
+def test_hard_link_counts_once_and_is_named_if_it_leaves_the_tree(tmp_path: Path) -> None:
+    (data := tmp_path / "data").mkdir()
+    (data / "file").write_bytes(os.urandom(100_000))
+    (data / "link").hardlink_to(data / "file")
+    usage = measure(data)
+    assert (usage.size // 100_000, usage.inodes, usage.linked) == (1, 2, None)
+    (data / "link").rename(tmp_path / "link")
+    assert measure(data).linked == data / "file"
+
+
+def test_mirror_needs_room_and_inodes_and_reuses_an_abandoned_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SimpleNamespace(f_frsize=1_000, f_blocks=1_000, f_bavail=100, f_files=100, f_favail=10)
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    require_room(tmp_path, {"/data": Usage(80_000, 10)})
+    for usage, lack in ((Usage(90_000, 1), "MB"), (Usage(1, 11), "inodes")):
+        with pytest.raises(StepError, match=f"no room for /data: .* {lack} are needed"):
+            require_room(tmp_path, {"/data": usage})
+    (tmp_path / STAGING_DIRECTORY).mkdir()
+    (tmp_path / STAGING_DIRECTORY / "file").write_bytes(os.urandom(50_000))
+    require_room(tmp_path, {"/data": Usage(90_000, 11)})
+
+
+def test_owner_with_another_id_is_refused_and_a_missing_one_is_noted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if os.geteuid() == 0:
+        os.chown(tmp_path, 53, -1)
+    uid = tmp_path.stat().st_uid
+    assert system.local_accounts()["user root"] == 0
+    monkeypatch.setattr(system, "local_accounts", lambda: {"user app": uid, "user other": uid + 1})
+    monkeypatch.setattr(jobs, "describe_jobs", lambda *_: [])
+
+    def check(accounts: dict[str, int]) -> list[str]:
+        usages, reports = {str(tmp_path): Usage(0, 0)}, {"b": HostReport(accounts=accounts)}
+        cluster = Mock(resources=lambda _: [])
+        return preflight.require_movable_data(cluster, Application(name="absent"), usages, reports)
+
+    assert check({}) == check({"user app": uid, "user other": 1}) == []
+    assert "not a local account on b" in check({"user root": 0})[0]
+    with pytest.raises(StepError, match="the user app owns data") as raised:
+        check({"user app": uid + 1})
+    assert f"usermod --uid {uid} app" in raised.value.hint
+
+
+@pytest.mark.parametrize(
+    ("quorum", "peers", "has_arbiter", "remedy"),
+    [
+        ("majority", ["alive", "alive"], False, ""),
+        ("majority", ["alive"], True, ""),
+        ("none", ["alive"], False, ""),
+        ("majority", ["alive", "lost"], False, "Start the agent on lost."),
+        ("majority", ["alive"], False, "Add a witness or an arbiter."),
+    ],
+)
+def test_plan_notes_that_a_takeover_would_lack_quorum(
+    quorum: str, peers: list[str], remedy: str, *, has_arbiter: bool
+) -> None:
+    cluster, nodes = Mock(me="a"), [SimpleNamespace(name=name, standing=name) for name in ("self", *peers)]
+    cluster.client.status.return_value = SimpleNamespace(quorum=quorum, nodes=nodes, arbiter=has_arbiter)
+    notes = preflight.describe_missing_votes(cluster)
+    assert [note.rpartition(". ")[2] for note in notes] == [remedy] * bool(remedy)
+
+
+def test_plan_names_the_unprotected_jobs_that_use_the_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, text in {
+        "script": "#!/bin/sh\nrm /srv/data/old",
+        "etc/cron.d/as-owner": "*/5 * * * * app php cron.php",
+        "etc/cron.d/by-script": f"@daily root {tmp_path}/script",
+        "etc/cron.d/unrelated": "# /srv/data\n0 1 * * * root ls /srv/data2 /old/srv/data app",
+        "etc/cron.daily/by-path": "#!/bin/sh\ntar c /srv/data",
+        "var/spool/cron/crontabs/app": "0 1 * * * true",
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    services = "\n\n".join(
+        f"TriggeredBy={name}.timer\nUser=\nExecStart={{ argv[]=find {path} ; }}"
+        for name, path in (("clean", "/srv/data"), ("named", "/srv/data"), ("other", "/srv"))
+    )
+    monkeypatch.setattr(jobs, "ROOT", tmp_path)
+    monkeypatch.setattr(host, "systemctl", Mock(side_effect=["clean.service", services]))
+    monkeypatch.setattr(host, "is_running", lambda _: True)
+    (note,) = jobs.describe_jobs(["/srv/data"], ["app"], ["named.timer"])
+    names = note.partition(": ")[2].partition(". ")[0].split(", ")
+    assert [Path(name).name for name in names] == ["as-owner", "by-script", "by-path", "app", "clean.timer"]
