@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -104,6 +104,7 @@ class KitFactory:
         )
         self._kit_classes = kits()
         self.flows = FlowExchange()
+        self.share_timer: Callable[[Tag], Awaitable[bool]] = lambda _tag: asyncio.sleep(0, result=False)
         self.kits: Mapping[Tag, Kit[Any]] = {}
         self._kits_changed = (
             asyncio.Event()
@@ -201,6 +202,7 @@ class KitFactory:
             progress=partial(self._progress, tag),
             conditions=ResourceConditions(self._conditions, hierarchy.name, tag),
             flows=self.flows,
+            share_timer=lambda: self.share_timer(tag),
         )
         parameters, previous = setup.parameters[self._me], self.kits.get(tag)
         if (

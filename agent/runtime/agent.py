@@ -80,6 +80,7 @@ from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.stop_obstacles import StopObstacles
 from agent.runtime.store_check import StoreCheck
 from agent.runtime.supervisor import Job, Supervisor, critical, restartable
+from agent.runtime.timer_stamps import TimerStamps
 from agent.runtime.view import ClusterView
 from agent.storage.notice_log import NoticeLog
 from agent.storage.state import LoadedState, StateWriter, Store, StoreError
@@ -233,6 +234,7 @@ class Agent:
             failed_trials=self.readiness.service.shortfalls,
         )
         self.context = self._make_context()
+        self._kits.share_timer = TimerStamps(self.context).share
         self.client_paths = ClientPathMonitor(
             self.context,
             self.node,

@@ -4,7 +4,8 @@ information.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, Protocol
@@ -268,6 +269,11 @@ class Tools:
     flows: FlowExchange = field(default_factory=FlowExchange, compare=False)
     # The runner behind `start` if there is no `group`. It lets the agent notice a killed application.
     start_without_group: Run | None = field(default=None, compare=False)
+    # Merges the last run of a timer with the reachable nodes, and returns whether all nodes support that.
+    # Only the `systemd` kit uses it.
+    share_timer: Callable[[], Awaitable[bool]] = field(
+        default=lambda: asyncio.sleep(0, result=False), compare=False
+    )
 
     @property
     def start(self) -> Run:

@@ -13,15 +13,18 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Run
+from recovery_kits.systemd.timer import PERSISTENCE, advance_stamp
 from recovery_kits.systemd.unit import query_unit
 
 UNITS = Path("/etc/systemd/system")
+RUNTIME_UNITS = Path("/run/systemd/system")
 NEEDRESTART = Path("/etc/needrestart/conf.d")
 # Contains a directory for each covered unit, with a file for each guard that allows it to start.
 MARKERS = Path("/run/kagemusha-guard")
@@ -43,6 +46,12 @@ async def install_guard(run: Run, unit: str, mounts: Collection[Path] = (), *, o
     if owner or may_start(unit):
         allow_start(unit, covered)
     files = {UNITS / f"{name}.d" / _file_name(unit): _drop_in(unit, name, mounts) for name in covered}
+    # With a stamp, systemd would skip an OnBootSec that has passed.
+    if status.on_calendar and not status.on_interval:
+        files[_own_drop_in(UNITS, unit)] += PERSISTENCE
+        if not status.persistent:  # systemd has kept no record of the runs so far.
+            with suppress(OSError):  # The guard matters more than the stamp.
+                await asyncio.to_thread(advance_stamp, unit, time.time())
     files[NEEDRESTART / _file_name(unit)] = _needrestart_settings(covered)
     await _replace_files(unit, installed, files)
     await _reload_if_pending(run, [unit])
@@ -54,7 +63,11 @@ async def remove_guard(run: Run, *units: str) -> None:
     On a standby, disable the unit first. The agent reinstalls the guard of a resource that is configured.
     """
     for unit in units:
-        await _replace_files(unit, await asyncio.to_thread(_installed_files, unit), {})
+        installed = await asyncio.to_thread(_installed_files, unit)
+        # A stopped timer needs its stamp for one more start, or systemd may repeat its job.
+        if any(PERSISTENCE in text for text in installed.values()) and (await query_unit(run, unit)).stopped:
+            await asyncio.to_thread(_write_files, {}, {_own_drop_in(RUNTIME_UNITS, unit): PERSISTENCE})
+        await _replace_files(unit, installed, {})
     await _reload_if_pending(run, units)
     for unit in units:
         forbid_start(unit)
@@ -110,6 +123,10 @@ def is_released(unit: str) -> bool:
 
 def _file_name(unit: str) -> str:
     return f"{PREFIX}{unit}.conf"
+
+
+def _own_drop_in(directory: Path, unit: str) -> Path:
+    return directory / f"{unit}.d" / _file_name(unit)
 
 
 def _covered_by(files: Iterable[Path]) -> list[str]:

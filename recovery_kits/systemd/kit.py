@@ -36,6 +36,7 @@ from recovery_kits.contract import (
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
 from recovery_kits.sdk.units import RunsUnit
+from recovery_kits.systemd import timer
 from recovery_kits.systemd.guard import GUARDABLE, SHUTDOWN_UNIT, may_start, remove_guard
 from recovery_kits.systemd.guarded_unit import GuardedUnit
 from recovery_kits.systemd.health import (
@@ -158,8 +159,21 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit):
         return await (self._guarded.check(self._check_in_time) if self._guarded else self._check_in_time())
 
     async def attend(self) -> None:
-        """Maintain the start guard on the owner, or remove one that is no longer configured."""
-        await (self._guarded.attend() if self._guarded else self._remove_guard())
+        """Maintain the start guard on the owner, or remove one that is no longer configured.
+
+        Also keep the standbys informed of a timer's runs.
+        """
+        unit = self.parameters.unit
+        guarding = self._guarded.attend() if self._guarded else self._remove_guard()
+        if not unit.endswith(".timer"):
+            await guarding
+            return
+        sharing = asyncio.create_task(timer.share_runs(unit, self.tools))
+        try:  # A task group would hide the cause of a failure in an exception group.
+            await guarding
+            await sharing
+        finally:
+            sharing.cancel()
 
     async def stand_by(self) -> None:
         """Maintain the start guard on a standby, or remove one that is no longer configured."""
@@ -276,6 +290,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit):
         if failed := [service.name for service in units if service.active == "failed"]:
             await self._systemctl(action, failed, "reset-failed")
         self._restarts.clear()
+        await timer.prepare_start(unit, self.tools)
         try:
             await self._systemctl(action, [unit.name], verb)
         except KitError as error:

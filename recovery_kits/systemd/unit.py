@@ -25,7 +25,9 @@ _PROPERTIES = (
     *("Type", "RemainAfterExit", "MainPID", "ControlGroup", "NRestarts", "InvocationID", "ExecMainCode"),
     *("ActiveEnterTimestampMonotonic", "ConsistsOf", "Wants", "Requires", *_COMMANDS),
     *("Triggers", "Accept", "InactiveEnterTimestampMonotonic", "ExecMainStatus"),
+    *("TimersCalendar", "TimersMonotonic", "Persistent", "RandomizedDelayUSec", "AccuracyUSec"),
 )
+_SECONDS = {"y": 31_557_600, "month": 2_629_800, "w": 604_800, "d": 86_400, "h": 3_600, "min": 60, "s": 1}
 _TERMINATED = "143"  # The exit status with which a JVM or a shell answers SIGTERM.
 _KILLED = "2"  # CLD_KILLED, as the value of ExecMainCode.
 
@@ -58,6 +60,10 @@ class UnitStatus:
     connections: tuple[str, ...] = ()  # The services that this socket has started, one for each connection.
     stopped_at_s: float = 0.0  # The monotonic time of the latest stop, or 0 if it is unknown.
     has_crashed: bool = False  # The unit has failed, or its current run is an automatic restart.
+    on_calendar: bool = False  # The unit is a timer with OnCalendar.
+    on_interval: bool = False  # The unit is a timer with a setting such as OnBootSec or OnUnitActiveSec.
+    persistent: bool = False  # The timer keeps its last run in a file.
+    max_delay_s: float = 0.0  # The time by which the timer may run after its scheduled time.
 
     @property
     def stopped(self) -> bool:
@@ -114,6 +120,10 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         connections=_names(values["Triggers"]) if values["Accept"] == "yes" else (),
         stopped_at_s=int(values["InactiveEnterTimestampMonotonic"] or 0) / 1e6,
         has_crashed=_has_crashed(values),
+        on_calendar=bool(values["TimersCalendar"]),
+        on_interval=bool(values["TimersMonotonic"]),
+        persistent=values["Persistent"] == "yes",
+        max_delay_s=_seconds(f"{values['RandomizedDelayUSec']} {values['AccuracyUSec']}"),
     )
 
 
@@ -142,6 +152,11 @@ def _runs_nothing(values: Mapping[str, str]) -> bool:
     """Return whether a service stays active although its only command is `true`."""
     programs = re.findall(r"\{ path=([^ ;]+)", " ".join(values[key] for key in _COMMANDS))
     return values["RemainAfterExit"] == "yes" and {Path(program).name for program in programs} == {"true"}
+
+
+def _seconds(spans: str) -> float:
+    """Return the sum of time spans such as "1h 30min", without those below a second."""
+    return sum(float(count) * _SECONDS.get(unit, 0) for count, unit in re.findall(r"([\d.]+)([a-z]+)", spans))
 
 
 def _names(value: str) -> tuple[str, ...]:

@@ -35,6 +35,7 @@ from agent.runtime import (
     result,
     service_records,
     stop_obstacles,
+    timer_stamps,
 )
 from agent.runtime.client_paths.verified import PathKey
 from agent.runtime.comparison.upgrades import OriginQuery, Origins
@@ -132,6 +133,8 @@ FORMATS: dict[str, Any] = {
     "protocol-version response": int,
     "resource-activity request": inspection.ActivityQuery,
     "resource-activity response": inspection.Activity,
+    "timer-stamp request": timer_stamps.Stamp,
+    "timer-stamp response": float,
     "shortfalls request": known_shortfalls._Announcement,
     "file-origins request": OriginQuery,
     "file-origins response": Origins,
