@@ -1,9 +1,10 @@
-"""Tests that the `kage` commands and TOML blocks in the documentation are syntactically valid."""
+"""Tests that the `kage` commands, TOML blocks and units in the documentation are syntactically valid."""
 
 from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 import tomllib
 from argparse import ArgumentParser, _SubParsersAction
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ import pytest
 from agent.cli.parser import build_parser
 from tests.docs.reference import FOLDER, PAGES
 from tests.docs.site import ROOT, pages
+from tests.support.capabilities import needs, program
 
 NOT_LITERAL = re.compile(r"[…|<>\[\]{}]|ACTION")  # Matches a usage pattern or a shell pipeline.
 KAGE = re.compile(r"`kage ([^`]+)`|^(?:\S*\$ +)?(?:sudo )?kage (\S.*?)(?: +#.*)?$", re.MULTILINE)
@@ -87,3 +89,22 @@ def code_blocks(language: str) -> list[tuple[str, str]]:
 @pytest.mark.parametrize(("page", "text"), code_blocks("toml"))
 def test_every_documented_toml_block_parses(page: str, text: str) -> None:
     assert tomllib.loads(text), page
+
+
+@needs(program("systemd-analyze"))
+def test_systemd_accepts_every_documented_timer_and_its_service(tmp_path) -> None:
+    units = list[str]()
+    for number, (_, block) in enumerate(code_blocks("ini")):
+        for name, text in re.findall(
+            r"# /etc/systemd/system/(\S+)\n([^#]*)", block if "[Timer]" in block else ""
+        ):
+            for command in re.findall(r"^ *Exec\w+=/usr/bin/kage (.*)", text, re.MULTILINE):
+                assert parse_error(command) == ""
+            # The programs are not installed here.
+            (unit := tmp_path / f"{number}-{name}").write_text(re.sub(r"(Exec\w+=)\S+", r"\1/bin/true", text))
+            units.append(str(unit))
+    assert len(units) >= 10
+    result = subprocess.run(
+        ["systemd-analyze", "verify", *units], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (result.returncode, str(tmp_path) in result.stderr) == (0, False), result.stderr
