@@ -26,6 +26,7 @@ from agent.system.blocking import DiskRunner
 from agent.system.instance_lock import is_locked
 
 INTERVAL_S = 10.0  # A journal must be found twice in a row, because systemd repeats a command that is killed.
+IDLE_INTERVAL_S = 30.0  # Applies while there is no journal, because each check starts a thread.
 DISK_TIMEOUT_S = 5.0
 # One of these entries marks the retired data directory of a standalone database.
 RETIRED_ENTRIES = ("global/pg_control.moved", "mysql.moved", "mysql.ibd.moved")
@@ -67,7 +68,7 @@ class UnfinishedCommands:
         while True:
             with suppress(OSError):  # The conditions stay as they are. The store check reports the disk.
                 await self.check()
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(INTERVAL_S if self._found else IDLE_INTERVAL_S)
 
     async def check(self) -> None:
         """Read the journals once, and update the conditions. Raise OSError if the disk fails."""
