@@ -65,6 +65,7 @@ if __name__ == "__main__":
     ).start()
     patch.object(storage, "plan_host", lambda _name: []).start()
     patch.object(Cluster, "add", with_fault(Cluster.add, RejectedError, fault)).start()
+    patch.object(Cluster, "change", with_fault(Cluster.change, RejectedError, fault)).start()
     if hasattr(Cluster, "change_host"):  # The driver also runs the code of 0.3.0.
         from agent.cli.guided.unprotect.inventory import Inventory
         from agent.services.hosts import messages, system

@@ -63,7 +63,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def kage(cluster: Cluster, arguments: str = PROTECT, *, fault: str = "", code: int = 1) -> str:
     """Run a command on db-01, assert its exit code, and return all of its output."""
     command = f"{sys.executable} {DRIVER} {shlex.quote(fault)} {arguments} 2>&1; echo $?"
-    text, _, actual = cluster.boxes["db-01"].run("sh", "-c", command).rpartition("\n")
+    text, _, actual = cluster.boxes["db-01"].run("sh", "-c", command, timeout_s=240).rpartition("\n")
     print(f"$ kage {arguments}\n{text}", flush=True)
     assert actual == str(code), text
     return text

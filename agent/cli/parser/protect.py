@@ -61,7 +61,7 @@ def _protect(commands: CommandGroup) -> None:
         action="append",
         default=[],
         metavar="DIRECTORY",
-        help="also move this directory to the mirror; may be repeated",
+        help="also move this directory to the mirror, even for protected units; may be repeated",
     )
     parser.add_argument(
         "--mirror",

@@ -59,6 +59,7 @@ class Application(msgspec.Struct, frozen=True, kw_only=True):
     compare: list[str] = []  # The configuration files, which must match on every node.
     uses: list[str] = []  # The links to the data, and the settings of the packages that own it.
     notes: list[str] = []
+    managed: list[str] = []  # The units and jobs that the cluster already runs, if they get the directories.
 
     @property
     def unit_names(self) -> list[str]:
@@ -68,7 +69,7 @@ class Application(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def unit_and_job_names(self) -> list[str]:
         """Return the names of the units, and of the services that they trigger or wrap."""
-        return [name for unit in self.units for name in (unit.name, *unit.jobs)]
+        return [*self.managed, *(name for unit in self.units for name in (unit.name, *unit.jobs))]
 
     @property
     def paths(self) -> list[str]:

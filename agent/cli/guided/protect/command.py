@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from tomllib import TOMLDecodeError
+from typing import TypeVar
 
 from agent.cli import exits
 from agent.cli.guided import host, outage
-from agent.cli.guided.protect import procedure, standby, takeover
-from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect import growth, procedure, standby, takeover
+from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.protect.result import report_result
 from agent.cli.guided.steps import Outcome, StepError, run_plan
 from agent.cli.ui.terminal import print_line
 from agent.config.toml.editor import ConfigEditError
 from agent.system.instance_lock import share_directory
+
+_Planned = TypeVar("_Planned", bound=Plan | None)
 
 
 def protect(options: Namespace) -> int:
@@ -47,22 +52,38 @@ def _run(options: Namespace) -> int:
         return exits.OK
     outage.await_earlier_command(options)
     cluster.await_members()
+    grown, outcome = _plan(growth.plan, cluster), Outcome.UNCHANGED
+    if grown and (outcome := _apply(cluster, grown, services)) is Outcome.DRY_RUN:
+        return exits.OK
+    plan = procedure.plan(cluster) if grown else _plan(procedure.plan, cluster)
+    if not (grown and all(step.done for step in plan.steps)):
+        outcome = _apply(cluster, plan, services)
+    if outcome is Outcome.DRY_RUN:
+        return exits.OK
+    if grown:
+        notes = [*grown.closing_notes, *plan.closing_notes]
+        plan = replace(plan, steps=[*grown.steps, *plan.steps], closing_notes=notes)
+    code = report_result(cluster, plan)
+    if code == exits.OK and (options.test or (outcome is Outcome.APPLIED and takeover.offer_test(options))):
+        return takeover.run_test(cluster, plan.hierarchy)
+    return code
+
+
+def _plan(planner: Callable[[Cluster], _Planned], cluster: Cluster) -> _Planned:
     try:
-        plan = procedure.plan(cluster)
+        return planner(cluster)
     except StepError as error:
         first, newline, rest = error.text.partition("\n")
         raise StepError(
             f"{first.removesuffix('.')}; nothing was changed{newline}{rest}", error.hint, error.code
         ) from error
+
+
+def _apply(cluster: Cluster, plan: Plan, services: str) -> Outcome:
+    options = cluster.options
     notes = [*plan.notes, *([takeover.TEST_NOTE] if options.test else [])]
     title = "\n".join([*(f"Note: {note}" for note in notes), f"Protect {services}:"])
     # Without the lock, the agent takes a journal for that of an interrupted run.
     journals = journal_path(cluster, plan.hierarchy).parent
     with nullcontext() if options.dry_run else share_directory(journals), cluster.outage:
-        outcome = run_plan(title, plan.steps, options, roll_back=plan.roll_back)
-    if outcome is Outcome.DRY_RUN:
-        return exits.OK
-    code = report_result(cluster, plan)
-    if code == exits.OK and (options.test or (outcome is Outcome.APPLIED and takeover.offer_test(options))):
-        return takeover.run_test(cluster, plan.hierarchy)
-    return code
+        return run_plan(title, plan.steps, options, roll_back=plan.roll_back)

@@ -7,7 +7,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count
 from pathlib import Path
 
@@ -44,6 +44,7 @@ class Discovery:
             given if find_engine(given) else self._graph.resolve(given, cluster.me)
             for given in (options.service, *options.more_services)
         ]
+        self.arguments = sorted([*self.named, *(str(path.resolve()) for path in options.data)])
         self.check = tables.parse_check(options.check) if options.check else None
         plain = [unit for unit in self.named if not find_engine(unit)]
         self._checked = min(plain, key=lambda unit: not unit.endswith(".service"), default=None)
@@ -100,6 +101,26 @@ class Discovery:
             name=self.name, units=units, directories=directories, compare=compare, uses=uses, notes=notes
         )
 
+    def describe_growth(self) -> Application | None:
+        """Return the directories that protected units add to their mirror, or None if there are none."""
+        cluster, name = self._cluster, self.name
+        if not self._homes.keys() >= set(self.named) or f"{name}-filesystem" not in cluster.tags(name):
+            return None
+        if not (paths := self._find_new_paths(())):
+            return None
+        units = [unit for unit, (home, _, _) in self._managed.items() if home == name]
+        for unit in units:
+            _require_unit_file_outside(unit, paths)
+        return Application(
+            name=name,
+            directories=[self._place(path, is_main=False) for path in paths],
+            uses=data_entries(cluster.options.data, [*paths, *self._replicated()]),
+            managed=[
+                *units,
+                *(job for unit in units for job in self._graph.values(unit, "Triggers", "ConsistsOf")),
+            ],
+        )
+
     def _find_home(self, service: str) -> str | None:
         if engine := find_engine(service):
             return database.find_hierarchy(self._cluster, engine, service)
@@ -138,20 +159,28 @@ class Discovery:
         mounts = self._cluster.resources("filesystem", of=self.name)
         return [Path(table["mount_point"]) for _, _, table in mounts if "mount_point" in table]
 
-    def _find_paths(self, servers: Mapping[str, Server], *, has_units: bool) -> list[Path]:
+    def _find_new_paths(self, servers: Iterable[Server]) -> list[Path]:
         """Return the outermost directories that must move to the mirror."""
         cluster, options = self._cluster, self._cluster.options
-        wanted = {path.resolve() for path in options.data} | {Path(item.data) for item in servers.values()}
+        wanted = {path.resolve() for path in options.data} | {Path(item.data) for item in servers}
         paths = sorted(path for path in wanted if not _is_in(path, [*wanted - {path}, *self._replicated()]))
         for path in paths:
             if not path.is_dir():
                 raise StepError(f"{path} is not a directory on {cluster.me}", "correct --data", exits.USAGE)
+        return paths
+
+    def _find_paths(self, servers: Mapping[str, Server], *, has_units: bool) -> list[Path]:
+        """Return the directories of new units. Raise StepError if they cannot move with those units."""
+        cluster, options = self._cluster, self._cluster.options
+        paths = self._find_new_paths(servers.values())
+        has_mirror = f"{self.name}-mirror" in cluster.tags(self.name)
         if paths and (self._homes or not has_units):
             raise StepError(
                 f"{paths[0]} cannot move while the cluster manages {', '.join(self._homes)}",
-                f"run `kage unprotect {self.name}`, and then protect the whole application",
+                f"name either only new units, with --name {self.name}, or only protected ones"
+                if has_mirror and has_units
+                else f"run `kage unprotect {self.name} --keep-address`, and protect the whole application",
             )
-        has_mirror = f"{self.name}-mirror" in cluster.tags(self.name)
         if paths and not options.mirror and not has_mirror:
             raise StepError(
                 f"the data in {paths[0]} is not replicated, so a failover would serve the other node's stale "
@@ -206,8 +235,7 @@ class Discovery:
                             f"on every node, delete that dependency with "
                             f"`systemctl edit --full {shell_word(unit)}`",
                         )
-        if paths and _is_in(file := Path(host.show_unit(unit)["FragmentPath"] or "/").resolve(), paths):
-            raise StepError(f"the standbys need {file}", "move it to /etc/systemd/system on every node")
+        _require_unit_file_outside(unit, paths)
 
     def _existing_dependencies(self, unit: str) -> list[str]:
         earlier = {*self._graph.requirements(unit), *self._graph.values(unit, "After")}
@@ -241,6 +269,11 @@ class Discovery:
             for state in graph.values(unit, "StateDirectory"):
                 if not _is_in((path := Path("/var/lib", state)).resolve(), [*paths, *self._replicated()]):
                     yield f"{unit} stores data in {path}, which is replicated only with --data {path}."
+
+
+def _require_unit_file_outside(unit: str, paths: Sequence[Path]) -> None:
+    if paths and _is_in(file := Path(host.show_unit(unit)["FragmentPath"] or "/").resolve(), paths):
+        raise StepError(f"the standbys need {file}", "move it to /etc/systemd/system on every node")
 
 
 def _is_in(path: Path, directories: Sequence[Path]) -> bool:

@@ -120,8 +120,7 @@ class Procedure:
 
     def _find_journal(self) -> Journal:
         """Return the journal of an interrupted move, or else a new one."""
-        cluster, name = self._cluster, self._name
-        arguments = sorted([*self._discovery.named, *(str(path.resolve()) for path in cluster.options.data)])
+        cluster, name, arguments = self._cluster, self._name, self._discovery.arguments
         journal = load_journal(cluster, name)
         if journal is not None and journal.application.units[0].tag in cluster.tags(name):
             if not cluster.options.dry_run:  # The earlier run was killed just after its commit.

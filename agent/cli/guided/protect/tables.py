@@ -7,7 +7,9 @@ import shlex
 import tomllib
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
+from functools import reduce
 from ipaddress import ip_address
+from operator import getitem
 from urllib.parse import urlsplit
 
 from agent.cli import exits
@@ -58,13 +60,15 @@ def without_resources(text: str, hierarchy: str, tags: Sequence[str]) -> str:
     return text
 
 
-def with_entries(text: str, hierarchy: str, key: str, entries: Sequence[object]) -> str:
-    """Return a configuration text in which a hierarchy's list `key` also contains `entries`."""
-    editor = TomlEditor(text)
-    present = editor.values["hierarchy"][hierarchy].get(key, [])
+def with_entries(
+    text: str, hierarchy: str, key: str, entries: Sequence[object], *, resource: str = ""
+) -> str:
+    """Return a configuration text in which the list `key` of a hierarchy or a resource also has `entries`."""
+    editor, table = TomlEditor(text), ("hierarchy", hierarchy, *(("resource", resource) if resource else ()))
+    present = reduce(getitem, table, editor.values).get(key, [])
     if not (new := [entry for entry in dict.fromkeys(map(str, entries)) if entry not in present]):
         return text
-    editor.set_list(("hierarchy", hierarchy, key), [*present, *new])
+    editor.set_list((*table, key), [*present, *new])
     return editor.text()
 
 
