@@ -19,7 +19,7 @@ from agent.api.reports import (
     SharedFaultView,
 )
 from agent.api.reports.status import RestartView
-from agent.api.views.quorum import authority_view, takeover_quorum_problem, wait_view
+from agent.api.views.quorum import authority_view, is_hold_committed, takeover_quorum_problem, wait_view
 from agent.api.views.source import ReportSource
 from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
@@ -35,7 +35,7 @@ from agent.core.policy.eligibility import ranked_nodes
 from agent.core.policy.move_rules import Cause
 from agent.core.policy.placement import UNREACHABLE_PHRASES
 from agent.core.policy.readiness import takeover_cause
-from agent.core.policy.vote_count import arbiter_errors, is_hold_committed
+from agent.core.policy.vote_count import arbiter_errors
 from agent.core.protocol_version import READINESS_VERSION, RESTART_VERSION
 from agent.core.state import NodeState, PeerState
 from agent.executor.probe import is_negative_result
@@ -145,7 +145,7 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         move=_move_view(node, spec, of_owner),
         shared_fault=_shared_fault_view(of_owner),
         unattended=register.unattended,
-        hold_committed=is_hold_committed(node.context, spec.name),
+        hold_committed=is_hold_committed(node, spec.name),
         authority=authority_view(node, spec.name, at),
         in_sync=list(register.in_sync),
         maintenance=maintenance_view(node.state, maintenance.hierarchy_record(node.state, spec.name)),

@@ -20,7 +20,7 @@ from agent.core.messages import HierarchyReport, Register
 from agent.core.model import Cluster, Hierarchy
 from agent.core.node import Node
 from agent.core.phrases import Phrase, message
-from agent.core.policy import preconditions
+from agent.core.policy import preconditions, vote_count
 from agent.core.policy.vote_count import (
     VoteCount,
     arbiter_errors,
@@ -64,6 +64,11 @@ def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView 
     standing, until = authority.status(name, at), later(authority.safe_until(name), -margin_ms)
     left_ms = until - at if standing is AuthorityStatus.HELD and until < FOREVER else None
     return AuthorityView(standing=standing.value, left_ms=left_ms, votes=dict(_votes(node, name, at)))
+
+
+def is_hold_committed(node: Node, name: HierarchyId) -> bool:
+    """Return whether a majority of the voters, or with quorum "none" every node, has stored a stop."""
+    return vote_count.is_hold_committed(node.context, name)
 
 
 def votes_warning(count: VoteCount, me: NodeId, *, is_pinned: bool = False, is_owner: bool = True) -> str:

@@ -77,7 +77,7 @@ def _protect(commands: CommandGroup) -> None:
         ),
     )
     parser.add_argument(
-        "--allow-instance-store",
+        "--use-instance-store",
         action="store_true",
         help="with --mirror, accept instance store volumes, which EC2 erases when an instance stops",
     )

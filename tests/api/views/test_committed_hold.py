@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from agent.api.views.quorum import is_hold_committed
 from agent.core.enums import Quorum
-from agent.core.policy.vote_count import is_hold_committed
 from tests.core.reference import GROUPWARE, A, B, running, take_out_of_service
 
 
@@ -14,12 +14,12 @@ def test_absent_node_takes_over_exactly_if_the_hold_is_not_committed(*, is_store
     world = running(quorum=Quorum.MAJORITY, arbiter=True)
     world.power_off(B)
     world.run(10 * world.grant_ms)
-    assert not is_hold_committed(world.node(A).context, GROUPWARE)
+    assert not is_hold_committed(world.node(A), GROUPWARE)
     world.arbiter.away = not is_stored
     world.command(A, take_out_of_service())
     world.run(5 * world.grant_ms)
     assert world.node(A).context.authority.register(GROUPWARE).held
-    assert is_hold_committed(world.node(A).context, GROUPWARE) is is_stored
+    assert is_hold_committed(world.node(A), GROUPWARE) is is_stored
 
     world.power_off(A)
     world.arbiter.away = False
@@ -35,4 +35,4 @@ def test_hold_without_quorum_needs_every_node(*, is_reachable: bool) -> None:
         world.power_off(B)
     world.command(A, take_out_of_service())
     world.run(20_000)
-    assert is_hold_committed(world.node(A).context, GROUPWARE) is is_reachable
+    assert is_hold_committed(world.node(A), GROUPWARE) is is_reachable

@@ -123,11 +123,11 @@ def test_instance_store_is_refused_with_each_nodes_free_volumes_unless_allowed(d
             disk=disk if node == "db-02" else replace(volume, size_bytes=100), free_disks=[volume]
         )
 
-    cluster.change_host, cluster.options.allow_instance_store = respond, False
+    cluster.change_host, cluster.options.use_instance_store = respond, False
     with pytest.raises(StepError, match="/dev/b on db-02 is an instance store volume") as raised:
         Storage(cluster, "db").require_usable_disk(1)
     assert raised.value.hint.endswith("db-01: /dev/vol (8 GiB, blank)\n    db-02: unknown")
-    cluster.options.allow_instance_store = True
+    cluster.options.use_instance_store = True
     Storage(cluster, "db").require_usable_disk(1)
 
 

@@ -156,10 +156,10 @@ class Storage:
             if disk := self._cluster.change_host(node, request).disk:
                 # An agent of 0.4.0 reveals the model only in the stable name.
                 is_ephemeral = disk.is_instance_store or INSTANCE_STORE_MODEL.replace(" ", "_") in disk.path
-                if is_ephemeral and not self._cluster.options.allow_instance_store:
+                if is_ephemeral and not self._cluster.options.use_instance_store:
                     raise StepError(
                         f"{self._disks[node]} on {node} {INSTANCE_STORE_RISK}",
-                        "use an EBS volume, or add --allow-instance-store if the data may be lost when all "
+                        "use an EBS volume, or add --use-instance-store if the data may be lost when all "
                         "nodes stop",
                     )
                 self._disks[node], state = disk.path, "blank" if disk.is_blank else "unrecognised"

@@ -82,7 +82,7 @@ def command_line(options: Namespace) -> str:
     words += ["--no-vip"] * options.no_vip + {None: [], True: ["--route"], False: ["--no-route"]}[
         options.route
     ]
-    words += ["--allow-instance-store"] * options.allow_instance_store
+    words += ["--use-instance-store"] * options.use_instance_store
     return shlex.join(["kage", "protect", options.service, *options.more_services, *words])
 
 
