@@ -19,6 +19,7 @@ from tests.apps import damages
 from tests.apps.client import Client
 from tests.apps.damages import Damage
 from tests.apps.observer import opened_files
+from tests.apps.outsider import Outsider
 from tests.apps.site import HIERARCHY, OWNER, STANDBY, VIP, Result, Site, StepError, eventually
 
 SERVICE_TIMEOUT_S = 180  # For an undamaged node to serve the client.
@@ -65,14 +66,16 @@ class Trial:
     def __init__(self, site: Site, report: Report, seed: int, announce: Callable[[str], None]) -> None:
         self._site, self._report, self._announce = site, report, announce
         self._seed = f"{seed} {report.application}"
-        self._client = Client(site)
+        self._client, self._outsider = Client(site), Outsider(site)
         self._baseline = Result(0, "")  # The last result of `kage ready` without a damage.
 
     def run(self, number: int, named: Sequence[Damage], *, damages_only: bool) -> None:
         """Run the steps, with the named damages or else with `number` seeded ones."""
         self._site.start()
         candidates = self._observe()
+        self._outsider.start()
         self._protect()
+        self._outsider.verify("kage protect")
         if self._site.application.host_named:
             self._expect_refused_test()
             return
@@ -83,6 +86,7 @@ class Trial:
             self._try_damage(damage)
         if not damages_only:
             self._unprotect()
+            self._outsider.verify("kage unprotect")
             self._reboot()
 
     def _observe(self) -> dict[str, list[Damage]]:
