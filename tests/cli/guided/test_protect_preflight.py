@@ -86,10 +86,26 @@ def test_mount_counts_only_if_it_would_keep_writing_to_the_original(
     assert len(list(view.describe_mounts(mounts))) == is_found
 
 
-def test_directory_is_found_under_its_path_in_a_container() -> None:
+@pytest.mark.parametrize(("propagation", "is_found"), [("master:1 ", False), ("", True)])
+def test_copy_of_a_bind_mount_counts_unless_the_unmount_reaches_it(
+    propagation: str, *, is_found: bool
+) -> None:
+    bind = "9:0 /files {}/srv/data rw - xfs /dev/md0 rw"
+    own = parse_mountinfo(f"1 0 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n2 1 {bind.format('')}")
+    foreign = parse_mountinfo(
+        f"3 0 8:1 / /host ro {propagation}- ext4 /dev/sda1 rw\n4 3 {bind.format('/host')}"
+    )
+    assert len(list(writers._View(["/srv/data"], own, foreign).describe_mounts(foreign))) == is_found
+
+
+def test_directory_is_found_under_its_path_in_a_container(monkeypatch: pytest.MonkeyPatch) -> None:
     view = writers._View(["/srv/data"], parse_mountinfo(ROOT_MOUNT))
     mounts = parse_mountinfo(f"{CONTAINER_ROOT}2 1 8:1 /srv /host rw - ext4 /dev/sda1 rw")
     assert view.aliases(mounts) == ["/host/data"]
+    monkeypatch.setattr(writers, "read_mounts", lambda: parse_mountinfo(ROOT_MOUNT))
+    monkeypatch.setattr(writers, "other_namespaces", lambda: [Mock(pids=[1], mounts=mounts)])
+    assert "in /host/data only after" in writers.describe_private_mounts(["/srv/data"])[0]
+    assert writers.describe_private_mounts(["/var/data"]) == []
 
 
 def test_sparse_file_stays_sparse_and_counts_with_its_blocks(tmp_path: Path) -> None:

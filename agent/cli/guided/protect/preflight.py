@@ -83,9 +83,8 @@ def require_movable_data(
     owners = _find_owners(list(usages))
     notes = [note for node, report in reports.items() for note in _compare_owners(node, owners, report)]
     if application.directories:
-        notes += writers.describe_tolerated(
-            writers.require_none(application.paths, application.unit_and_job_names)
-        )
+        holders = writers.require_none(application.paths, application.unit_and_job_names)
+        notes += writers.describe_tolerated(holders) or writers.describe_private_mounts(application.paths)
     notes += [
         f"{usage.linked} has a hard link outside {path}. After the move, they are separate files."
         for path, usage in usages.items()

@@ -28,7 +28,7 @@ from agent.services.hosts.directories import remove_private_parents
 from agent.services.hosts.messages import HostError
 from recovery_kits.filesystem.applications import with_relatives
 from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts, unescape
-from recovery_kits.filesystem.namespaces import other_namespaces, read_process_file
+from recovery_kits.filesystem.namespaces import Propagation, other_namespaces, read_process_file
 from recovery_kits.filesystem.obstacles import BLOCK_DEVICES, NFS_EXPORTS
 
 GRACE_S = 10.0  # A short job, such as one from cron, has this long to finish.
@@ -70,6 +70,20 @@ def describe_tolerated(holders: Sequence[Holder]) -> list[str]:
     return [text.format(holder.text) for holder in holders if holder.writes][:1]
 
 
+def describe_private_mounts(directories: Sequence[str]) -> list[str]:
+    """Return a note about a process that can write to the directories, but will not see their new mounts."""
+    view = _View(directories, read_mounts())
+    for namespace in other_namespaces():
+        private = [
+            mount for mount in namespace.mounts if not (mount.shared or mount.master or mount.read_only)
+        ]
+        if paths := view.aliases(private):
+            pid = namespace.pids[0]
+            name = f"process {pid} ({read_process_file(pid, 'comm')})"
+            return [f"{name} will see the moved data in {paths[0]} only after it has been restarted."]
+    return []
+
+
 def adopt_strays(strays: Path, path: Path, *, since_ns: int = 0, via: Sequence[Path] = ()) -> list[str]:
     """Merge the files that were created at the bare `path` into its data, or return a message about them.
 
@@ -109,12 +123,13 @@ def _find_holders(directories: Sequence[str], units: Collection[str]) -> Iterato
     groups = {int(process.name): read_process_file(int(process.name), "cgroup") for process in _processes()}
     members = [pid for pid, group in groups.items() if not set(units).isdisjoint(re.split("[/\n]", group))]
     own, mounts = with_relatives(members) if members else set(), read_mounts()
-    view = _View(directories, mounts)
+    namespaces = other_namespaces() if groups else []
+    view = _View(directories, mounts, [mount for namespace in namespaces for mount in namespace.mounts])
     aliases, local = dict[int, list[str]](), [*directories, *view.aliases(mounts)]
     has_mount_unit = any(unit.endswith(".mount") for unit in units)
     yield from (Holder(text, "unmount it", may_stop=has_mount_unit) for text in view.describe_mounts(mounts))
     yield from _kernel_holders(local, units)
-    for namespace in other_namespaces() if groups else ():
+    for namespace in namespaces:
         aliases |= dict.fromkeys(namespace.pids, view.aliases(namespace.mounts))
         for text in view.describe_mounts(namespace.mounts) if own.isdisjoint(namespace.pids) else ():
             yield _process_holder(namespace.pids[0], groups, f"has its own mounts, in which {text}")
@@ -136,7 +151,12 @@ def _process_holder(pid: int, groups: Mapping[int, str], text: str) -> Holder:
 class _View:
     """The directories as parts of their filesystems, by which they can be found in any mount table."""
 
-    def __init__(self, directories: Sequence[str], mounts: Sequence[Mount]) -> None:
+    def __init__(
+        self, directories: Sequence[str], mounts: Sequence[Mount], foreign: Sequence[Mount] = ()
+    ) -> None:
+        """Locate the directories in this namespace's `mounts`. `foreign` are those of the others."""
+        unmounted = [mount for mount in mounts if mount.mount_point in directories]
+        self._propagation = Propagation([*mounts, *foreign], unmounted)
         self._parts, self._devices = dict[tuple[str, str], str](), dict[str, set[str]]()
         for path in directories:
             covering = [mount for mount in deepest_first(mounts) if mount.covers(path)]
@@ -163,7 +183,8 @@ class _View:
                 for path, below in self._devices.items()
             )
             for (device, part), path in () if is_in_place or mount.read_only else self._parts.items():
-                if mount.device_number == device and is_below(mount.root, part):
+                is_inside = mount.device_number == device and is_below(mount.root, part)
+                if is_inside and not self._propagation.removes(mount):
                     yield f"{_rebase(mount.root, part, path)} is also mounted on {mount.mount_point}"
 
 
