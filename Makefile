@@ -85,8 +85,8 @@ test-lab: lab lab-database setup-terraform ## Run the virtual machine and Terraf
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
-	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) $(FEWER_WORKERS) -m lab $(GUESTS) --ignore $(ALONE); \
-	status=$$?; $(PYTEST) --durations $(SLOWEST) -m lab $(ALONE) && exit $$status
+	@$(PYTEST) --durations $(SLOWEST) -m lab $(ALONE); status=$$?; \
+	KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) $(FEWER_WORKERS) -m lab $(GUESTS) --ignore $(ALONE) && exit $$status
 endif
 
 test-apps: setup-test+slow ## Damage the standbys of real applications, and check `kage ready` (as root; ARGS="redis --seed 2")
