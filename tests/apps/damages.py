@@ -150,6 +150,7 @@ def applied(site: Site, damage: Damage, seed: str) -> Iterator[None]:
     """Damage the standby for the duration of the block. Do not repair it after an exception."""
     standby = site.boxes[STANDBY]
     if damage.kind == "read-only":  # ext4 aborts its journal in the same way after an I/O error.
+        site.require(STANDBY, "sync --file-system /")  # The previous repair must not be lost.
         standby.machine.run("mount", "-o", "remount,abort", ROOT_DISK)
         if not site.run(STANDBY, f"touch {_SAVED}").code:
             raise StepError("the root disk is still writable")

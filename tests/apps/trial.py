@@ -33,7 +33,7 @@ Verdict = Literal["caught", "noted", "harmless", "missed"]
 
 @dataclass(frozen=True)
 class Outcome:
-    """The verdict on one damage. A damage is "noted" if `kage ready` names it, but exits with 0."""
+    """The verdict on one damage. A damage is "noted" if `kage ready` names it only in a note."""
 
     damage: str
     verdict: Verdict
@@ -193,7 +193,8 @@ class Trial:
             for line in result.output.splitlines():
                 # The list of files that have changed since the last service claims no fault.
                 if line not in known and "served clients" not in line and damage.is_named_in(line):
-                    found.append(Outcome(str(damage), "caught" if result.code else "noted", line.strip()))
+                    is_note = not result.code or line.strip().startswith("note:")
+                    found.append(Outcome(str(damage), "noted" if is_note else "caught", line.strip()))
             return bool(found)
 
         time.sleep(CACHE_EXPIRY_S)
