@@ -7,8 +7,8 @@ In the second phase, the nodes that must stop resources activate the configurati
 Invariants:
 - No node changes unless every reachable node has accepted the configuration and the coordinator has quorum.
   Two network partitions therefore cannot apply different changes, except when each of two nodes owns a
-  hierarchy through the arbiter's vote. That vote also lets the last owner delete a hierarchy whose stop the
-  arbiter has stored, but change nothing else.
+  hierarchy through the arbiter's vote. That vote also lets an owner delete a hierarchy directly after it has
+  stopped it, but change nothing else.
 - A change continues if its caller is cancelled. Once one node has activated it, the other nodes catch up even
   if the coordinator crashes.
 - A node that missed a change adopts it on its return if its own configuration is an earlier version. If its
@@ -60,6 +60,9 @@ from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Status, join_lines
 
+# A stop releases the lease, so the vote for it excludes no other node for long. This limit is shorter than
+# the time that the first phase of any change may take after the check of the quorum.
+DELETION_WINDOW_MS = 15_000
 COMMIT_TIMEOUT_S = 12.0  # After this time, the caller gets a pending result and the commit continues.
 QUERY_TIMEOUT_S = 3.0
 COMMIT_POLL_S = 0.25  # the interval between queries for the state of a commit
@@ -414,10 +417,10 @@ class ConfigCoordinator:
 
     async def _has_quorum_for(self, text: str) -> bool:
         """Return whether a majority of the voters lets this node change the configuration to `text`."""
-        context = self._context
-        if context.cluster.has_majority(context.clock.boottime_ms()):
+        context, now_ms = self._context, self._context.clock.boottime_ms()
+        if context.cluster.has_majority(now_ms):
             return True
-        config, stopped = context.config, context.cluster.committed_stops()
+        config, stopped = context.config, context.cluster.stops_committed_since(now_ms - DELETION_WINDOW_MS)
         if not stopped or 2 * (1 + len(self._live_peers())) < len(config.cluster.nodes):
             return False
         return await asyncio.to_thread(only_deletes, config.text, text, stopped) and config is context.config

@@ -92,13 +92,15 @@ class ClusterView:
         """Return whether this node has quorum, so that the unreachable nodes cannot form a majority."""
         return self._node_context.has_majority(at)
 
-    def committed_stops(self) -> list[HierarchyId]:
-        """Return the hierarchies that this node owned last, and whose stop a majority has stored."""
+    def stops_committed_since(self, since_ms: int) -> list[HierarchyId]:
+        """Return the hierarchies that this node owned last, and whose stop the arbiter has just stored."""
         context = self._node_context
         return [
             name
-            for name in context.machines
-            if context.authority.register(name).previous == context.state.me
+            for name, seat in context.state.quorum.seats.items()
+            if name in context.machines
+            and seat.arbiter.seen_at > since_ms
+            and context.authority.register(name).previous == context.state.me
             and vote_count.is_hold_committed(context, name)
         ]
 

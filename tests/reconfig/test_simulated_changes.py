@@ -152,7 +152,7 @@ def test_applying_an_export_stores_no_header_and_creates_a_version_only_if_edite
     simulate(scenario)
 
 
-def test_last_owner_and_arbiter_may_delete_a_stopped_hierarchy_but_change_nothing_else() -> None:
+def test_last_owner_and_arbiter_may_only_delete_a_hierarchy_that_has_just_stopped() -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         async def apply(node: str, text: str) -> int:
             file = cluster[node].config_file.with_name("new.toml")
@@ -165,7 +165,11 @@ def test_last_owner_and_arbiter_may_delete_a_stopped_hierarchy_but_change_nothin
         cluster.network.cut("a", "b")
         await asyncio.sleep(30)
         assert (await cluster["a"].kage("stop", "app", "--hierarchy")).code == exits.OK
-        await asyncio.sleep(30)
+        await asyncio.sleep(40)
+        assert await apply("a", empty) == exits.REFUSED  # The other node could have started it since.
+        assert (await cluster["a"].kage("start", "app", "--hierarchy")).code == exits.OK
+        assert (await cluster["a"].kage("stop", "app", "--hierarchy")).code == exits.OK
+        await asyncio.sleep(1)
         assert await apply("b", empty) == exits.REFUSED
         assert await apply("a", text + SLOW) == exits.REFUSED
         assert (

@@ -214,7 +214,10 @@ class Planner:
         # once it has stopped.
         trial = cluster.client.apply_config(text if is_stopped else self.config.text, dry_run=True)
         if not trial.accepted:
-            raise StepError(f"the configuration cannot be changed now: {trial.text}", "nothing was changed")
+            hint = "nothing was changed"
+            if is_stopped and self.absent:
+                hint += f"; to regain the arbiter's vote, first run: kage start {receipt.name} --hierarchy"
+            raise StepError(f"the configuration cannot be changed now: {trial.text}", hint)
 
     def _plan_handover(self, handover: Handover, hand_over: Callable[[], None], detail: str) -> list[Step]:
         """Return this node's steps. The whole outage is in the first, so that no output can prolong it."""
