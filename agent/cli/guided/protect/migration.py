@@ -161,10 +161,6 @@ class Migration:
             if self._may_have_run:
                 copied_back = [item.path for item in application.directories if self._copy_back(item)]
             self._save(is_copied=False, is_sealed=True)
-            for directory in application.directories:
-                with suppress(OSError):  # The next attempt reports a copy that has kept its name.
-                    Path(directory.copy).rename(self._staging(directory))
-                    Path(directory.copy).parent.rmdir()  # This succeeds only after the last copy.
         try:
             self._restart_on_originals()
         finally:  # Other services may need the space on the mirror.
@@ -176,6 +172,10 @@ class Migration:
     def _restart_on_originals(self) -> None:
         cluster, request = self._cluster, self._application.revert_request()
         if self.journal.is_sealed:
+            for directory in self._application.directories:
+                with suppress(OSError):  # The next attempt reports a copy that has kept its name.
+                    Path(directory.copy).rename(self._staging(directory))
+                    Path(directory.copy).parent.rmdir()  # This succeeds only after the last copy.
             earlier = set(self._stray_places())
             cluster.change_host(cluster.me, replace(request, units=[]))
             for path, place in sorted(set(self._stray_places()) - earlier):
