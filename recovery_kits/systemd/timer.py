@@ -55,8 +55,11 @@ async def prepare_start(unit: UnitStatus, tools: Tools) -> None:
         now = time.time()
         # Without a stamp, some versions of systemd count from this host's previous start of the timer.
         earliest = 0.0 if await asyncio.to_thread(read_stamp, unit.name) else now
-        if not _is_persistent_without_guard(await tools.run("systemctl", "cat", "--", unit.name)):
-            earliest = max(earliest, now - CATCH_UP_S - unit.max_delay_s) if is_shared else now
+        own = _own_persistence(await tools.run("systemctl", "cat", "--", unit.name))
+        if own is None and is_shared:
+            earliest = max(earliest, now - CATCH_UP_S - unit.max_delay_s)
+        elif not own:
+            earliest = now
         await asyncio.to_thread(advance_stamp, unit.name, earliest)
     except QUERY_ERRORS as error:
         tools.log(f"cannot restore the last run of {unit.name}, so its job may run again: {error}")
@@ -74,6 +77,7 @@ async def share_runs(unit: str, tools: Tools) -> None:
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _is_persistent_without_guard(unit_files: str) -> bool:
+def _own_persistence(unit_files: str) -> bool | None:
+    """Return a timer's `Persistent` setting without that of its guard, or None if it has none."""
     values = re.findall(r"^\s*Persistent\s*=\s*(\w+)", unit_files.replace(PERSISTENCE, ""), re.MULTILINE)
-    return bool(values) and values[-1].lower() in {"1", "y", "yes", "t", "true", "on"}
+    return values[-1].lower() in {"1", "y", "yes", "t", "true", "on"} if values else None

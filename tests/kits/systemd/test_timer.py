@@ -43,10 +43,11 @@ def drop_ins(directory):
         ("true", 3 * DAY_S, False, "0", 3 * DAY_S),
         ("true", None, True, "0", 0),
         ("true", -DAY_S, True, "0", 0),  # The peer's clock is wrong.
-        ("false", 600, True, "0", 600),
-        ("false", 3 * DAY_S, True, "0", timer.CATCH_UP_S),
-        ("false", 3 * DAY_S, True, "1h 30min 500ms", timer.CATCH_UP_S + 5_400),
-        ("false", 600, False, "0", 0),  # An earlier release may have run the job since.
+        ("false", 600, True, "0", 0),
+        ("", 600, True, "0", 600),
+        ("", 3 * DAY_S, True, "0", timer.CATCH_UP_S),
+        ("", 3 * DAY_S, True, "1h 30min 500ms", timer.CATCH_UP_S + 5_400),
+        ("", 600, False, "0", 0),  # An earlier release may have run the job since.
     ],
 )
 def test_start_counts_from_last_run_on_any_node(host, own_setting, peer_age_s, is_shared, delay, age_s):
@@ -57,7 +58,7 @@ def test_start_counts_from_last_run_on_any_node(host, own_setting, peer_age_s, i
 
     async def run(*argv, **options):
         if argv[1] == "cat":
-            return f"[Timer]\nPersistent = {own_setting}\n\n# guard\n{timer.PERSISTENCE}"
+            return f"[Timer]\n{own_setting and 'Persistent = '}{own_setting}\n\n# guard\n{timer.PERSISTENCE}"
         if "start" in argv:
             ages_s.append(age_of_stamp())
         return await host(*argv, **options)
