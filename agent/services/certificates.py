@@ -13,7 +13,7 @@ from agent.core.effects import Kind
 from agent.core.ids import HierarchyId
 from agent.core.phrases import message
 from agent.runtime.comparison.scope import TREE, Scope
-from agent.runtime.comparison.usage import is_required
+from agent.runtime.comparison.usage import RENEWED_LINKS, is_required
 from agent.runtime.context import ServiceContext
 from agent.runtime.fingerprint import read_certificates
 from agent.runtime.readiness import CERTIFICATE_WARNING_DAYS
@@ -64,6 +64,7 @@ def _candidates(config: Config, scopes: Mapping[HierarchyId, Scope]) -> Iterator
     for name, scope in scopes.items():
         entries = [*config.compare.get(name, ()), *filter(is_required, config.uses.get(name, ()))]
         named += [entry for entry in entries if entry.name != TREE]
+        named += [entry.with_name("cert.pem") for entry in entries if entry.parent.parent == RENEWED_LINKS]
         with suppress(OSError):  # The readiness check reports a directory that cannot be listed.
             files = scope.expand(entry for entry in entries if entry.name == TREE)
             yield from ((path, Kind.CERTIFICATE_NOTE) for path in files if not Path(path).is_symlink())

@@ -154,3 +154,5 @@ async def test_other_order_is_a_note_only_for_independent_settings(
     (file := tmp_path / "main.cf").write_text(ours)
     explainer = upgrades.Upgrades(AsyncMock(owners=AsyncMock(return_value={})), Mock(call=ask_owner))
     assert bool(await explainer.explain(NodeId("a"), [str(file)], any_order=True)) == is_note
+    (file := tmp_path / "settings.py").write_text(ours)
+    assert not await explainer.explain(NodeId("a"), [str(file)], any_order=True)

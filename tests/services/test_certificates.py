@@ -65,3 +65,16 @@ async def test_certificate_of_application_degrades_health_only_if_it_is_named(tm
     await CertificateMonitor(context, lambda _: Scope([tmp_path / "accepted"])).check()
     health = {Path(item.subject).name: item.kind.lasting.health for item in conditions.active()}
     assert health == {"compared": "degraded", "used": "degraded", "found": "healthy"}
+
+
+@on_loop
+async def test_certificate_of_renewed_site_degrades_health(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("agent.services.certificates.RENEWED_LINKS", tmp_path / "live")
+    (site := tmp_path / "live/shop").mkdir(parents=True)
+    (tmp_path / "cert1.pem").write_bytes(pem(90, -1))
+    (site / "cert.pem").symlink_to("../../cert1.pem")
+    cluster = SimpleNamespace(hierarchies=[SimpleNamespace(name="app", nodes=["a"])])
+    config, conditions = make_config(compare={"app": (site / "**",)}), make_conditions()
+    context = SimpleNamespace(me="a", config=replace(config, cluster=cluster), conditions=conditions)
+    await CertificateMonitor(context, lambda _: Scope()).check()
+    assert "degraded" in [item.kind.lasting.health for item in conditions.active()]

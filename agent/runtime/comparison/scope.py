@@ -20,6 +20,7 @@ _PER_HOST = re.compile(
     r"|/etc/(kagemusha|ssh|network|netplan|NetworkManager|cloud|mdadm|lvm)(/.*)?"
     r"|/etc/(machine-id|hostname|hosts|mailname|resolv\.conf|fstab|crypttab|mtab|passwd|group|g?shadow)"
     r"|/etc/mysql/debian\.cnf|/etc/postgresql/.*/start\.conf|.*/ssl-cert-snakeoil\.\w+|.*/zz-kagemusha-.*"
+    r"|/etc/pki/tls/(certs|private)/localhost\.\w+"
 )
 # Editors, package managers and running programs leave these files beside the configuration.
 _LEFTOVER = re.compile(

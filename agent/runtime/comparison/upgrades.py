@@ -28,6 +28,7 @@ _ALGORITHMS = {32: "md5", 40: "sha1", 64: "sha256", 128: "sha512"}  # by the len
 _MAX_SETTINGS_BYTES = 256 * 1024
 # A shell script, in which one variable may depend on an earlier one, has no space before the equals sign.
 _ASSIGNMENT = re.compile(rb"(?!include)([\w.-]+)[ \t]+=")
+_SCRIPTS = frozenset({".py", ".rb", ".lua", ".js", ".groovy", ".R"})  # These may have that space.
 
 
 class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -145,7 +146,7 @@ def _origin(name: str, package: str, digests: Mapping[str, str]) -> Origin:
 
 def _unordered_digest(path: Path) -> str:
     """Return a digest that ignores the order of a file's lines, or "" if that order may matter."""
-    if not path.is_file() or path.stat().st_size > _MAX_SETTINGS_BYTES:
+    if path.suffix in _SCRIPTS or not path.is_file() or path.stat().st_size > _MAX_SETTINGS_BYTES:
         return ""
     lines = re.split(rb"\n(?![ \t])", path.read_bytes())  # An indented line continues the previous one.
     matches = [_ASSIGNMENT.match(line) for line in lines if not _is_comment(line)]

@@ -41,6 +41,7 @@ _CODE = re.compile(
 )
 _PROGRAMS = (Path("/usr/bin"), Path("/usr/sbin"))
 _RENEWED = Path("/etc/letsencrypt/archive")  # Each renewal adds files here, and changes the links in `live`.
+RENEWED_LINKS = _RENEWED.with_name("live")
 
 
 class Usage(NamedTuple):
@@ -180,7 +181,7 @@ def _settings_entries(files: Iterable[Path]) -> Iterator[Path]:
         if not is_host_wide(file):
             groups[file if is_host_wide(file.parent) else file.parent].append(file)
         elif file.parent.parent == _RENEWED:
-            yield _RENEWED.with_name("live") / file.parent.name / TREE
+            yield RENEWED_LINKS / file.parent.name / TREE
         elif is_credential(file):
             yield file
     for directory, members in groups.items():
