@@ -175,3 +175,10 @@ def test_host_without_fanotify_is_reported_and_causes_no_error(monkeypatch: pyte
     monkeypatch.setattr(usage, "_FAN_CLOEXEC", -1)
     with (observer := usage.Observer()).watch(["app.service"]):
         assert "fanotify is unavailable" in observer.gap
+
+
+def test_content_of_service_without_replicated_data_may_differ() -> None:
+    files = dict.fromkeys(map(Path, ("/srv/app/index.html", "/opt/app/settings")), False)
+    for moving, count in (([], 1), ([Path("/data")], 2)):
+        required = filter(usage.is_required, usage.classify(files, Scope(moving=moving)).entries)
+        assert list(required) == sorted(files)[:count]

@@ -39,6 +39,7 @@ _CODE = re.compile(
     r"(/(opt|srv|var/www|home/[^/]+|usr/local(/\w+)?|usr/(share|lib|libexec))/"
     r"(?!\.|(locale|zoneinfo|systemd|ssl|terminfo|ca-certificates|[^/]*-linux-[^/]*)/)[^/]+)(/.*)?"
 )
+_CONTENT = ("/srv/", "/var/www/", "/home/")
 _PROGRAMS = (Path("/usr/bin"), Path("/usr/sbin"))
 _RENEWED = Path("/etc/letsencrypt/archive")  # Each renewal adds files here, and changes the links in `live`.
 RENEWED_LINKS = _RENEWED.with_name("live")
@@ -168,7 +169,8 @@ def classify(files: Mapping[Path, bool], scope: Scope) -> Usage:
             (file for file in members if not (files[file] or is_distributed(str(file)))),
             key=lambda file: (len(file.parts), file),
         )[:MAX_REQUIRED_FILES]
-        entries.update(required)
+        # Without replicated data, each node may serve content of its own.
+        entries.update(required if scope.moving or not str(directory).startswith(_CONTENT) else ())
         if members != [directory]:
             entries.add(directory / TREE)
     return Usage(sorted(entries), sorted(programs), sorted(uncovered))
