@@ -73,9 +73,9 @@ def check_protect_reports_other_password_and_missing_link_to_the_data(cluster: C
 def check_found_files_are_printed_and_copied_only_by_name(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
     shell(owner, "echo hunter2 >/etc/unused/settings; echo '# hunter2' >>/etc/fstab")
-    for options, expected in (("--diff", 1), ("--copy", 1), ("--copy --yes", 1), ("--copy /etc --yes", 0)):
+    for options in ("--diff", "--copy", "--copy --yes", "--copy /etc --yes"):
         code, output = ready(owner, options)
-        assert (code, "hunter2" in output) == (expected, False), output
+        assert (code, "hunter2" in output) == (1, False), output
     ready(owner, "--copy /etc/fstab --yes")
     assert shell(standby, "grep -l hunter2 /etc/login/* /etc/unused/* /etc/fstab || :") == ""
     assert "+hunter2" in ready(owner, "--copy /etc/login")[1]

@@ -105,9 +105,10 @@ def _choose(
             )
     selected = [file for file in files if file.is_among(options.copy or ["/"])]
     errors = errors + [
-        f"{file.difference.path} was not copied to {file.node}: name it or its directory after --copy"
+        f"{file.difference.path} was not copied to {file.node}: name it after --copy"
         for file in files
-        if file.is_surveyed and file.difference.is_checked and not options.copy
+        if file.is_surveyed and file.difference.is_checked and file not in selected
+        if any(map(Path(file.difference.path).is_relative_to, options.copy or ["/"]))
     ]
     # A certificate without its key would keep the application from starting.
     withheld = [file for file in selected if _is_pem(file) and file.difference.path not in options.copy]
