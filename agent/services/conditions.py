@@ -18,6 +18,7 @@ from agent.system.condition_view import ConditionView
 from agent.system.conditions import limit_for_peers
 
 LIST = Method("conditions", EMPTY, json_of(list[ConditionView]), 2.0)
+MAX_AGE_S = 60.0  # The search for incidents collects the conditions more often than this.
 
 
 class ClusterConditions:
@@ -25,6 +26,7 @@ class ClusterConditions:
 
     def __init__(self, context: ServiceContext, of_workers: Callable[[], Iterable[ConditionView]]) -> None:
         self._context, self._of_workers = context, of_workers
+        self._of_peers, self._collected_at_s = list[ConditionView](), -MAX_AGE_S
         context.rpc.register(LIST, self._handle_list)
 
     def local(self) -> list[ConditionView]:
@@ -38,7 +40,13 @@ class ClusterConditions:
             peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) >= CONDITIONS_VERSION
         ]
         replies, failures = await self._context.rpc.call_all(peers, LIST, None)
-        return [*(view for views in replies.values() for view in views), *self._of_workers()], [*failures]
+        self._of_peers = [view for views in replies.values() for view in views]
+        self._collected_at_s = self._context.clock.monotonic()
+        return [*self._of_peers, *self._of_workers()], [*failures]
+
+    def last_collected(self) -> list[ConditionView]:
+        """Return the conditions that the peers have reported to a recent `collect`."""
+        return self._of_peers if self._context.clock.monotonic() - self._collected_at_s < MAX_AGE_S else []
 
     async def _handle_list(self, _request: None) -> list[ConditionView]:
         return limit_for_peers([*self.local(), *self._path_faults(), *self._of_workers()])

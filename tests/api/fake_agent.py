@@ -310,6 +310,9 @@ class _Conditions:
     async def collect(self) -> tuple[list[ConditionView], list[str]]:
         return list(self._agent.peer_conditions), list(self._agent.unreported)
 
+    def last_collected(self) -> list[ConditionView]:
+        return []
+
 
 class _Hosts:
     """A host service that rejects every request."""

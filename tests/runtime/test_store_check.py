@@ -99,6 +99,7 @@ def test_standby_is_not_ready_while_witness_cannot_store_its_vote(write: Mock, m
         result = await cluster["a"].kage("ready")
         assert result.code == 1
         assert "c could not store a vote" in " ".join(result.stdout.split())
+        assert "b can take over" not in (await cluster["a"].kage("status")).stdout
 
     monkeypatch.setattr(store_check, "INTERVAL_S", 30)
     simulate(scenario)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 
 from agent.api.analysis.replicas import copy_views
 from agent.api.reports import (
@@ -100,7 +101,9 @@ def _last_heartbeat_time(peer: PeerState) -> float | None:
     return time.time() - ago_ms / 1_000
 
 
-def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> HierarchyView:
+def hierarchy_view(
+    agent: ReportSource, node: Node, spec: Hierarchy, unwritable: Sequence[NodeId] = ()
+) -> HierarchyView:
     """Return the cluster-wide status of a hierarchy, from the register and each node's latest report."""
     reports = {name: _report(agent, node, name, spec) for name in spec.nodes}
     resource_reports = {
@@ -119,7 +122,8 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         else _restart_view(node, register.owner, reports.get(register.owner)),
         switchback=spec.switchback.value,
         nodes={
-            name: _hierarchy_on(agent, node, spec, name, report=report) for name, report in reports.items()
+            name: _hierarchy_on(agent, node, spec, name, report=report, unwritable=unwritable)
+            for name, report in reports.items()
         },
         ranking=list(ranked_nodes(node.context, spec.name, Cause.OPERATOR, at)),
         takeover_ranking=list(
@@ -166,7 +170,13 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
 
 
 def _hierarchy_on(
-    agent: ReportSource, node: Node, spec: Hierarchy, name: NodeId, *, report: HierarchyReport | None
+    agent: ReportSource,
+    node: Node,
+    spec: Hierarchy,
+    name: NodeId,
+    *,
+    report: HierarchyReport | None,
+    unwritable: Sequence[NodeId],
 ) -> HierarchyOnNode:
     at = boottime_ms()
     silence = UNREACHABLE_PHRASES.get(node.context.peer_status(name), message("unfit-unreported"))
@@ -188,7 +198,9 @@ def _hierarchy_on(
         shortfall_phrases=[problem.phrase for problem in problems],
         service=None if is_owner else agent.readiness.known.service_of(name, spec.name),
         awaits_check=report is not None and _awaits_check(agent.config, spec, name, report),
-        lacks_quorum=takeover_quorum_problem(node, spec.name, name, at) if report else "",
+        lacks_quorum=takeover_quorum_problem(node, spec.name, name, at, unwritable=unwritable)
+        if report
+        else "",
     )
 
 

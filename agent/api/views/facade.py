@@ -30,7 +30,7 @@ from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
 from agent.api.views.plan import plan_report, to_incident, with_obstacles, with_readiness
 from agent.api.views.quorum import VoteForecast, arbiter_view, forecast_change, forecast_departure
-from agent.api.views.readiness import ready_view, without_votes
+from agent.api.views.readiness import ready_view
 from agent.api.views.services import Services
 from agent.api.views.source import ReportSource
 from agent.api.views.topology import topology_report
@@ -71,6 +71,7 @@ class Facade:
         cluster, counters = node.state.cluster, agent.comm.counters()
         arbiter = arbiter_view(agent, node, self._services.collision_detector)
         conditions = status_conditions(agent, self._services, arbiter)
+        unwritable = unwritable_voters([*conditions, *self._services.conditions.last_collected()])
         return StatusReport(
             cluster=cluster.name,
             node=agent.me,
@@ -81,7 +82,7 @@ class Facade:
             warnings=status_warnings(conditions, agent.config.notes),
             conditions=conditions,
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
-            hierarchies=[hierarchy_view(agent, node, spec) for spec in cluster.hierarchies],
+            hierarchies=[hierarchy_view(agent, node, spec, unwritable) for spec in cluster.hierarchies],
             arbiter=arbiter,
             removed_by=node.state.quorum.removal.peer if node.state.quorum.removal is not None else "",
             counters=Counters(
@@ -153,6 +154,7 @@ class Facade:
 
     async def ready(self) -> list[ReadyView]:
         """Run the standby readiness check on all nodes concurrently, and return the results by hierarchy."""
+        await self._services.conditions.collect()  # The status then knows which voters cannot store a vote.
         status, readiness = self.status(), self._agent.readiness
 
         async def check_node(node: NodeId) -> list[StandbyCheck] | str:
@@ -168,14 +170,12 @@ class Facade:
         searches = (
             self._services.planner.stop_obstacles(HierarchyId(view.name)) for view in status.hierarchies
         )
-        conditions = self._services.conditions
-        checks, obstacles, (of_peers, _) = await asyncio.gather(
-            asyncio.gather(*map(check_node, nodes)), asyncio.gather(*searches), conditions.collect()
+        checks, obstacles = await asyncio.gather(
+            asyncio.gather(*map(check_node, nodes)), asyncio.gather(*searches)
         )
-        unwritable = unwritable_voters([*conditions.local(), *of_peers])
         results = dict(zip(nodes, checks, strict=True))
         return [
-            ready_view(without_votes(self._agent.node, view, unwritable), results, found)
+            ready_view(view, results, found)
             for view, found in zip(status.hierarchies, obstacles, strict=True)
         ]
 

@@ -104,14 +104,19 @@ def describe_votes(count: VoteCount, me: NodeId, *, is_pinned: bool, is_owner: b
 
 
 def takeover_quorum_problem(
-    node: Node, name: HierarchyId, standby: NodeId, at: Instant, *, without: Sequence[NodeId] = ()
+    node: Node, name: HierarchyId, standby: NodeId, at: Instant, *, unwritable: Sequence[NodeId] = ()
 ) -> str:
-    """Return the reason why `standby` would have no quorum if the owner and `without` failed, or ""."""
+    """Return the reason why `standby` would have no quorum if the hierarchy's owner failed, or "".
+
+    `unwritable` has the voters whose test write has failed. The core counts those until a real vote fails.
+    """
     owner = node.context.authority.register(name).owner
     if owner is None or owner == standby:
         return ""
-    count = count_votes(node.context, at, without=[owner, *without], hierarchy=name, successor=standby)
-    return "" if count.has_quorum else count.describe_remainder()
+    others = [voter for voter in unwritable if voter not in {standby, owner}]  # A standby reports itself.
+    count = count_votes(node.context, at, without=[owner, *others], hierarchy=name, successor=standby)
+    cause = f"; {', '.join(others)} could not store a vote" if others else ""
+    return "" if count.has_quorum else count.describe_remainder() + cause
 
 
 class VoteForecast(NamedTuple):

@@ -4,15 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from msgspec.structs import replace
-
 from agent.api.reports import HierarchyOnNode, HierarchyView, ReadyView, ShortfallView, StandbyView
-from agent.api.views.quorum import takeover_quorum_problem
-from agent.core.ids import HierarchyId, NodeId
-from agent.core.node import Node
+from agent.core.ids import NodeId
 from agent.runtime.readiness import NO_ARBITER, StandbyCheck
 from agent.runtime.stop_obstacles import Obstacle
-from agent.system.clock import boottime_ms
 
 
 def ready_view(
@@ -37,21 +32,6 @@ def ready_view(
         obstacles=[_obstacle_view(obstacle) for obstacle in obstacles if obstacle.certain],
         possible_obstacles=[_obstacle_view(obstacle) for obstacle in obstacles if not obstacle.certain],
     )
-
-
-def without_votes(node: Node, hierarchy: HierarchyView, unwritable: Sequence[NodeId]) -> HierarchyView:
-    """Return a hierarchy with the quorum that remains without the voters whose test write has failed.
-
-    The core counts such a voter until a real vote fails. A standby reports its own disk itself.
-    """
-    name, views = HierarchyId(hierarchy.name), dict(hierarchy.nodes)
-    for standby, view in hierarchy.nodes.items():
-        others = [voter for voter in unwritable if voter not in {standby, hierarchy.owner}]
-        if others and name in node.context.machines and not view.lacks_quorum:
-            problem = takeover_quorum_problem(node, name, NodeId(standby), boottime_ms(), without=others)
-            cause = f"; {', '.join(others)} could not store a vote"
-            views[standby] = replace(view, lacks_quorum=problem and problem + cause)
-    return replace(hierarchy, nodes=views)
 
 
 def _obstacle_view(obstacle: Obstacle) -> ShortfallView:
@@ -82,7 +62,7 @@ def _standby_view(
             ShortfallView(
                 about="quorum",
                 problem=f"this standby would have no quorum if the owner failed: {node_status.lacks_quorum}",
-                remedy="bring the missing voters back; `kage status` shows the state of each",
+                remedy="bring the missing voters back, or repair them; `kage status` shows the state of each",
             )
         )
     if check is None:
