@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
@@ -74,14 +74,36 @@ def _start_and_verify(cluster: Cluster, units: Sequence[Unit]) -> None:
         return Observation(reached=not fault, text=fault)
 
     waiter = Waiter(timeout_s=ANSWER_TIMEOUT_S, interval_s=POLL_INTERVAL_S, interrupt_hint="")
+
+    def verify(unit: Unit) -> None:
+        result, last = waiter.until(partial(observe, unit), lambda seen: seen)
+        if not result.reached:
+            raise _failure(unit, last.text)
+
+    for group in _split_at_check(units):
+        for unit in group:
+            with host.step_errors():
+                system.start_unit(unit.name)
+            if unit.server:
+                verify(unit)
+        for unit in (unit for unit in group if unit.check):
+            verify(unit)
+    _verify_unchecked(observe, [unit for unit in units if not (unit.check or unit.server)])
+
+
+def _split_at_check(units: Sequence[Unit]) -> tuple[list[Unit], list[Unit]]:
+    """Return the units that start before the health check, and those that wait for it.
+
+    The check may need any unit that does not depend on the checked one. The cluster starts those in parallel.
+    """
+    checked, followers = [unit for unit in units if unit.check], list[Unit]()
     for unit in units:
-        with host.step_errors():
-            system.start_unit(unit.name)
-        if unit.check or unit.server:
-            result, last = waiter.until(partial(observe, unit), lambda seen: seen)
-            if not result.reached:
-                raise _failure(unit, last.text)
-    unchecked = [unit for unit in units if not (unit.check or unit.server)]
+        if any(other.tag in unit.depends_on for other in (*checked, *followers)):
+            followers.append(unit)
+    return [unit for unit in units if unit not in followers], followers
+
+
+def _verify_unchecked(observe: Callable[[Unit], Observation], unchecked: Sequence[Unit]) -> None:
     time.sleep(SETTLE_S if any(unit.name.endswith(".service") for unit in unchecked) else 0)
     for unit in unchecked:
         if not (last := observe(unit)).reached:
