@@ -9,12 +9,13 @@ Invariants:
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import time
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -37,6 +38,7 @@ _NAME = re.compile(
 )
 _LOCAL_TYPES = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "zfs"})
 _NOT_SEARCHED = ("/usr/lib", "/usr/include", "/usr/src", "/usr/share/doc", "/usr/share/man", "/boot")
+_SYS_OPEN_TREE, _AT_FDCWD, _OPEN_TREE_CLONE = 428, -100, 1  # From linux/mount.h and the system call table.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +57,9 @@ class Leftovers:
 
     found: tuple[Leftover, ...] = ()
     is_complete: bool = True
-    occupied: tuple[Path, ...] = ()  # The resources' mount points that have files while nothing is mounted.
+    is_readable: bool = True
+    occupied: tuple[Path, ...] = ()  # The resources' mount points that have files of their own.
+    strays: tuple[Path, ...] = ()  # The private places of such files, which were not merged with the data.
 
 
 def find_leftovers(config: Config, node: NodeId) -> Leftovers:
@@ -70,10 +74,12 @@ def find_leftovers(config: Config, node: NodeId) -> Leftovers:
         _Walk(time.monotonic() + WALK_TIMEOUT_S, MAX_SEARCHED_PER_DIRECTORY),
     )
     is_readable = not os.path.lexists(STATE_DIR) or os.access(STATE_DIR, os.X_OK)
+    strays = list[Path]()
     if has_moved_data():
         for point in sorted(points):  # The search may end before it gets there.
             with suppress(OSError):
                 paths += [Path(f"{point}.before-kagemusha"), leftovers.private_directory(point)]
+                strays += leftovers.used_paths(point, leftovers.STRAY_SUFFIX)
         paths += _search(walk, points)
     paths = list(filter(os.path.lexists, dict.fromkeys(paths)))
     deadline, found = time.monotonic() + WALK_TIMEOUT_S, dict[tuple[int, int], Leftover]()
@@ -82,16 +88,50 @@ def find_leftovers(config: Config, node: NodeId) -> Leftovers:
             info = path.lstat()  # A bind mount shows the same entry under a second path.
             if (key := (info.st_dev, info.st_ino)) not in found:
                 found[key] = _describe(path, deadline)
-    is_complete = is_readable and walk.is_complete and len(paths) <= MAX_FINDINGS
-    return Leftovers(tuple(found.values()), is_complete, tuple(_occupied(points)))
+    is_complete = walk.is_complete and len(paths) <= MAX_FINDINGS
+    occupied = tuple(find_occupied(points))
+    return Leftovers(tuple(found.values()), is_complete, is_readable, occupied, tuple(strays[:MAX_FINDINGS]))
 
 
-def _occupied(points: Collection[Path]) -> Iterator[Path]:
-    """Yield the guarded mount points that have files. The `filesystem` kit reports the others."""
-    for point in sorted(set(points) - {Path(mount.mount_point) for mount in read_mounts()}):
-        with suppress(OSError), os.scandir(point) as entries:
-            if any(entries) and requires_mount(point):
+def find_occupied(points: Collection[Path]) -> Iterator[Path]:
+    """Yield the guarded mount points that have files, even beneath a mount. Performs blocking disk I/O.
+
+    The `filesystem` kit reports the mount points without a guard.
+    """
+    for point in sorted(points):
+        with suppress(OSError):
+            if requires_mount(point) and _has_own_files(point):
                 yield point
+
+
+def describe_occupied(point: Path) -> tuple[str, str]:
+    """Return the problem and the remedy for a mount point that `find_occupied` has yielded."""
+    text = f"files were written to {point} while its data was not mounted here"
+    if not _is_mounted(point):
+        return (
+            f"{text}; they are not replicated",
+            "copy those that you need to the active node, and keep their writer from running on a standby",
+        )
+    shell = f"""sudo unshare --mount sh -c 'umount --lazy "$0" && cd "$0" && exec sh' {shell_word(point)}"""
+    remedy = f"move or delete them in this shell, which does not affect the service's mount: {shell}"
+    return f"{text}, and the mount hides them", remedy
+
+
+def _is_mounted(point: Path) -> bool:
+    return any(mount.mount_point == str(point) for mount in read_mounts())
+
+
+def _has_own_files(point: Path) -> bool:
+    with ExitStack() as stack:
+        if _is_mounted(point):  # A detached clone of the parent's mount has no mounts below it.
+            number, start, flags = map(
+                ctypes.c_long, (_SYS_OPEN_TREE, _AT_FDCWD, _OPEN_TREE_CLONE | os.O_CLOEXEC)
+            )
+            if (clone := ctypes.CDLL(None).syscall(number, start, bytes(point.parent), flags)) < 0:
+                return False  # The call needs root and Linux 5.2.
+            stack.callback(os.close, clone)
+            point = Path(f"/proc/self/fd/{clone}", point.name)
+        return any(stack.enter_context(os.scandir(point)))
 
 
 def check_leftovers(facts: Leftovers | FactUnavailableError) -> Iterator[DoctorVerdict]:
@@ -122,16 +162,31 @@ def check_leftovers(facts: Leftovers | FactUnavailableError) -> Iterator[DoctorV
         else:
             yield ok(f"only root can enter {item.path}, which holds copies of application data ({item.size})")
     for point in facts.occupied:
+        yield warning(*describe_occupied(point))
+    for place in facts.strays:
         yield warning(
-            f"files were written to {point} while its data was not mounted here; they are not replicated",
-            "copy those that you need to the active node, and keep their writer from running on a standby",
+            f"{place} has files that were written to a bare mount point, and were not merged with the data",
+            "copy those that you need, and delete that directory",
         )
-    if not facts.is_complete:
-        yield warning(
-            "the search for copies of application data has reached its limit, or did not run as root",
-            "once, move what this command finds to a directory that only root can enter: sudo find / -name "
-            "'*kagemusha-leftovers' -prune -o -name '*.before-kagemusha*' -print -o -name "
-            "'*.before-unprotect*' -print",
+    yield from _check_coverage(facts)
+
+
+def _check_coverage(facts: Leftovers) -> Iterator[DoctorVerdict]:
+    """Report an incomplete search. A large disk alone is no warning, because nothing could clear it."""
+    limit = "the search for copies of application data has reached its limit"
+    remedy = (
+        "move what this command finds to a directory that only root can enter: sudo find / -name "
+        "'*kagemusha-leftovers' -prune -o -name '*.before-kagemusha*' -print -o -name "
+        "'*.before-unprotect*' -print"
+    )
+    if not facts.is_readable:
+        yield warning("the search for copies of application data needs root", "run `sudo kage doctor`")
+    elif not facts.is_complete and any(item.destination for item in facts.found):
+        yield warning(limit, f"once, {remedy}")
+    elif not facts.is_complete:
+        yield ok(
+            "no exposed copy of application data is beside the mount points, or in the part of the disk that "
+            f"was searched. If release 0.4.0 has moved other directories here, {remedy}"
         )
 
 

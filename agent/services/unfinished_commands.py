@@ -2,6 +2,9 @@
 
 Such a command may have stopped units that the cluster does not manage, so no resource shows the outage.
 A running command holds a lock on the directory of its journal.
+
+`kage unprotect` takes bare mount points away. If it dies before its commit, this service creates them again,
+so that the cluster can start the hierarchy.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import asyncio
 import shlex
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -27,6 +31,7 @@ from agent.system.instance_lock import is_locked
 
 INTERVAL_S = 10.0  # A journal must be found twice in a row, because systemd repeats a command that is killed.
 IDLE_INTERVAL_S = 30.0  # Applies while there is no journal, because each check starts a thread.
+MAINTENANCE_INTERVAL_S = 5.0  # Applies during maintenance, in which `kage protect` adds a directory.
 DISK_TIMEOUT_S = 5.0
 # One of these entries marks the retired data directory of a standalone database.
 RETIRED_ENTRIES = ("global/pg_control.moved", "mysql.moved", "mysql.ibd.moved")
@@ -49,11 +54,16 @@ class _Receipt(msgspec.Struct, frozen=True):
     id: str
 
 
+class _Directory(msgspec.Struct, frozen=True):
+    target: str
+
+
 class _Handover(msgspec.Struct, frozen=True):
     """The part of the journal of `kage unprotect` that identifies the attempt."""
 
     receipt: _Receipt
     term: int = 0
+    directories: tuple[_Directory, ...] = ()
 
 
 class UnfinishedCommands:
@@ -68,7 +78,15 @@ class UnfinishedCommands:
         while True:
             with suppress(OSError):  # The conditions stay as they are. The store check reports the disk.
                 await self.check()
-            await asyncio.sleep(INTERVAL_S if self._found else IDLE_INTERVAL_S)
+            await (asyncio.sleep(INTERVAL_S) if self._found else self._idle())
+
+    async def _idle(self) -> None:
+        context = self._context
+        for _ in range(round(IDLE_INTERVAL_S / MAINTENANCE_INTERVAL_S)):
+            await asyncio.sleep(MAINTENANCE_INTERVAL_S)
+            names = (spec.name for spec in context.config.cluster.hierarchies)
+            if any(context.cluster.hierarchy_maintenance(name) for name in names):
+                return
 
     async def check(self) -> None:
         """Read the journals once, and update the conditions. Raise OSError if the disk fails."""
@@ -84,6 +102,9 @@ class UnfinishedCommands:
         ]:
             found = await self._disk.run(lambda: _read_retirements(context.state_dir, only_storage)) | found
         for name, handover in handovers.items():
+            if name in configured and handover.directories:
+                with suppress(OSError):  # `kage ready` reports a missing mount point.
+                    await self._disk.run(partial(_create_mount_points, handover))
             if self._is_unfinished(HierarchyId(name), handover):
                 found[name] = shlex.join(["kage", "unprotect", name])
         for name in self._found.keys() - found.keys():
@@ -116,6 +137,12 @@ def _read_journals(state_dir: Path) -> tuple[dict[str, str], dict[str, _Handover
         with suppress(msgspec.DecodeError):
             handovers[path.stem] = decode_json(path.read_bytes(), type=_Handover)
     return commands, handovers
+
+
+def _create_mount_points(handover: _Handover) -> None:
+    for point in (Path(directory.target) for directory in handover.directories):
+        with suppress(FileExistsError, FileNotFoundError):
+            point.mkdir(mode=0o755)
 
 
 def _read_retirements(state_dir: Path, names: Iterable[str]) -> dict[str, str]:

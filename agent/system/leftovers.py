@@ -9,6 +9,7 @@ where release 0.4.0 put it.
 from __future__ import annotations
 
 import fcntl
+import glob
 import os
 import re
 import stat
@@ -19,6 +20,7 @@ from pathlib import Path
 
 MAIN_DIRECTORY = Path("/var/lib/kagemusha-leftovers")  # A purge of the package deletes the state directory.
 DIRECTORY_NAME = ".kagemusha-leftovers"  # At the top of any other filesystem.
+STRAY_SUFFIX = ".unused"  # For the files that were created in a bare mount point.
 _FS_IOC_FSGETXATTR, _FS_IOC_GETFLAGS, _FS_ENCRYPT_FL = 0x801C581F, 0x80086601, 0x800  # From linux/fs.h.
 
 
@@ -42,6 +44,12 @@ def unused_path(path: Path, suffix: str, directory: Path | None = None) -> Path:
     names = (Path(f"{path}{suffix}" + (f"-{number}" if number > 1 else "")) for number in count(1))
     places = ((name, private_path(name, directory)) for name in names)
     return next(place for name, place in places if not (os.path.lexists(name) or os.path.lexists(place)))
+
+
+def used_paths(path: Path, suffix: str, since_ns: int = 0) -> list[Path]:
+    """Return the places that `unused_path` has given to `path`, and that have changed since `since_ns`."""
+    places = private_path(path).parent.glob(f"{glob.escape(path.name + suffix)}*")
+    return sorted(place for place in places if place.lstat().st_ctime_ns >= since_ns)
 
 
 def enclosing_directory(path: Path) -> Path | None:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 
 from agent.cli.guided.protect.engines import ENGINES, Server
 from agent.cli.guided.protect.move import Move
+from agent.services import unfinished_commands
 from agent.services.hosts.record import move_journal_path
 from agent.services.hosts.removal import move_record_path
 from agent.services.unfinished_commands import UnfinishedCommands
@@ -93,6 +95,34 @@ async def test_handover_of_unprotect_counts_only_if_its_attempt_is_unfinished(
         path.unlink()
         await watcher.check()
         assert unfinished(node) == []
+
+
+@on_loop
+async def test_mount_point_of_a_dead_unprotect_is_created_again(tmp_path, text) -> None:
+    point = tmp_path / "data"
+    handover = {"receipt": {"id": "1"}, "directories": [{"target": str(point)}]}
+    async with running_node(tmp_path / "a", ME, text) as node:
+        watcher = UnfinishedCommands(node.agent.context)
+        path = write(node.agent.state_dir / "unprotect" / f"{NAME}.json", json.dumps(handover))
+        with lock_directories([path.parent]):
+            await watcher.check()
+        assert not point.exists()
+        await watcher.check()
+        assert point.is_dir()
+
+
+@pytest.mark.parametrize(("maintenance", "pause_s"), [(None, 30), (Mock(), 5)])
+@on_loop
+async def test_journals_are_checked_sooner_during_maintenance(monkeypatch, maintenance, pause_s) -> None:
+    context, sleep = Mock(), AsyncMock()
+    context.config.cluster.hierarchies = [Mock()]
+    context.cluster.hierarchy_maintenance.return_value = maintenance
+    monkeypatch.setattr(unfinished_commands, "asyncio", Mock(sleep=sleep))
+    watcher = UnfinishedCommands(context)
+    watcher.check = AsyncMock(side_effect=[None, asyncio.CancelledError])
+    with pytest.raises(asyncio.CancelledError):
+        await watcher.run()
+    assert sum(call.args[0] for call in sleep.call_args_list) == pause_s
 
 
 @on_loop

@@ -23,7 +23,6 @@ from agent.system.text import shell_word
 from recovery_kits.filesystem.mounts import is_below, read_mounts
 
 ORIGINAL_SUFFIX = ".before-kagemusha"
-STRAY_SUFFIX = ".unused"  # For the files that were created in a bare mount point.
 REPLACE_ATTEMPTS = 20
 # A directory of an application may neither contain one of these trees nor be inside one.
 _SYSTEM_TREES = (
@@ -155,13 +154,24 @@ def make_mount_point(path: Path, original: Path | None = None) -> None:
     system.run("sync", "--", str(path.parent))
 
 
+def remove_mount_point(path: Path, suffix: str) -> Path | None:
+    """Take a bare mount point away, so that root's writes fail too. Return the place of any files in it."""
+    try:
+        path.rmdir()
+    except OSError as error:
+        if error.errno in {errno.ENOTEMPTY, errno.EEXIST} and not mounts_in(path):
+            rename(path, place := leftovers.unused_path(path, suffix))
+            return place
+    return None
+
+
 def put_back(path: Path, original: Path | None) -> None:
     """Give the `original` its name back, or remove the mount point if there was no directory."""
     if original is None:
         if path.is_dir() and not has_entries(path):
             path.rmdir()
     elif original.exists():
-        replace_directory(original, path, STRAY_SUFFIX)
+        replace_directory(original, path, leftovers.STRAY_SUFFIX)
 
 
 def _private_parents(place: Path) -> list[Path]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
@@ -20,6 +21,7 @@ from agent.services.hosts import actions, removal, system
 from agent.services.hosts.messages import HostRecord, HostReport, Inspect, Prepare, Retire, Revert
 from agent.services.hosts.record import save_record
 from agent.system import leftovers
+from tests.support.capabilities import MOUNTS, require
 
 
 @pytest.fixture
@@ -229,4 +231,36 @@ def test_doctor_stops_at_its_limits_without_failing(data: Path, monkeypatch: pyt
 
 def test_doctor_warns_a_user_who_cannot_read_the_state(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor.os, "access", lambda *_: False)
-    assert "sudo find" in examine(data)[-1].remedy
+    assert "sudo kage doctor" in examine(data)[-1].remedy
+
+
+def test_large_disk_alone_is_no_warning(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "MAX_ENTRIES", 1)
+    (verdict,) = examine(data)
+    assert (verdict.outcome, "sudo find" in verdict.text) == (DoctorOutcome.OK, True)
+
+
+def test_doctor_reports_unmerged_files_in_the_private_directory(data: Path, private_directory: Path) -> None:
+    execute(Prepare, data)
+    (data / "from-cron").touch()
+    execute(Revert, data)
+    assert examine(data)[-1].text.startswith(f"{private_directory}{data}.unused has files")
+
+
+def test_files_that_a_mount_hides_are_found_and_the_remedy_shows_them(tmp_path: Path) -> None:
+    require(MOUNTS)
+    for name in ("empty", "occupied", "data"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "occupied/from-cron").touch()
+    (tmp_path / "data/rows").touch()
+    script = """import os, pathlib, sys
+from agent.doctor import leftovers
+leftovers.requires_mount = lambda _: True
+os.chdir(sys.argv[1])
+os.system("mount --bind data empty && mount --bind data occupied")
+for point in leftovers.find_occupied([pathlib.Path.cwd() / name for name in ("empty", "occupied")]):
+    os.system("echo 'echo *' | " + leftovers.describe_occupied(point)[1].partition("sudo ")[2])
+os.system("ls occupied")
+"""
+    argv = ["unshare", "--mount", sys.executable, "-c", script, str(tmp_path)]
+    assert subprocess.check_output(argv, text=True, timeout=60).split() == ["from-cron", "rows"]

@@ -43,9 +43,13 @@ def test_failover_is_suspended_before_any_directory_or_unit_changes(tmp_path):
     addition._begin_downtime()
     expected = ["maintain", "await_goal", "change_host", "stop_alone", "await_goal"]
     assert called(cluster, *expected) == expected
+    assert cluster.client.maintain.call_args.kwargs["why"].endswith(
+        "but repeat that command on the same node"
+    )
 
 
-def test_copy_is_committed_after_a_reboot_before_the_units_start(tmp_path):
+def test_copy_is_committed_after_a_reboot_before_the_units_start(tmp_path, monkeypatch):
+    monkeypatch.setattr(growth.directories, "make_mount_point", created := Mock())
     cluster, addition = make_growth(tmp_path, owner=None, is_copied=True)
     addition.plan().steps[0].apply()
     expected = ["change", "bring_in_service", "maintain"]
@@ -53,6 +57,7 @@ def test_copy_is_committed_after_a_reboot_before_the_units_start(tmp_path):
     resources = tomllib.loads(cluster.change.call_args.args[0](TEXT))["hierarchy"]["app"]["resource"]
     assert (resources["unit"]["depends_on"], resources["new"]["mount_point"]) == (["old", "new"], "/srv/new")
     assert not journal_path(cluster, "app").exists()
+    assert str(created.call_args.args[0]) == "/srv/new"
 
 
 def test_copy_is_not_committed_once_another_node_runs_the_service(tmp_path):

@@ -355,3 +355,48 @@ def test_unconfirmed_commit_warns_about_the_next_boot(
     monkeypatch.setattr(tables, "command_line", lambda _: "kage protect app")
     lines = Procedure._roll_back(Mock(_cluster=host, _name="app", _is_committed=True))
     assert "may not start at boot" in lines[0]
+
+
+def test_health_check_runs_after_all_units_that_do_not_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps, after = list[str](), {"web": [], "timer": ["web"], "last": ["timer"], "php": []}
+    monkeypatch.setattr(system, "start_unit", steps.append)
+    monkeypatch.setattr(trial.host, "is_running", lambda _: True)
+    monkeypatch.setattr(trial, "find_fault", lambda _, unit: steps.append(f"check {unit.name}") or "")
+    units = [
+        Unit(name=name, tag=name, depends_on=tags, state=UnitState(), guarded=True, check=check)
+        for name, tags in after.items()
+        for check in [{"check": "https"} if name == "web" else None]
+    ]
+    trial._start_and_verify(Mock(), units)
+    assert steps[:5] == ["web", "php", "check web", "timer", "last"]
+
+
+def test_bare_mount_point_is_absent_while_a_rollback_copies_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host, existed = Host(tmp_path, monkeypatch), list[bool]()
+    host.fails_on_mirror = True
+    host.job = lambda: (tmp_path / "db/job").touch() if host.is_mounted else None  # It lands in the bare one.
+    monkeypatch.setattr(
+        migration, "differs", lambda _, copy: [existed.append((tmp_path / copy.name).exists())]
+    )
+    host.protect()
+    assert (existed, (tmp_path / "db/job").exists()) == ([False, False], True)
+
+
+def test_files_from_the_bare_mount_point_are_merged_after_a_kill(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host, set_mounted = Host(tmp_path, monkeypatch), trial.set_mounted
+
+    def write_and_mount(cluster: Cluster, directory: Directory, *, mounted: bool) -> None:
+        Path(directory.path, "job").touch()
+        set_mounted(cluster, directory, mounted=mounted)
+
+    with monkeypatch.context() as patch, pytest.raises(KilledError):  # noqa: PT012
+        patch.setattr(trial, "set_mounted", write_and_mount)
+        patch.setattr(writers, "merge", Mock(side_effect=KilledError))
+        host.protect()
+    host.protect()
+    assert (tmp_path / "mirror/db/job").exists()
+    assert list((tmp_path / "mirror" / migration.STAGING_DIRECTORY).iterdir()) == []

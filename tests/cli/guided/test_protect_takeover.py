@@ -92,6 +92,15 @@ def test_short_host_name_does_not_fail_test(cluster, tmp_path, monkeypatch, host
     assert takeover.run_test(cluster, "groupware") == 0
 
 
+def test_passed_test_notes_files_that_were_written_to_the_bare_mount_point(
+    cluster, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr("agent.doctor.leftovers.requires_mount", lambda _: True)
+    fake_drill(monkeypatch, tmp_path, "from-cron")
+    assert takeover.run_test(cluster, "groupware") == 0
+    assert f"Note: files were written to {tmp_path} " in capsys.readouterr().out
+
+
 def test_inspection_reports_host_name(cluster, tmp_path):
     assert actions.execute(Inspect(hierarchy="app"), tmp_path).host_name == "ip-10-0-1-5.internal"
 

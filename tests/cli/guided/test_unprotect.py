@@ -359,3 +359,23 @@ def test_lost_response_to_the_deletion_starts_the_service_or_reports_its_stop(
     with suppress(Unreachable):
         Withdrawal(cluster, inventory, Handover(receipt=RECEIPT)).run(start)
     assert (start.called, "kage unprotect app" in capsys.readouterr().err) == (is_deleted, not is_deleted)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_bare_mount_point_is_absent_until_the_installation_or_the_rollback(
+    directory: Directory, *, fails: bool
+) -> None:
+    shutil.rmtree(target := Path(directory.target))
+    target.mkdir()
+    staged, cluster = replace(stage(directory), since_ns=1), Mock(me="a")
+    (target / "job").touch()
+    cluster.view.return_value = None
+    handover = Handover(receipt=RECEIPT, directories=(staged,))
+    withdrawal = Withdrawal(cluster, Mock(binds={"files": directory}), handover)
+    withdrawal._stop_resources(["files"])
+    assert not target.exists()
+    if fails:
+        withdrawal._roll_back(restart=True)
+    else:
+        assert data.install(staged) == []
+    assert ((target / "job").exists(), (target / "rows").exists()) == (True, not fails)

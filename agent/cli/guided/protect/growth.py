@@ -41,7 +41,10 @@ from agent.services.hosts import directories
 from agent.services.hosts.messages import HostError, HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
 
-MAINTENANCE_REASON = "kage protect is adding a data directory"
+MAINTENANCE_REASON = (
+    "kage protect is adding a data directory. If it was interrupted, do not start the units or end this "
+    "mode, but repeat that command on the same node"
+)
 MAINTENANCE_MS = 7 * 24 * 3_600_000  # The operator has this long to repeat the command after a crash.
 
 
@@ -189,6 +192,8 @@ class Growth:
         is_copied = self._migration.journal.is_copied
         if not mount_point(self._name).is_mount():
             if is_copied:  # The host has rebooted, and the cluster will mount the copies.
+                for path in self._application.paths:
+                    directories.make_mount_point(Path(path))
                 return
             raise StepError(f"{mount_point(self._name)} is not mounted on {self._cluster.me}")
         if is_copied:

@@ -15,11 +15,10 @@ Invariants:
 
 from __future__ import annotations
 
-import glob
 import os
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -30,7 +29,14 @@ from agent.cli.guided import host
 from agent.cli.guided.protect import engines, trial, writers
 from agent.cli.guided.protect.application import Application, Directory
 from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.tree_copy import TreeCopy, Usage, differs, measure, total_bytes
+from agent.cli.guided.protect.tree_copy import (
+    TIMESTAMP_MARGIN_NS,
+    TreeCopy,
+    Usage,
+    differs,
+    measure,
+    total_bytes,
+)
 from agent.cli.guided.steps import StepError
 from agent.decoding import decode_json
 from agent.services.hosts import directories, system
@@ -38,6 +44,7 @@ from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import load_record, move_journal_path, save_record
 from agent.system import leftovers
 from agent.system.atomic_file import replace_file
+from agent.system.leftovers import STRAY_SUFFIX
 from recovery_kits.systemd import guard
 
 MAX_SHARE_OF_FREE_SPACE = 0.9  # Copying data back must not fill the disk.
@@ -53,6 +60,7 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True):
     command: str  # The command that resumes the move.
     is_copied: bool = False  # The copies are authoritative.
     is_sealed: bool = False  # The originals may have left their paths. The host's record has their places.
+    since_ns: int = 0  # The start of the move. Later files from a bare mount point belong to the data.
 
 
 def journal_path(cluster: Cluster, name: str) -> Path:
@@ -111,6 +119,7 @@ class Migration:
         self._may_have_run = journal.is_copied  # The application may have written to the copies.
         servers = [unit.server for unit in self._application.units if unit.server and widens]
         self._widened = [Path(server.data) for server in servers if server.kit == "postgresql"]
+        self._since_ns = journal.since_ns or time.time_ns() - TIMESTAMP_MARGIN_NS
         self.has_failed = False  # This run has tried the move, and the application has not answered.
         self.notes = list[str]()  # The files that other processes have written, and that are not in the data.
 
@@ -135,6 +144,8 @@ class Migration:
         self._may_have_run = True  # Any process can write to a mounted copy.
         for directory in application.directories:
             self._mount(directory)
+            self._adopt_strays(directory, via=(self._staging(directory), Path(directory.copy)))
+            shutil.rmtree(self._staging(directory), ignore_errors=True)
         for unit in self._guarded:
             guard.allow_start(unit.name, unit.jobs)
         for data in self._widened:
@@ -158,6 +169,7 @@ class Migration:
                 writers.require_none(self._mounted_copies())
             for directory in application.directories:
                 trial.set_mounted(self._cluster, directory, mounted=False)
+                self._remove_mount_point(directory.path)
             if self._may_have_run:
                 copied_back = [item.path for item in application.directories if self._copy_back(item)]
             self._save(is_copied=False, is_sealed=True)
@@ -176,23 +188,24 @@ class Migration:
                 with suppress(OSError):  # The next attempt reports a copy that has kept its name.
                     Path(directory.copy).rename(self._staging(directory))
                     Path(directory.copy).parent.rmdir()  # This succeeds only after the last copy.
-            earlier = set(self._stray_places())
             cluster.change_host(cluster.me, replace(request, units=[]))
-            for path, place in sorted(set(self._stray_places()) - earlier):
-                self.notes += writers.adopt_strays(place, path)
+            for directory in self._application.directories:
+                self._adopt_strays(directory)
             for data in self._widened:
                 engines.set_listen_everywhere(data, enabled=False)
             self._save(is_copied=False, is_sealed=False)
         cluster.change_host(cluster.me, replace(request, directories=[]))
 
-    def _stray_places(self) -> list[tuple[Path, Path]]:
-        return [
-            (path, place)
-            for path in map(Path, self._application.paths)
-            for place in leftovers.private_path(path).parent.glob(
-                f"{glob.escape(path.name)}{directories.STRAY_SUFFIX}*"
-            )
-        ]
+    def _adopt_strays(self, directory: Directory, via: Sequence[Path] = ()) -> None:
+        """Merge or report the files from the bare mount point, including those that a killed run has left."""
+        path = Path(directory.path)
+        for place in leftovers.used_paths(path, STRAY_SUFFIX, self._since_ns):
+            notes = writers.adopt_strays(place, path, via=via)
+            self.notes += [note for note in notes if note not in self.notes]
+
+    def _remove_mount_point(self, path: str) -> None:
+        if (original := self._original(path)) and original.exists():  # Otherwise, `path` is the original.
+            directories.remove_mount_point(Path(path), STRAY_SUFFIX)
 
     def _mounted_copies(self) -> list[str]:
         return [path for item in self._application.directories for path in (item.path, item.copy)]
@@ -211,14 +224,13 @@ class Migration:
         self._save(is_copied=False, is_sealed=True)
         for path in application.paths:
             self._move_aside([path])
-            with suppress(OSError):  # Without the mount point, root's writes fail too.
-                Path(path).rmdir()
+            self._remove_mount_point(path)
         originals = [self._original(path) or Path(path) for path in application.paths]
         writers.require_none(list(map(str, originals)))
         return originals
 
     def _mount(self, directory: Directory) -> None:
-        """Mount a copy, and merge into it the files that the mount hides."""
+        """Mount a copy, and move the files that the mount hides to the private directory."""
         path = Path(directory.path)
         if directories.mounts_in(path):
             trial.set_mounted(self._cluster, directory, mounted=True)
@@ -228,13 +240,10 @@ class Migration:
         try:
             trial.set_mounted(self._cluster, directory, mounted=True)
             if names := os.listdir(bare):  # noqa: PTH208 (a path would lead to the mount)
-                strays = leftovers.unused_path(path, directories.STRAY_SUFFIX)
+                strays = leftovers.unused_path(path, STRAY_SUFFIX)
                 directories.make_private_parents(strays / names[0])
                 for name in names:
                     os.rename(name, strays / name, src_dir_fd=bare)
-                via = (self._staging(directory), Path(directory.copy))
-                self.notes += writers.adopt_strays(strays, path, via=via)
-                shutil.rmtree(via[0], ignore_errors=True)
         finally:
             os.close(bare)
 
@@ -313,7 +322,7 @@ class Migration:
         return self._root / STAGING_DIRECTORY / directory.tag
 
     def _save(self, *, is_copied: bool, is_sealed: bool) -> None:
-        journal = replace(self.journal, is_copied=is_copied, is_sealed=is_sealed)
+        journal = replace(self.journal, is_copied=is_copied, is_sealed=is_sealed, since_ns=self._since_ns)
         if is_copied:  # If the write is interrupted, the file may have the new content.
             self.journal = journal
         replace_file(journal_path(self._cluster, self._application.name), msgspec.json.encode(journal))

@@ -17,7 +17,11 @@ from agent.cli.guided.entry_points.lookup import requested
 from agent.cli.guided.protect.address import configured_addresses, node_address
 from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.protect.standby import describe_exposed_originals
-from agent.cli.guided.protect.takeover import describe_firewalls, find_host_named_data
+from agent.cli.guided.protect.takeover import (
+    describe_firewalls,
+    describe_stranded_files,
+    find_host_named_data,
+)
 from agent.cli.guided.steps import StepError
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.model import Address
@@ -73,6 +77,7 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     text += "" if problems or options.test else f" Test it: kage switchover {name}"
     notes = [*plan.closing_notes, *find_host_named_data(cluster, view).describe()]
     notes += describe_firewalls(cluster, view, plan.port)
+    notes += describe_stranded_files(cluster, name)
     if any(not step.done for step in plan.steps) and cluster.resources("filesystem", of=name):
         notes += describe_exposed_originals(cluster, name, list(view.nodes))
     if options.json:

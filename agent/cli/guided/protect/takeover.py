@@ -24,6 +24,7 @@ from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
 from agent.cli.operate.drill import run_drill
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
+from agent.doctor.leftovers import describe_occupied, find_occupied
 from agent.runtime.comparison.host_names import REMEDY, HostNamedData
 from agent.services.hosts.messages import Inspect
 
@@ -38,6 +39,13 @@ def find_host_named_data(cluster: Cluster, view: HierarchyView) -> HostNamedData
     # The bind mounts come first, because the operator knows the data by their paths.
     points = (table.get("mount_point") for _, _, table in reversed(mounts))
     return HostNamedData([Path(point) for point in points if isinstance(point, str)])
+
+
+def describe_stranded_files(cluster: Cluster, name: str) -> list[str]:
+    """Return a note for each of a hierarchy's mount points that has files of its own on this node."""
+    points = (table.get("mount_point") for _, _, table in cluster.resources("filesystem", of=name))
+    occupied = find_occupied({Path(point) for point in points if isinstance(point, str)})
+    return ["; ".join(describe_occupied(point)) for point in occupied]
 
 
 def describe_firewalls(cluster: Cluster, view: HierarchyView, port: int | None) -> Iterator[str]:
@@ -101,6 +109,7 @@ def run_test(cluster: Cluster, name: str) -> int:
     out_ms = max(result.out_ms for result in report.hierarchies)
     unproved = f"the test does not show that clients reach {standby}, because no standby probes an address."
     notes = [] if _is_probed(view) else [unproved]
+    notes += describe_stranded_files(cluster, name)
     if options.json:
         result = {"hierarchy": name, "standby": standby, "passed": not problems, "out_ms": out_ms}
         print_json_line({**result, "problems": problems, "notes": notes})

@@ -7,6 +7,7 @@ has created at the bare path in the meantime is merged into the new directory.
 Invariants:
 - No process is signalled.
 - A merge never replaces a file, and whatever it does not move is kept and reported.
+- A merge moves all files or none. A journal of SQLite, for example, would damage the live database.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided import host
 from agent.cli.guided.protect import writers
 from agent.cli.guided.protect.tree_copy import TreeCopy, measure
@@ -27,7 +28,10 @@ from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect.moved_database import BACKUP_SUFFIX, restore_postgresql_config
 from agent.cli.guided.unprotect.records import Directory
 from agent.services.hosts.directories import (
+    make_mount_point,
     make_private_parents,
+    mounts_in,
+    remove_mount_point,
     remove_private_parents,
     rename,
     replace_directory,
@@ -38,6 +42,7 @@ from agent.system import leftovers
 from recovery_kits.filesystem.mounts import read_mounts
 
 RESERVE_BYTES = 100_000_000  # The copy must not fill a disk on which the agent stores its votes.
+UNMOUNT_WAIT_S, UNMOUNT_POLL_INTERVAL_S = 5.0, 0.01
 # In a private mount namespace, this gives the empty directory beneath a mount to root.
 _SEAL_SCRIPT = (
     'umount --lazy "$0"; mountpoint -q "$0" || [ "$(ls -A "$0")" ] || { chown 0 "$0"; chmod go-w "$0"; }'
@@ -161,6 +166,33 @@ class StagedCopy:
         )
 
 
+class MountPoints:
+    """The mount points of the directories, which are absent while they are bare, so that root's writes fail.
+
+    If the command is killed, the agent creates them again (`unfinished_commands`).
+    """
+
+    def __init__(self) -> None:
+        self._places = dict[Path, Path | None]()
+
+    @host.step_errors()
+    def remove(self, target: Path) -> None:
+        """Take a mount point away as soon as its unmount, which the caller has requested, is complete."""
+        waiter = Waiter(timeout_s=UNMOUNT_WAIT_S, interval_s=UNMOUNT_POLL_INTERVAL_S, interrupt_hint="")
+        waiter.until(lambda: mounts_in(target), lambda mounts: Observation(reached=not mounts))
+        if target.exists():
+            self._places[target] = remove_mount_point(target, BACKUP_SUFFIX)
+
+    @host.step_errors()
+    def restore(self, directories: Sequence[Directory]) -> None:
+        """Give the cluster its mount points back, with the files that they had."""
+        for target in (Path(directory.target) for directory in directories):
+            if not os.path.lexists(target):
+                if place := self._places.pop(target, None):
+                    rename(place, target)
+                make_mount_point(target)
+
+
 @host.step_errors()
 def discard(directories: Sequence[Directory]) -> None:
     """Delete the copies of an attempt that was not committed."""
@@ -194,8 +226,9 @@ def install(directory: Directory) -> list[str]:
     if copy == staging and directory.is_volume:
         _exchange_entries(staging, backup)
     elif copy == staging:
-        for place in replace_directory(staging, target, BACKUP_SUFFIX):
-            if directory.since_ns is not None:
+        replace_directory(staging, target, BACKUP_SUFFIX)
+        if directory.since_ns is not None:
+            for place in leftovers.used_paths(target, BACKUP_SUFFIX, directory.since_ns):
                 problems += writers.adopt_strays(place, target, since_ns=directory.since_ns)
     if directory.postgresql_config:
         restore_postgresql_config(target, Path(directory.postgresql_config))

@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -46,7 +47,7 @@ class Withdrawal:
             ["--keep-address", f"--config={cluster.options.config.absolute()}"] if handover.addresses else []
         )
         self._outage = Outage(cluster.options, ["unprotect", self._name, *keeping])
-        self._has_stopped = False
+        self._has_stopped, self._mount_points = False, data.MountPoints()
         self._unconfined = ""  # The configuration before this attempt dropped the standbys.
 
     def run(self, start_locally: Callable[[], None]) -> None:
@@ -93,6 +94,7 @@ class Withdrawal:
 
     def _stop_with_copy(self) -> None:
         cluster, applications = self._cluster, self._inventory.applications
+        self._mount_points.restore(self._handover.directories)
         if self._view().owner is None:
             _require_accepted(self._client.bring_in_service(self._name, cluster.me))
         cluster.await_goal(self._name, self._has_started)
@@ -127,6 +129,8 @@ class Withdrawal:
     def _stop_resources(self, tags: Collection[Tag]) -> None:
         for tag in reversed(list(tags)):
             _require_accepted(self._client.stop_alone(tag, above=True))
+            if bind := self._inventory.binds.get(tag):
+                self._mount_points.remove(Path(bind.target))
             self._cluster.await_goal(self._name, resource_stopped(tag))
 
     @staticmethod
@@ -184,6 +188,7 @@ class Withdrawal:
         """Return the service to the cluster. If the agent is unreachable, the next run continues instead."""
         cluster = self._cluster
         try:
+            self._mount_points.restore(self._handover.directories)
             if (view := cluster.view(self._name)) is None:
                 return
             if self._has_stopped and view.owner == cluster.me and not view.move:
