@@ -50,11 +50,17 @@ class CertificateMonitor:
             }
         )
         for kind, path in self._expiring.keys() - found.keys():
-            context.conditions.clear(kind, path)
+            if kind is Kind.CERTIFICATE_NOTE:
+                context.conditions.clear(Kind.CERTIFICATE_NOTE, path)
+            else:
+                context.conditions.clear(Kind.CERTIFICATE_EXPIRING, path)
         for (kind, path), expiry in found.items():
             until = f"{expiry:%Y-%m-%d %H:%M} UTC"
             text = message("certificate-file-expiring", item=path, node=context.me, until=until)
-            context.conditions.set(kind, path, text)
+            if kind is Kind.CERTIFICATE_NOTE:
+                context.conditions.set(Kind.CERTIFICATE_NOTE, path, text)
+            else:
+                context.conditions.set(Kind.CERTIFICATE_EXPIRING, path, text)
         self._expiring = found
 
 

@@ -39,7 +39,7 @@ def test_exactly_the_lasting_kinds_become_conditions() -> None:
 
 
 def test_every_kind_that_is_set_is_also_cleared() -> None:
-    assert kinds_passed_to("conditions.set") == kinds_passed_to("conditions.clear")
+    assert kinds_passed_to("conditions.set") == kinds_passed_to("conditions.clear", "conditions.retain")
 
 
 def test_every_alarm_reaches_health_unless_it_is_a_record() -> None:
