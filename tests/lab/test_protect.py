@@ -72,6 +72,7 @@ TUTORIAL = (PROJECT / "docs/tutorials/application.md").read_text()
 FOR_MARIADB = {
     r"runuser -u postgres .*": "mariadb -e 'CREATE DATABASE groupware; "
     "GRANT ALL ON groupware.* TO groupware@localhost IDENTIFIED VIA unix_socket'",
+    ORIGINAL: "/var/lib/mysql",
     "psql -XAtqc": "mariadb groupware -Ne",
     r"postgresql(?=\.service| cleanup)": "mariadb",
 }
