@@ -9,12 +9,14 @@ DATABASE (`make lab-database`) has more packages preinstalled, because guests ca
 from __future__ import annotations
 
 import hashlib
+import shlex
 import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.apps import catalogue
 from tests.lab import image, uml
 
 PACKAGES = ("systemd-sysv", "dbus", "iproute2", "kmod", "openssh-server", "openssh-client", "python3", "sudo")
@@ -54,6 +56,30 @@ echo 'KERNEL=="vdb", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1"' >"$1/e
 PREPARE_MARIADB = """
 printf '%s\\n' [mysqld] innodb_buffer_pool_size=32M innodb_buffer_pool_size_max=32M innodb_log_file_size=8M \\
     innodb_use_native_aio=0 >"$1/etc/mysql/conf.d/lab.cnf"
+"""
+# Installs the blog, which would take minutes in a guest. The packages' timers would only add load.
+INSTALL_BLOG = f"""
+mount -t tmpfs tmpfs /run
+ip link set lo up
+{catalogue.WORDPRESS.setup}
+echo ServerName blog.test >/etc/apache2/conf-enabled/lab.conf
+rm /etc/systemd/system/timers.target.wants/*
+install -d -o mysql /run/mysqld
+mkdir /run/lock
+mariadbd --user=mysql &
+mariadb-admin --wait=30 ping
+apache2ctl start
+{catalogue.WORDPRESS.initialize}
+mariadb-admin shutdown
+wait
+"""
+WRITE_BLOG_FILES = "\n".join(
+    f'echo {shlex.quote(text)} >"$1{path}"' for path, text in catalogue.WORDPRESS.files.items()
+)
+# The servers get their own network, and end with their PID namespace.
+PREPARE_WORDPRESS = f"""
+{WRITE_BLOG_FILES}
+unshare --net --pid --fork --mount-proc --root="$1" sh -ec {shlex.quote(INSTALL_BLOG)}
 """
 
 
@@ -113,7 +139,9 @@ class RootImage:
 
     def _source_digest(self) -> str:
         kernel = image.UML.read_bytes()  # The image contains this kernel's modules.
-        return hashlib.sha256(Path(__file__).read_bytes() + CONTROL_SERVER.read_bytes() + kernel).hexdigest()
+        sources = Path(__file__).read_bytes() + CONTROL_SERVER.read_bytes()
+        recipe = repr(self).encode()  # Parts of a recipe come from other modules.
+        return hashlib.sha256(sources + recipe + kernel).hexdigest()
 
     @property
     def _stamp(self) -> Path:
@@ -136,7 +164,13 @@ MARIADB = RootImage(
     PREPARE_DATABASE + PREPARE_MARIADB,
     ("mariadb-server",),
 )
-ROOTS = {root.name: root for root in (BARE, DATABASE, MARIADB)}
+WORDPRESS = RootImage(
+    "wordpress",
+    2048,
+    (*MARIADB.packages, *catalogue.WORDPRESS.packages),
+    MARIADB.prepare + PREPARE_WORDPRESS,
+)
+ROOTS = {root.name: root for root in (BARE, DATABASE, MARIADB, WORDPRESS)}
 
 
 def unsupported_reason() -> str:

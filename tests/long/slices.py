@@ -65,6 +65,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     **_slice_per_batch("postgresql-cuts", "postgresql"),
     "postgresql": _lab("postgresql", "pgbench"),
     "guided-setup": _lab("quickstart", "protect"),
+    "wordpress": _lab("wordpress"),
     "upgrade": _lab("upgrade"),
     "node-replacement": _lab("node_replacement", "watchdog"),
     "nfs": _lab("nfs", "fileserver"),
