@@ -156,3 +156,25 @@ async def test_other_order_is_a_note_only_for_independent_settings(
     assert bool(await explainer.explain(NodeId("a"), [str(file)], any_order=True)) == is_note
     (file := tmp_path / "settings.py").write_text(ours)
     assert not await explainer.explain(NodeId("a"), [str(file)], any_order=True)
+
+
+@on_loop
+async def test_shared_data_directory_selects_configuration_only_if_its_packages_have_one_source(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(*argv: str, **_: object) -> str:
+        if "--search" in argv:
+            return "blog, blog-theme:amd64: /var/lib/blog\nblog, shop: /var/www\n"
+        if "Conffiles" in "".join(argv):
+            return "".join(
+                f" {tmp_path}/etc/{name}/main {'0' * 32}\n" for name in argv if name in {"blog", "shop"}
+            )
+        return "installed blog 1 blog\ninstalled blog-theme 1 blog\ninstalled shop 1 shop\n"
+
+    create(tmp_path, "etc/blog/main etc/shop/main")
+    monkeypatch.setattr(discovery, "ETC", tmp_path / "etc")
+    monkeypatch.setattr(packages, "_inspect_databases", lambda: ("dpkg-query", []))
+    database = packages.PackageDatabase(run)
+    found = await discovery.discover_by_data(database, ["/var/lib/blog", "/var/www"], Scope())
+    assert found == [tmp_path / "etc/blog/**", tmp_path / "etc/blog/main"]
+    assert await database.owners(["/var/lib/blog"]) == {}

@@ -102,7 +102,11 @@ async def discover_by_data(
 ) -> list[Path]:
     """Return the configuration of the packages that own data directories, and may have no unit."""
     await packages.refresh()
-    names = set((await packages.owners(directories)).values()) - {"base-files", "filesystem"}
+    names, installed = set[str](), await packages.installed()
+    for owners in (await packages.all_owners(directories)).values():
+        # An application shares its directory with its own themes, but /var/www with unrelated packages.
+        if len({installed[name].source if name in installed else name for name in owners}) == 1:
+            names |= owners - {"base-files", "filesystem"}
     conffiles = await packages.conffiles(names)
     entries = await asyncio.to_thread(_find_entries, defaultdict(str), names, conffiles, scope)
     return sorted(entry for entry in entries if not is_host_wide(entry))

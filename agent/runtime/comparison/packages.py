@@ -52,16 +52,23 @@ class PackageDatabase:
         return {name: Package(version, source) for name, version, source in rows}
 
     async def owners(self, paths: Collection[str]) -> dict[str, str]:
-        """Return the package of each of the absolute `paths` that belongs to one."""
+        """Return the package of each of the absolute `paths` that belongs to exactly one."""
+        found = await self.all_owners(paths)
+        return {path: min(packages) for path, packages in found.items() if len(packages) == 1}
+
+    async def all_owners(self, paths: Collection[str]) -> dict[str, set[str]]:
+        """Return the packages of each of the absolute `paths` that belongs to any."""
         names = sorted({name for path in paths for name in spellings(path)})
         if not names:
             return {}
         if self._tool == "rpm":
-            found = {path: package for package, _, _, path in await self._rpm_files("-qf", *paths)}
+            rows = [(package, path) for package, _, _, path in await self._rpm_files("-qf", *paths)]
         else:
             output = await self._query("--search", *(re.sub(r"([*?[\\])", r"\\\1", name) for name in names))
-            rows = re.findall(r"^([^\s:,]+)(?::\w+)?: (/.*)$", output, re.MULTILINE)
-            found = {path: package for package, path in rows}
+            rows = re.findall(r"^((?:\S+, )*\S+): (/.*)$", output, re.MULTILINE)
+        found = dict[str, set[str]]()
+        for packages, path in rows:
+            found.setdefault(path, set()).update(name.partition(":")[0] for name in packages.split(", "))
         return {path: found[name] for path in paths for name in spellings(path) if name in found}
 
     async def describe_owner(self, path: str) -> str:
