@@ -128,7 +128,10 @@ def test_power_cuts_during_protect_and_unprotect_lose_no_post_or_upload(shop: Po
     owner = false_on_api_error(lambda: shop.hierarchy("db-01").owner)
     wait_until(owner, WAIT_TIMEOUT_S, "the mirror has an owner", POLL_INTERVAL_S)
     shop.wait_in_sync("db-02")
-    assert f"blog is healthy on db-01 at {VIRTUAL_ADDRESS}; db-02 is ready" in run(shop, PROTECT)
+    output = run(shop, PROTECT)
+    assert "An earlier run did not finish the copy" in output
+    assert "/etc/wordpress/**" in output
+    assert f"blog is healthy on db-01 at {VIRTUAL_ADDRESS}; db-02 is ready" in output
     author.verify(VIRTUAL_ADDRESS)
     author.publish(VIRTUAL_ADDRESS)
 

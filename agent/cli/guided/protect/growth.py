@@ -109,7 +109,9 @@ class Growth:
             )
         notes, reports = ([], {}) if self._is_resumed else self._verify()
         lines = [
-            storage.describe_downtime(application.paths, is_copied=journal.is_copied or journal.is_sealed)
+            storage.describe_downtime(
+                application.paths, is_copied=journal.is_copied, is_sealed=journal.is_sealed
+            )
         ]
         lines.append(f"During the downtime, {self._name} is in maintenance mode and does not fail over.")
         lines += [

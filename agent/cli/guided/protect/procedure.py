@@ -235,7 +235,10 @@ class Procedure:
             )
             return
         if self._storage and self._migration:
-            downtime = storage.describe_downtime(self._data, is_copied=self._is_copied)
+            journal = self._migration.journal
+            downtime = storage.describe_downtime(
+                self._data, is_copied=journal.is_copied, is_sealed=journal.is_sealed
+            )
             yield Step(
                 f"{', '.join(application.paths)} moved to the mirror",
                 partial(self._migrate, self._storage, self._migration),

@@ -88,10 +88,15 @@ def describe_free_disks(cluster: Cluster) -> str:
     return "\n  ".join(lines)
 
 
-def describe_downtime(paths: Sequence[str], *, is_copied: bool) -> str:
+def describe_downtime(paths: Sequence[str], *, is_copied: bool, is_sealed: bool = False) -> str:
     """Return the plan's estimate of the downtime for moving directories to the mirror."""
     if is_copied:
         return "An earlier run has copied the data. This step starts the service on the copy."
+    if is_sealed:  # The originals have left their paths, so their size is unknown.
+        return (
+            "An earlier run did not finish the copy. This step restarts the service, and copies again.\n"
+            "Downtime: the service then stops, and the files that have changed meanwhile are copied again."
+        )
     data_bytes = sum(total_bytes(Path(path)) for path in paths)
     longest_s = RESTART_S + data_bytes / ASSUMED_BYTES_PER_S
     return (
