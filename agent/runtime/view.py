@@ -97,9 +97,9 @@ class ClusterView:
         context = self._node_context
         return [
             name
-            for name, seat in context.state.quorum.seats.items()
+            for name, election in context.state.quorum.seats.items()
             if name in context.machines
-            and seat.arbiter.seen_at > since_ms
+            and election.arbiter.seen_at > since_ms
             and context.authority.register(name).previous == context.state.me
             and vote_count.is_hold_committed(context, name)
         ]
