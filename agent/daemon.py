@@ -429,6 +429,7 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
             agent.context, agent.notices, agent.history, backend, same_boot=agent.same_boot
         )
         jobs.append(restartable("incidents", incidents.run))
+        jobs.append(restartable("sequences", partial(backend.sequences.run, agent.notices.all)))
         connections = ConnectionTracker(agent.context, lambda: agent.kits, agent.report_changed)
         jobs.append(restartable("connections", connections.run))
         jobs.append(restartable("flows", ReplicatedFlows(agent.context, agent.flows).run))

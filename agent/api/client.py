@@ -45,6 +45,7 @@ from agent.api.reports import (
     VersionView,
 )
 from agent.api.reports.balancers import PoolReport
+from agent.api.reports.commands import SequenceReport, SwitchoverReport
 from agent.api.reports.evidence import Evidence, EvidenceReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.transport.caller import caller_headers
@@ -291,6 +292,28 @@ class AgentClient:
             checks_target=node is not None and not force,
         )
 
+    def switch_over(self, name: str, *, term: int | None = None) -> SwitchoverReport:
+        """Move a running hierarchy to its best ready standby. Raise `NotOffered` if the agent is too old."""
+        target, body = (
+            f"/v1/hierarchies/{_path_segment(name)}/switchover",
+            msgspec.json.encode({"term": term}),
+        )
+        return self._with_check_time(checks=3)._post_command(target, body, SwitchoverReport)  # noqa: SLF001
+
+    def begin_sequence(self, do: str, *, timeout_ms: int | None = None) -> SequenceReport:
+        """Make the agent "start" or "stop" everything. Raise `NotOffered` if the agent is too old."""
+        body = msgspec.json.encode({"do": do, "timeout_ms": timeout_ms})
+        return self._request("POST", "/v1/sequences", body, SequenceReport)
+
+    def sequence(self, sequence_id: str, *, cancel: bool = False) -> SequenceReport:
+        """Return the progress of a sequence. With `cancel`, the sequence sends no further command."""
+        target = f"/v1/sequences/{_path_segment(sequence_id)}"
+        return (
+            self._request("POST", f"{target}/cancel", None, SequenceReport)
+            if cancel
+            else self._get(target, SequenceReport)
+        )
+
     def take_out_of_service(
         self, name: str, *, with_all: bool = False, check_obstacles: bool = False
     ) -> AnswerReport:
@@ -447,10 +470,10 @@ class AgentClient:
         client = self._with_check_time() if checks_target else self
         return client._post_command(target, body, AnswerReport)  # noqa: SLF001
 
-    def _with_check_time(self) -> AgentClient:
+    def _with_check_time(self, checks: int = 1) -> AgentClient:
         """Return a copy of this client that also waits for a check of a node's access to AWS."""
         client = copy.copy(self)
-        client._timeout_s += TARGET_CHECK_S  # noqa: SLF001
+        client._timeout_s += checks * TARGET_CHECK_S  # noqa: SLF001
         return client
 
     def _post_command(self, target: str, body: bytes | None, report_type: type[T]) -> T:

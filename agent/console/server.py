@@ -198,6 +198,7 @@ class Console:
                 Route("/v1/mirrors/{tag}/pause", as_operator, methods=["POST"]),
                 Route("/v1/mirrors/{tag}/resume", as_operator, methods=["POST"]),
                 Route("/v1/hierarchies/{name:path}/in-service", as_operator, methods=["POST"]),
+                Route("/v1/hierarchies/{name:path}/switchover", as_operator, methods=["POST"]),
                 Route("/v1/hierarchies/{name:path}/out-of-service", as_admin, methods=["POST"]),
                 Route("/v1/hierarchies/{name:path}/confirm", as_operator, methods=["POST"]),
                 Route("/v1/resources/{tag:path}/recover", as_operator, methods=["POST"]),

@@ -62,6 +62,7 @@ READINESS_VERSION = 4  # the first version that reports readiness and ranks by i
 OBSTACLES_VERSION = 4  # the first version with the RPC `stop-obstacles` (`agent.runtime.stop_obstacles`)
 CLIENT_PATH_VERSION = 4  # the first version that probes virtual addresses (`agent.runtime.client_paths`)
 TRIAL_VERSION = 5  # the first version with the RPC `clear-trial` (`agent.runtime.service_records`)
+SEQUENCE_VERSION = 5  # the first version with the RPC `begin-sequence` (`agent.api.routes.sequences`)
 TIMER_VERSION = 5  # the first version with the RPC `timer-stamp` (`agent.runtime.timer_stamps`)
 CONDITIONS_VERSION = 4  # the first version with the RPC `conditions` (`agent.services.conditions`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)

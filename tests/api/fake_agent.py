@@ -32,6 +32,7 @@ from agent.api.reports import (
 )
 from agent.api.reports.topology import TopologyReport
 from agent.api.routes.evidence import EvidenceCache
+from agent.api.routes.sequences import Sequences
 from agent.api.server import serve
 from agent.api.transport.caller import current_caller
 from agent.api.views.facade import ClusterHistory
@@ -120,6 +121,16 @@ class FakeAgent:
                 ("announcements", "collision_detector", "health", "planner", "topology")
             ),  # No route uses these.
         )
+        self.sequences = Sequences(self)
+
+    def on_sequence(self, _handler: object) -> None:
+        """Ignore the handler, because this agent has no peers."""
+
+    async def announce_sequence(self, *, up: bool) -> bool:
+        return False
+
+    def log(self, _severity: object, _text: object) -> None:
+        """Discard an event."""
 
     def status(self) -> StatusReport:
         if self.status_error:
@@ -404,7 +415,14 @@ class _Pools(_Service):
 @contextlib.contextmanager
 def served(agent: FakeAgent, socket_path: Path) -> Generator[None, None, None]:
     """Serve the API of `agent` on a real Unix socket, in a separate thread, for the duration of the block."""
-    with server_thread(serve(agent, socket_path), wait_until_listening(socket_path)):
+
+    async def run() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(agent.sequences.run())
+            await serve(agent, socket_path)
+
+    agent.sequences = Sequences(agent)  # Each event loop needs its own.
+    with server_thread(run(), wait_until_listening(socket_path)):
         yield
 
 

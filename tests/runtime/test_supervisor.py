@@ -16,6 +16,7 @@ from agent import daemon
 from agent.api import server
 from agent.api.client import AgentClient
 from agent.api.incidents.reporter import IncidentReporter
+from agent.api.routes.sequences import Sequences
 from agent.comm.comm import Comm
 from agent.comm.rpc import PeerUnavailableError
 from agent.core.effects import Severity
@@ -74,6 +75,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "readiness": (Readiness, "run"),
     "client paths": (ClientPathMonitor, "run"),
     "incidents": (IncidentReporter, "run"),
+    "sequences": (Sequences, "run"),
     "boot": (agent_module, "report_end_of_boot"),
     "paths": (PathMonitor, "run"),
     "shortfalls": (KnownShortfalls, "run"),

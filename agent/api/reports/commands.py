@@ -14,6 +14,25 @@ class AnswerReport(msgspec.Struct, frozen=True, kw_only=True):
     timed_out: bool | msgspec.UnsetType = msgspec.UNSET
 
 
+class SwitchoverReport(AnswerReport, frozen=True, kw_only=True):
+    """The response to a switchover for which the agent chooses the standby."""
+
+    node: str | None = None  # The chosen standby. None if the agent has chosen none.
+
+
+class SequenceReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a start or stop of all hierarchies and pools."""
+
+    id: str
+    finished: bool
+    log: list[tuple[bool, str]]  # The messages so far, each preceded by whether it reports a failure.
+    running: list[str]  # The hierarchies and pools that are starting or stopping.
+    waiting: list[str]  # Those for which no command has been sent.
+    held: list[str]  # Those that stay stopped, because an operator has stopped them individually.
+    failed: dict[str, str]  # Those that will not reach the requested state, each with the reason.
+    timed_out: bool  # Whether any of the failures is a timeout.
+
+
 class MoveReport(msgspec.Struct, frozen=True, kw_only=True):
     """The response to, and the outcome of, a command such as `kage switchover`, `stop` or `recover`."""
 

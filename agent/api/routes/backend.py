@@ -7,6 +7,7 @@ from functools import cached_property
 
 from agent.api.routes.core_commands import CoreCommands
 from agent.api.routes.evidence import EvidenceCache
+from agent.api.routes.sequences import Sequences
 from agent.api.views.facade import Facade
 from agent.api.views.services import Services
 
@@ -26,3 +27,8 @@ class Backend:
     def evidence(self) -> EvidenceCache:
         """Return the cache of the evidence for the health state."""
         return EvidenceCache(self)
+
+    @cached_property
+    def sequences(self) -> Sequences:
+        """Return the runner of the sequences that start or stop everything."""
+        return Sequences(self)

@@ -25,6 +25,7 @@ from agent.api.analysis.lookup import (
 )
 from agent.api.analysis.prometheus import render_metrics
 from agent.api.analysis.service_state import failed_on
+from agent.api.analysis.standby import RECHECK_DELAY_S, describe_no_standby, select_standby, standbys_of
 from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import (
     AnswerReport,
@@ -37,16 +38,16 @@ from agent.api.reports import (
     StatusReport,
     TimelineReport,
 )
+from agent.api.reports.commands import SwitchoverReport
 from agent.api.reports.evidence import EvidenceReport
 from agent.api.reports.topology import TopologyReport
 from agent.api.routes.backend import Backend
 from agent.api.routes.balancers import query_pools
-from agent.api.routes.core_commands import answer_report
 from agent.api.routes.evidence import current_health
 from agent.api.routes.kit_queries import local_mirrors
 from agent.api.routes.openapi import Endpoint, Operation, console_get, console_post, post
+from agent.api.routes.sequences import take_out_of_service
 from agent.api.routes.stream import stream
-from agent.api.transport.caller import current_caller
 from agent.api.transport.responses import (
     MAX_EVENT_ID,
     HttpError,
@@ -57,10 +58,9 @@ from agent.api.transport.responses import (
     to_json,
 )
 from agent.core.ids import HierarchyId, NodeId, Tag
-from agent.core.messages import AskKit, BringInService, Confirm, Recover, Restart, TakeOutOfService
+from agent.core.messages import AskKit, BringInService, Confirm, Recover, Restart
 from agent.core.resources.manual_stop import START, STOP
 from agent.decoding import decode_json
-from agent.pools.reports import Order
 from agent.runtime.move_targets import CHECK_ACCESS
 
 T = TypeVar("T")
@@ -93,6 +93,12 @@ class InServiceBody(msgspec.Struct, forbid_unknown_fields=True):
     ignore_order: bool = False  # Start the hierarchy even if those in its `waits_for` are not in service.
     use_local_config: bool = False  # Start on this node although it missed a configuration change.
     force: bool = False  # Move the hierarchy without checking for obstacles and for access to AWS.
+
+
+class SwitchoverBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The optional request body to move a running hierarchy to its best ready standby."""
+
+    term: int | None = None  # See `InServiceBody`.
 
 
 def _unready_target(reason: str) -> AnswerReport:
@@ -145,7 +151,7 @@ class ClusterEndpoints:
 
     def __init__(self, backend: Backend, *, privileged: bool = True) -> None:
         self._backend, self._reports, self._core = backend, backend.reports, backend.core
-        self._pools, self._explainer = backend.services.pools, backend.services.explainer
+        self._explainer = backend.services.explainer
         self.privileged = privileged  # The callers are root, so they may confirm that a host is powered off.
         self._timeouts: set[asyncio.Timeout] = set()
         self._stopping = asyncio.Event()
@@ -205,6 +211,13 @@ class ClusterEndpoints:
             ),
             console_post(
                 f"{hierarchy}/in-service", self.in_service, "Start or move a hierarchy", body=InServiceBody
+            ),
+            console_post(
+                f"{hierarchy}/switchover",
+                self.switch_over,
+                "Move a hierarchy to its best ready standby",
+                body=SwitchoverBody,
+                answer=SwitchoverReport,
             ),
             console_post(
                 f"{hierarchy}/out-of-service",
@@ -300,17 +313,41 @@ class ClusterEndpoints:
                 "the web console is not allowed to start a superseded configuration",
                 "use `kage start --use-local-config` on the node",
             )
+        return command_response(await self._bring_in_service(hierarchy, body))
+
+    async def switch_over(self, request: Request) -> Response:
+        body = decode(await self._await_with_timeout(read_body(request)), SwitchoverBody, "send no body")
+        hierarchy = self._require_movable_hierarchy(request.path_params["name"])
+        name, owner = hierarchy.name, hierarchy.nodes.get(hierarchy.owner or "")
+        if owner is None or owner.phase in {"unknown", "stopping"}:
+            return command_response(AnswerReport(accepted=False, text=f"{name} is not in service"))
+        standbys = []
+        for is_recheck in (False, True):
+            await asyncio.sleep(RECHECK_DELAY_S if is_recheck else 0)
+            standbys = standbys_of(await self._await_check(self._reports.ready()), name)
+            if node := select_standby(self._reports.status(), name, standbys, is_recheck=is_recheck):
+                # With the term, the later of two concurrent requests cannot move the hierarchy back.
+                move = InServiceBody(node=node, term=hierarchy.term if body.term is None else body.term)
+                answer = await self._bring_in_service(hierarchy, move, is_switchover=True)
+                return command_response(SwitchoverReport(node=node, **msgspec.structs.asdict(answer)))
+        return command_response(AnswerReport(accepted=False, text=describe_no_standby(hierarchy, standbys)))
+
+    async def _bring_in_service(
+        self, hierarchy: HierarchyView, body: InServiceBody, *, is_switchover: bool = False
+    ) -> AnswerReport:
         node = None if body.node is None else NodeId(body.node)
         if node is not None and not body.force:
             if reason := await self._await_check(self._core.check_target(HierarchyId(hierarchy.name), node)):
-                return command_response(_unready_target(reason))
+                return _unready_target(reason)
             hierarchy = self._require_hierarchy(hierarchy.name)  # The term may have changed during the check.
+        if is_switchover and hierarchy.held:
+            return AnswerReport(accepted=False, text=f"{hierarchy.name} has been stopped in the meantime")
         if body.term not in {None, hierarchy.term}:
             text = (
                 f"the ownership of {hierarchy.name} has changed since you read its status: the term is now "
                 f"{hierarchy.term}, not {body.term}. Check the status and retry."
             )
-            return command_response(AnswerReport(accepted=False, text=text))
+            return AnswerReport(accepted=False, text=text)
         powered_off = None if body.owner_is_off is None else NodeId(body.owner_is_off)
         command = BringInService(
             hierarchy=HierarchyId(hierarchy.name),
@@ -319,7 +356,7 @@ class ClusterEndpoints:
             ignore_order=body.ignore_order,
             use_local_config=body.use_local_config,
         )
-        return command_response(await self._await_with_timeout(self._core.command(command)))
+        return await self._await_with_timeout(self._core.command(command))
 
     async def out_of_service(self, request: Request) -> Response:
         body = await self._await_with_timeout(read_body(request))
@@ -329,17 +366,8 @@ class ClusterEndpoints:
             reason := await self._await_with_timeout(self._core.check_stop(name))
         ):
             return command_response(AnswerReport(accepted=False, text=f"{reason}. Nothing was stopped"))
-        if options.with_all and not hierarchy.held:
-            # Without quorum there is no election, so the stop itself starts a new term.
-            is_new_term = hierarchy.owner is None and hierarchy.authority is None
-            term = hierarchy.term + is_new_term  # The term that the hierarchy will have once it has stopped.
-            order = Order(pool=hierarchy.name, do="hierarchy-out", term=term, user=current_caller())
-            recorded = answer_report(await self._await_with_timeout(self._pools.execute(order)))
-            if not recorded.accepted:
-                hint = f"to stop only this hierarchy, run: kage stop {hierarchy.name} --hierarchy"
-                return command_response(replace(recorded, text=f"{recorded.text}; {hint}"))
-        command = TakeOutOfService(hierarchy=HierarchyId(hierarchy.name))
-        return command_response(await self._await_with_timeout(self._core.command(command)))
+        stop = take_out_of_service(self._backend, hierarchy, with_all=options.with_all)
+        return command_response(await self._await_with_timeout(stop))
 
     async def restart(self, request: Request) -> Response:
         body = await self._await_with_timeout(read_body(request))

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from msgspec import UNSET
 
 from agent.api.reports import AnswerReport
 from agent.api.transport.caller import current_caller
+from agent.comm.rpc import Method, json_of
 from agent.core.effects import Kind, Severity
 from agent.core.events import Departing
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
-from agent.core.phrases import message
+from agent.core.phrases import Text, message
+from agent.core.protocol_version import SEQUENCE_VERSION
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
+
+# The request is whether the caller starts everything, and the response whether the opposite was cancelled.
+BEGIN_SEQUENCE = Method("begin-sequence", json_of(bool), json_of(bool), 10.0)
 
 
 class CoreCommands:
@@ -31,6 +36,20 @@ class CoreCommands:
     async def clear_trials(self, name: HierarchyId) -> list[NodeId]:
         """Clear the failed trials of a hierarchy on all reachable nodes, and return those that had one."""
         return await self._context.clear_trials(name)
+
+    def on_sequence(self, handler: Callable[[bool], Awaitable[bool]]) -> None:
+        """Register the handler for a peer's `announce_sequence`."""
+        self._context.rpc.register(BEGIN_SEQUENCE, handler)
+
+    async def announce_sequence(self, *, up: bool) -> bool:
+        """Make the peers cancel the opposite of a start or stop of everything. Return whether any had to."""
+        cluster = self._context.cluster
+        peers = [peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) >= SEQUENCE_VERSION]
+        return any((await self._context.rpc.call_all(peers, BEGIN_SEQUENCE, up))[0].values())
+
+    def log(self, severity: Severity, text: Text) -> None:
+        """Add an event about an operator's command to the event log."""
+        self._context.emit(Kind.COMMAND, severity, text)
 
     def protocol_version(self) -> int:
         """Return the lowest protocol version among the voting nodes, including those that are down."""

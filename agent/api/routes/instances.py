@@ -33,6 +33,14 @@ class OrderBody(msgspec.Struct, forbid_unknown_fields=True):
     with_all: bool = False  # The stop is part of a cluster-wide stop.
 
 
+async def start_order(pools: Coordinator | PoolWorker) -> list[Together]:
+    """Return the order of a cluster-wide start or stop. Raise `HttpError` on a worker."""
+    try:
+        return await pools.start_order(BALANCERS)
+    except LookupError as error:
+        raise HttpError(409, str(error), "to see the pools from a worker node, run `kage pools`") from None
+
+
 class InstanceEndpoints:
     """Request handlers for managed pools (`/v1/instances`) and the start order (`/v1/together`)."""
 
@@ -71,12 +79,7 @@ class InstanceEndpoints:
 
     async def start_order(self, _request: Request) -> Response:
         """Respond with the order in which a cluster-wide start or stop processes hierarchies and pools."""
-        try:
-            return to_json(await self._pools.start_order(BALANCERS))
-        except LookupError as error:
-            raise HttpError(
-                409, str(error), "to see the pools from a worker node, run `kage pools`"
-            ) from None
+        return to_json(await start_order(self._pools))
 
     async def run_command(self, request: Request) -> Response:
         """Validate an operator's command for a managed pool, and pass it to the pool coordinator."""

@@ -41,6 +41,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
         *BalancerEndpoints(reports, core).operations(with_timeout),
         *InstanceEndpoints(services.pools, privileged=api.privileged).operations(with_timeout),
+        *backend.sequences.operations(with_timeout),
         *FileEndpoints(services.config_files).operations(),
         *HostEndpoints(services.hosts).operations(),
         *QuorumEndpoints(services.forced_quorum).operations(),

@@ -27,6 +27,11 @@ def current_caller() -> str:
     return _caller.get()
 
 
+def set_caller(user: str) -> None:
+    """Make the current task act on behalf of `user`."""
+    _caller.set(user)
+
+
 def local_user() -> str:
     """Return the name of the user who runs this process: the user who invoked sudo, or root."""
     return os.environ.get("SUDO_USER") or "root"  # Only root can open the agent's socket.

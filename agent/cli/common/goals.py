@@ -5,9 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from agent.api.analysis.goals import (
+    Goal,
+    describe_stop_failure,
+    in_service_on,
+    ineligibility,
+    out_of_service,
+    phase_on,
+    stopped_everywhere,
+)
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.analysis.verdict import (
-    reason_text,
     recommended_steps,
     verdict_headline,
     verdict_sentence,
@@ -17,41 +25,15 @@ from agent.api.reports import HierarchyView, StatusReport
 from agent.cli.common.polling import Observation, Waiter, WaitResult
 from agent.cli.ui.status import ACTION_LABELS, describe_actions, describe_failure, is_making_progress
 
-Goal = Callable[[HierarchyView], Observation]
-
-
-def in_service_on(node: str | None) -> Goal:
-    """Return the goal that a hierarchy is in service on `node`, or on any node if `node` is None."""
-
-    def evaluate(hierarchy: HierarchyView) -> Observation:
-        owner = hierarchy.owner
-        failure_text = describe_failure(hierarchy)
-        if (
-            owner is not None
-            and node in {None, owner}
-            and phase_on(hierarchy, owner) == "running"
-            and not failure_text
-        ):
-            return Observation(reached=True)
-        return Observation(
-            blocker=describe_stop_failure(hierarchy) or failure_text or _ineligibility(hierarchy, node)
-        )
-
-    return evaluate
-
-
-def out_of_service(hierarchy: HierarchyView) -> Observation:
-    """Evaluate the goal that a hierarchy is held out of service and stopped on every reachable node."""
-    observation = stopped_everywhere(hierarchy)
-    return replace(observation, reached=observation.reached and hierarchy.held)
-
-
-def stopped_everywhere(hierarchy: HierarchyView) -> Observation:
-    """Evaluate the goal that a hierarchy has no owner and is stopped on every reachable node."""
-    phases = {state.phase for state in hierarchy.nodes.values()}
-    if hierarchy.owner is None and phases <= {"stopped", "unknown"}:
-        return Observation(reached=True)
-    return Observation(blocker=describe_stop_failure(hierarchy))
+# The commands import these from here.
+__all__ = [
+    "Goal",
+    "describe_stop_failure",
+    "in_service_on",
+    "out_of_service",
+    "phase_on",
+    "stopped_everywhere",
+]
 
 
 def recovered(tag: str) -> Goal:
@@ -64,7 +46,7 @@ def recovered(tag: str) -> Goal:
     def evaluate(hierarchy: HierarchyView) -> Observation:
         owner = hierarchy.owner
         if owner is None:
-            return Observation(reached=hierarchy.held, blocker=_ineligibility(hierarchy, None))
+            return Observation(reached=hierarchy.held, blocker=ineligibility(hierarchy, None))
         state = next(
             (resource.nodes.get(owner) for resource in hierarchy.resources if resource.tag == tag), None
         )
@@ -136,28 +118,3 @@ def _describe_delay(hierarchy: HierarchyView, seen_from: str) -> str:
     *sentences, last = f"{verdict_sentence(hierarchy)}.", *causes[:1], *steps
     # A step may end with a command. The last one gets no full stop, so that it can be copied.
     return " ".join([*(f"{sentence.removesuffix('.')}." for sentence in sentences), last])
-
-
-def phase_on(hierarchy: HierarchyView, node: str) -> str:
-    """Return the phase of a hierarchy on a node, which need not be one of its nodes."""
-    return hierarchy.nodes[node].phase if node in hierarchy.nodes else "unknown"
-
-
-def describe_stop_failure(hierarchy: HierarchyView) -> str:
-    """Describe the resource that has failed to stop on some node, or return "" if there is none."""
-    stuck = [name for name, state in hierarchy.nodes.items() if state.phase == "stuck"]
-    text, cause = (
-        f"a resource of the hierarchy failed to stop on {', '.join(stuck)}",
-        describe_failure(hierarchy),
-    )
-    return (f"{text}: {cause}" if cause else text) if stuck else ""
-
-
-def _ineligibility(hierarchy: HierarchyView, node: str | None) -> str:
-    """Return why the hierarchy cannot start on `node` (None: on any node), or "" if it still may."""
-    candidates = {name: state for name, state in hierarchy.nodes.items() if node in {None, name}}
-    if any(state.eligible or state.phase not in {"stopped", "unknown"} for state in candidates.values()):
-        return ""
-    return "; ".join(
-        reason_text("unfit", node=name, why=state.why_not or "?") for name, state in candidates.items()
-    )

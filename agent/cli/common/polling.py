@@ -12,36 +12,20 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TypeVar
 
+from agent.api.analysis.goals import BLOCKED_GRACE_S, IDLE_TIMEOUT_S, Observation
 from agent.api.errors import AgentTimeoutError, Unreachable
 from agent.api.reports import MoveReport
 from agent.cli import exits
 from agent.cli.ui.terminal import ProgressLine
 
+__all__ = ["IDLE_TIMEOUT_S", "Observation"]  # The commands import these from here.
+
 POLL_INTERVAL_S = 0.1
-# Without an explicit timeout, waiting ends once no resource action has run for this long. A running action
-# cannot extend the wait forever, because the agent enforces the action's own timeout.
-IDLE_TIMEOUT_S = 60.0
-# A goal must stay blocked for this long to count as failed, because reports from other nodes arrive late.
-BLOCKED_GRACE_S = 2.0
 PAUSE_FACTOR, MAX_PAUSE_S = 5, 5.0  # The backoff after a poll, relative to its duration and at most.
 NO_RESPONSE = (Unreachable, AgentTimeoutError)  # The errors of an agent that may only be restarting.
 _WATCH_HINT = "follow the progress with `kage status --watch`"
 
 _Report = TypeVar("_Report")
-
-
-@dataclass(frozen=True)
-class Observation:
-    """The result of evaluating a goal against one report: reached, failed, blocked, or still in progress."""
-
-    reached: bool = False
-    blocker: str = ""  # Why the goal currently cannot be reached; empty if it still can.
-    text: str = ""  # Describes the observed state.
-    rolled_back: bool = False  # The goal has definitely failed, and the previous state is restored.
-    failed: bool = False  # The goal has definitely failed.
-    active: bool = False  # Work is in progress, which restarts the idle timeout.
-    progress: str = ""  # The text for the progress line, if it differs from `text`.
-    allowed_s: float = 0.0  # The total time that the agent says it may need. It extends a shorter timeout.
 
 
 @dataclass(frozen=True)

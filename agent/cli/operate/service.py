@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -19,8 +20,10 @@ from agent.api.analysis.lookup import (
     require_hierarchy,
     stopped_resources,
 )
+from agent.api.analysis.standby import describe_no_standby, ranked_standbys
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
+from agent.api.errors import NotOffered
 from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
 from agent.cli.common.goals import (
@@ -34,7 +37,7 @@ from agent.cli.common.goals import (
 from agent.cli.common.move_drain import DrainReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Waiter, WaitResult
-from agent.cli.common.standby import describe_unready, find_ready_standby, ranked_standbys
+from agent.cli.common.standby import find_ready_standby
 from agent.cli.operate import service_all
 from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
 
@@ -67,18 +70,29 @@ def switch_over(options: Namespace) -> int:
         return refuse(
             options, f"{name} is {verdict_headline(hierarchy)}", not_running_hint(status, hierarchy)
         )
-    eligible = ranked_standbys(status, hierarchy)
+    eligible, moves = ranked_standbys(status, hierarchy), MoveWatcher(client, status)
     node = options.node or (eligible[0] if eligible and options.force else None)
+    if node is not None:
+        response = client.bring_in_service(name, node, force=options.force)
+    else:
+        node, response = _move_to_best_standby(client, hierarchy)
     if node is None:
-        node, standbys = find_ready_standby(client, name)
-        if node is None:
-            hint = f"`kage ready {name}` shows the remedies"
-            if eligible:
-                hint += f"; to move it anyway, run: kage switchover {name} --node {eligible[0]}"
-            reason = f"no standby is ready to take over {name}. {describe_unready(hierarchy, standbys)}"
-            return refuse(options, reason, hint)
-    send = partial(client.bring_in_service, name, node, force=options.force)
-    return run_steps(client, options, [Step(name, send, MoveWatcher(client, status).arrival(name, node))])
+        hint = f"`kage ready {name}` shows the remedies"
+        if eligible:
+            hint += f"; to move it anyway, run: kage switchover {name} --node {eligible[0]}"
+        return refuse(options, response.text, hint)
+    return run_steps(client, options, [Step(name, lambda: response, moves.arrival(name, node))])
+
+
+def _move_to_best_standby(client: AgentClient, hierarchy: HierarchyView) -> tuple[str | None, AnswerReport]:
+    """Request a switchover, and return the chosen standby, if any, and the response."""
+    with suppress(NotOffered):  # An agent of 0.4.0 or earlier cannot choose.
+        response = client.switch_over(hierarchy.name, term=hierarchy.term)
+        return response.node, response
+    node, standbys = find_ready_standby(client, hierarchy.name)
+    if node is None:
+        return None, AnswerReport(accepted=False, text=describe_no_standby(hierarchy, standbys))
+    return node, client.bring_in_service(hierarchy.name, node)
 
 
 def start(options: Namespace) -> int:
@@ -96,7 +110,10 @@ def start(options: Namespace) -> int:
         return start_resource(options)
     owner = hierarchy.nodes.get(hierarchy.owner or "")
     if owner is not None and owner.phase == "running" and (stopped := stopped_resources(hierarchy)):
-        return run_steps(client, options, start_steps(client, hierarchy, stopped))
+        steps = start_steps(client, hierarchy, stopped)
+        # All requests precede the first wait, so that the owner finishes without this command.
+        responses = iter([step.send() for step in steps])
+        return run_steps(client, options, [step._replace(send=responses.__next__) for step in steps])
     return bring_in_service(options)
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from agent.api.analysis.goals import ACTION_LABELS, describe_failure, is_making_progress
 from agent.api.analysis.health import further_advice
-from agent.api.analysis.lookup import displayed_warnings, failed_resources, is_in_service
+from agent.api.analysis.lookup import displayed_warnings, is_in_service
 from agent.api.analysis.verdict import (
     advice_text,
-    reason_text,
     recommended_steps,
     verdict_headline,
     verdict_sentence,
@@ -30,6 +30,8 @@ from agent.cli.ui.units import format_resync_progress
 from agent.i18n import texts
 from agent.pools.reports import PoolShown
 
+__all__ = ["ACTION_LABELS", "describe_failure", "is_making_progress"]  # The commands import these from here.
+
 STATE_STYLES = {"ISP": "green", "ISU": "yellow", "OSU": "dim", "OSF": "bold red"}
 # Styles by the tone of a hierarchy's verdict; other tones are yellow.
 TONE_STYLES = {"ok": "green", "down": "bold red"}
@@ -37,12 +39,6 @@ UNKNOWN_STYLE = "magenta"
 # Problems that the summary omits, because they have their own place on the page.
 SHOWN_ELSEWHERE = {"warning", "rejected", "node-absent", "no-arbiter", "standby-failed"}
 ICONS = {"up": ("●", "green"), "warning": ("▲", "yellow"), "dead": ("✖", "red"), "down": ("✖", "red")}
-ACTION_LABELS = {
-    "restore": "restoring…",
-    "remove": "removing…",
-    "force-remove": "forced removal…",
-    "recover": "recovering…",
-}  # Quick checks are omitted because they run constantly.
 
 
 def status_page(
@@ -101,19 +97,6 @@ def nodes_page(report: StatusReport, *, terminal: bool, pools: Sequence[PoolShow
     return [*tables, Row((Cell(_heartbeat_summary(report), "dim"),))]
 
 
-def describe_failure(hierarchy: HierarchyView) -> str:
-    """Describe the first resource that has failed on the hierarchy's owner and is not being recovered.
-
-    Return "" if there is no such resource.
-    """
-    for tag in failed_resources(hierarchy):
-        state = next(resource for resource in hierarchy.resources if resource.tag == tag).nodes[
-            hierarchy.owner or ""
-        ]
-        return f"{reason_text('failed-there', tags=tag, node=hierarchy.owner or '')}: {state.why or '?'}"
-    return ""
-
-
 def describe_actions(hierarchy: HierarchyView) -> str:
     """Describe the running resource actions, such as "db-02: restoring… cyde_5_0", or return ""."""
     if hierarchy.move is not None and hierarchy.move.draining:  # The first remove action is only waiting.
@@ -124,20 +107,6 @@ def describe_actions(hierarchy: HierarchyView) -> str:
         for node, state in resource.nodes.items()
         if state.action in ACTION_LABELS
     )
-
-
-def is_making_progress(hierarchy: HierarchyView) -> bool:
-    """Return whether a resource action is running in a hierarchy.
-
-    The retry of a failed action counts only if it reports progress.
-    """
-    running = [
-        state
-        for resource in hierarchy.resources
-        for state in resource.nodes.values()
-        if state.action in ACTION_LABELS
-    ]
-    return any(state.progress or not state.why for state in running)
 
 
 def _header(report: StatusReport) -> Row:

@@ -7,6 +7,8 @@ from __future__ import annotations
 import pytest
 from msgspec import structs
 
+from agent.api.client import AgentClient
+from agent.api.errors import NotOffered
 from agent.api.reports import AnswerReport
 from agent.core.messages import TakeOutOfService
 from agent.pools.reports import InstanceView, PoolShown
@@ -22,6 +24,16 @@ START_ORDER = [
     Together(name="groupware", stops_after=["shop"]),
     Together(name="shop", is_pool=True, starts_after=["groupware"]),
 ]
+
+
+def not_offered(*_arguments, **_options):
+    raise NotOffered("the agent is too old", "")
+
+
+@pytest.fixture(autouse=True, params=["in the agent", "in the command"])
+def runner(request, monkeypatch):
+    if request.param == "in the command":
+        monkeypatch.setattr(AgentClient, "begin_sequence", not_offered)
 
 
 def shop(state: str, *, stopped: bool = False) -> list[PoolShown]:

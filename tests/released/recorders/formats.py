@@ -121,6 +121,8 @@ FORMATS: dict[str, Any] = {
     "check-access response": list[str],
     "check-start request": str,
     "check-start response": list[str],
+    "begin-sequence request": bool,
+    "begin-sequence response": bool,
     "clear-trial request": str,
     "clear-trial response": bool,
     "connections response": bool,
