@@ -7,12 +7,16 @@ To rotate the key without interrupting communication, `add` a new key and copy t
 `promote` it on every node, and then `drop_old` on every node. Running agents load each step automatically,
 and reject a step that would cut off a reachable peer.
 
+A key that `add` creates ends with the ID of its predecessor. That identifies the newer key on every node,
+whichever release has copied or rewritten the file.
+
 Invariants:
 - A cluster key leaves this module only as input to a cipher or in the key file.
 - Recovery kits receive only derived secrets, from which no cluster key can be recovered.
 - No secret appears in a repr, an error, a log or a core dump.
 - Each derived key serves exactly one purpose and one context.
 - The key file is replaced atomically.
+- Only `drop_new` deletes a key that is known to be the newer one.
 """
 
 from __future__ import annotations
@@ -66,7 +70,7 @@ class Keyring:
         assert 1 <= len(keys) <= MAX_KEYS, len(keys)
         assert all(len(key) == KEY_BYTES for key in keys), "a cluster key is 32 bytes"
         disable_core_dumps()
-        self._keys = {_derive(key, KEY_ID_BYTES, b"key id"): key for key in keys}
+        self._keys = {_key_id(key): key for key in keys}
         assert len(self._keys) == len(keys), "the keys must differ"
         self.wire = wire
 
@@ -93,6 +97,11 @@ class Keyring:
     def active_id(self) -> bytes:
         """Return the ID of the active key, which encrypts outgoing traffic."""
         return next(iter(self._keys))
+
+    @property
+    def newer_id(self) -> bytes | None:
+        """Return the ID of the key that was added to replace the other one, or None if that is unknown."""
+        return next((key_id for key_id, key in self._keys.items() if key[-KEY_ID_BYTES:] in self), None)
 
     def save(self, path: Path) -> None:
         """Atomically write the keys to `path` in the format that `load` reads. Raise OSError on failure."""
@@ -200,7 +209,7 @@ def add(path: Path) -> Keyring:
             "cannot add a key: the key file already contains two keys. Finish the "
             "key rotation with --promote and --drop-old first",
         )
-    return _replace(path, [*keys, secrets.token_bytes(KEY_BYTES)])
+    return _replace(path, [*keys, secrets.token_bytes(KEY_BYTES - KEY_ID_BYTES) + _key_id(keys[0])])
 
 
 def promote(path: Path) -> Keyring:
@@ -215,9 +224,32 @@ def promote(path: Path) -> Keyring:
 def drop_old(path: Path) -> Keyring:
     """Remove the inactive key from the key file, so that traffic encrypted with it is no longer accepted.
 
-    Raise `KeyFileError` if the file has only one key or cannot be read or written.
+    Raise `KeyFileError` if that key is the newer one, or if the file has only one key or cannot be read or
+    written.
     """
-    first, _ = _read_two(path)
+    first, second = _read_two(path)
+    if Keyring([first, second]).newer_id == _key_id(second):
+        raise KeyFileError(
+            path,
+            f"cannot delete the old key {_key_id(first).hex()}, because this node still sends with it. Run "
+            "`kage keygen --promote` once first. To abandon the rotation, run `kage keygen --drop-new`",
+        )
+    return _replace(path, [first])
+
+
+def drop_new(path: Path) -> Keyring:
+    """Abandon a rotation by removing the inactive key from the key file.
+
+    Raise `KeyFileError` if that key is the older one, or if the file has only one key or cannot be read or
+    written.
+    """
+    first, second = _read_two(path)
+    if Keyring([first, second]).newer_id == _key_id(first):
+        raise KeyFileError(
+            path,
+            f"cannot delete the new key {_key_id(first).hex()}, because this node sends with it. To return "
+            "to the old key, first run `kage keygen --promote` again on every node that uses the new one",
+        )
     return _replace(path, [first])
 
 
@@ -331,6 +363,10 @@ def _parse(path: Path, text: bytes) -> list[bytes]:
     if len(set(keys)) != len(keys):
         raise KeyFileError(path, "the file contains the same key twice. Remove one of the two lines")
     return keys
+
+
+def _key_id(key: bytes) -> bytes:
+    return _derive(key, KEY_ID_BYTES, b"key id")
 
 
 def _derive(

@@ -163,12 +163,31 @@ def test_keygen_rotates_key_and_prints_only_key_ids(
     assert "contains only one key" in capsys.readouterr().err
 
 
-def test_keygen_drop_old_without_promote_names_deleted_key(
+@pytest.mark.parametrize("promotions", [0, 1, 2])
+def test_keygen_deletes_only_the_key_that_its_option_names(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], promotions: int
+) -> None:
+    key, copy = tmp_path / "cluster.key", tmp_path / "copy.key"
+    keys.generate(key)
+    ids = keys.add(key).ids
+    keys.load(key).save(copy)  # Another node has only the file.
+    for active in ("new", "old")[:promotions]:
+        assert main(["keygen", str(copy), "--promote"]) == 0
+        assert f"now sends with the {active} key" in capsys.readouterr().out
+    refused, accepted = ("--drop-new", "--drop-old") if promotions == 1 else ("--drop-old", "--drop-new")
+    assert main(["keygen", str(copy), refused]) == 1
+    assert "kage keygen --promote" in capsys.readouterr().err
+    assert main(["keygen", str(copy), accepted]) == 0
+    assert keys.load(copy).ids == (ids[promotions % 2],)
+
+
+def test_keygen_drop_old_names_deleted_key_if_an_earlier_release_added_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     key = tmp_path / "cluster.key"
-    leaked = keys.generate(key).active_id.hex()
-    fresh = keys.add(key).ids[1].hex()
+    ring = keys.Keyring([b"a" * keys.KEY_BYTES, b"b" * keys.KEY_BYTES])
+    ring.save(key)
+    leaked, fresh = (key_id.hex() for key_id in ring.ids)
     assert main(["keygen", str(key), "--drop-old"]) == 0
     assert capsys.readouterr().out == f"{key}: deleted key {fresh}\nActive key ID: {leaked}\n"
 

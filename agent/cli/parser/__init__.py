@@ -75,6 +75,7 @@ _NEWER_OPTIONS = {
     "iam-policy": {"--vpc", "--with-snapshots"},
     "init": {"--notify"},
     "join": {"--no-start", "--start"},
+    "keygen": {"--drop-new"},
     "mirror": {"--hierarchy"},
     "protect": {"--data", "--dns-name", "--elastic-ip", "--name", "--target-group", "--test"},
     "start": {"--hierarchy", "--node"},

@@ -370,6 +370,7 @@ def _keygen(commands: CommandGroup) -> None:
             "drop_old",
             "rotation step 3: delete the old key; run on every node after all nodes send with the new key",
         ),
+        ("--drop-new", "drop_new", "abandon a rotation: delete the new key, once no node sends with it"),
     ):
         steps.add_argument(option, dest="step", action="store_const", const=step, help=summary)
 

@@ -45,25 +45,29 @@ def make_key(options: Namespace) -> int:
         "promote": (
             keys.promote,
             (
-                "this node now sends with the other key (repeat --promote to undo this). "
+                "this node now sends with the {active} key (repeat --promote to undo this). "
                 "Once every node sends with the new key, run: kage keygen --drop-old"
             ),
         ),
         "drop_old": (keys.drop_old, "deleted key {deleted}"),
+        "drop_new": (keys.drop_new, "deleted key {deleted}"),
     }.get(
         options.step,
         (keys.generate, "created a new cluster key file with mode 0400. Copy it securely to every node."),
     )
     file = _key_file(options.config) if options.file is KEY_FILE else options.file
     try:
-        # The file does not record which key is older. Report the id of the deleted key, so that an operator
-        # who forgot --promote notices that the new key was dropped.
+        # A key that an earlier release has added cannot be recognized as the newer one. Report the id of the
+        # deleted key, so that an operator who forgot --promote notices that the new key was dropped.
         before = keys.load(file).ids if options.step else ()
         ring = step(file)
     except keys.KeyFileError as exc:
         print_error(str(exc))
         return exits.REFUSED
-    summary = summary.format(deleted=", ".join(key_id.hex() for key_id in before if key_id not in ring))
+    summary = summary.format(
+        active={None: "other", ring.active_id: "new"}.get(ring.newer_id, "old"),
+        deleted=", ".join(key_id.hex() for key_id in before if key_id not in ring),
+    )
     if options.json:
         print_json({"file": str(file), "keys": [key_id.hex() for key_id in ring.ids]})
     else:
