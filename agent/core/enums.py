@@ -226,3 +226,10 @@ REASONS = {
     Reason.START_ORDER: "waiting for other hierarchies to be in service",
     Reason.STOP_ORDER: "waiting for other hierarchies to stop",
 }
+
+
+# The reason that identifies the maintenance of `kage protect`. It is stored, so the text must not change.
+GROWTH_REASON = (
+    "kage protect is adding a data directory. If it was interrupted, do not start the units or end this "
+    "mode, but repeat that command on the same node"
+)

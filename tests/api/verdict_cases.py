@@ -21,6 +21,7 @@ from agent.api.reports import (
     StatusReport,
     WaitView,
 )
+from agent.core.enums import GROWTH_REASON
 from tests.api.example_reports import hierarchy, peer, resources, status
 
 BROKEN = {"fs-dir1": ResourceOnNode(state="OSF", why="exited with 1")}
@@ -313,6 +314,21 @@ CASES = {
             verdict_message("told", why="new disks"),
         ],
         ("kage start groupware", "kage maintenance off groupware"),
+    ),
+    "its owner is lost while a directory is added": Case(
+        status(
+            structs.replace(
+                waiting_status("maintenance").hierarchies[0],
+                maintenance=structs.replace(MAINTENANCE, why=GROWTH_REASON),
+            ),
+            LOST,
+        ),
+        "down",
+        [
+            verdict_message("not-in-service"),
+            verdict_message("maintenance", until=END_TIME_VALUE),
+            verdict_message("told", why=GROWTH_REASON),
+        ],
     ),
     "the other node is in maintenance": Case(
         status(

@@ -41,6 +41,7 @@ from agent.api.reports import (
     Verdict,
     WaitView,
 )
+from agent.core.enums import GROWTH_REASON
 from agent.i18n import texts
 
 TRANSITIONAL_PHASES = {
@@ -53,6 +54,8 @@ REACHABLE = {"self", "alive"}
 NO_MAJORITY_REASONS = {"unreached", "arbiter_bound"}  # Specific reasons why a node cannot get a majority.
 # Advice that assumes a failure, and would mislead while the cluster is still waiting for its nodes to join.
 PREMATURE_ADVICE = {"look", "start-node", "unfit", "owner-off"}
+# Advice that would start the units without the directory that `kage protect` is adding.
+STARTING_ADVICE = {"start", "start-alone", "recover", "take", "answer", "ignore-order", "owner-off"}
 
 
 def with_verdicts(status: StatusReport) -> StatusReport:
@@ -155,6 +158,9 @@ def _in_maintenance(hierarchy: HierarchyView, maintenance: MaintenanceView, verd
     reasons = [Saying(id="maintenance", values={"until": f"{maintenance.until_time:.0f}"})]
     reasons += [Saying(id="told", values={"why": maintenance.why})] if maintenance.why else []
     end = _end_maintenance_advice(hierarchy.name)
+    if maintenance.why == GROWTH_REASON:
+        end = Advice(id="finish-protect")
+        verdict = replace(verdict, advice=[step for step in verdict.advice if step.id not in STARTING_ADVICE])
     if maintenance.stops and hierarchy.owner is None:
         return Verdict(id="not-in-service", tone="off", why=reasons, advice=[end])
     return replace(

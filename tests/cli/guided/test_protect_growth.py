@@ -27,7 +27,7 @@ def make_growth(tmp_path, *, owner, is_copied):
     cluster.resources.return_value, cluster.tags.return_value = [("app", "unit", {})], ["unit"]
     cluster.hierarchy.return_value = {}
     cluster.view.return_value = Mock(owner=owner, nodes=dict.fromkeys("ab"))
-    cluster.view().maintenance.why = growth.MAINTENANCE_REASON
+    cluster.view().maintenance.why = growth.GROWTH_REASON
     journal_path(cluster, "app").parent.mkdir()
     journal_path(cluster, "app").touch()
     journal = Journal(application=APPLICATION, arguments=[], command="", is_copied=is_copied)

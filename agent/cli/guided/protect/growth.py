@@ -37,14 +37,11 @@ from agent.cli.guided.protect.standby import describe_moves
 from agent.cli.guided.protect.tree_copy import measure
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.terminal import ProgressLine, print_line
+from agent.core.enums import GROWTH_REASON
 from agent.services.hosts import directories
 from agent.services.hosts.messages import HostError, HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
 
-MAINTENANCE_REASON = (
-    "kage protect is adding a data directory. If it was interrupted, do not start the units or end this "
-    "mode, but repeat that command on the same node"
-)
 MAINTENANCE_MS = 7 * 24 * 3_600_000  # The operator has this long to repeat the command after a crash.
 
 
@@ -208,7 +205,7 @@ class Growth:
             return pending("" if view.maintenance and not view.maintenance.unheard else "awaiting the peers")
 
         cluster = self._cluster
-        _require_accepted(cluster.client.maintain(self._name, for_ms=MAINTENANCE_MS, why=MAINTENANCE_REASON))
+        _require_accepted(cluster.client.maintain(self._name, for_ms=MAINTENANCE_MS, why=GROWTH_REASON))
         cluster.await_goal(self._name, is_protected)
         if self._view().owner != cluster.me:
             raise StepError(f"{self._name} has left {cluster.me} in the meantime")
@@ -228,7 +225,7 @@ class Growth:
 
     def _end_downtime(self) -> None:
         client, view = self._cluster.client, self._view()
-        is_suspended = view.maintenance is not None and view.maintenance.why == MAINTENANCE_REASON
+        is_suspended = view.maintenance is not None and view.maintenance.why == GROWTH_REASON
         if view.owner is not None and (is_suspended or self._stopped_at_s is not None):
             for resource in view.resources:
                 _require_accepted(client.start_alone(resource.tag))
