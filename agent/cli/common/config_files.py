@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -97,6 +98,20 @@ def summarize(differences: Sequence[Difference], limit: int) -> tuple[list[str],
         if more := len(group[MAX_NOTES_PER_DIRECTORY:]):
             sentences[-1] += f" ({more} more in {Path(*parts)})"
     return sentences[:limit], len(differences) - len(sentences[:limit])
+
+
+def describe_unmatched(entries: Iterable[Path | str], differing: Sequence[str] = ()) -> Iterator[str]:
+    """Yield a warning for each entry of `--accept` that neither exists here nor covers a differing path."""
+    from agent.runtime.comparison.scope import TREE, Scope, split_setting  # noqa: PLC0415 (slow to load)
+
+    for entry in map(str, entries):
+        path, setting = split_setting(entry.removesuffix(f"/{TREE}"))
+        if not os.path.lexists(path) and not any(map(Scope([Path(path)]).accepts, differing)):
+            yield f"{path} does not exist on this node, so `--accept {entry}` may be mistyped."
+        elif setting and Path(path).is_file():
+            content = Path(path).read_bytes()
+            if Scope([Path(entry)]).shared_part(path, content).split() == content.split():
+                yield f"{path} does not set {setting} on this node, so `--accept {entry}` may be mistyped."
 
 
 def differs_inside(difference: Difference) -> bool:

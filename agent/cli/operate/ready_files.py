@@ -11,7 +11,12 @@ from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView
 from agent.cli import exits
-from agent.cli.common.config_files import StandbyFile, describe_difference, find_differences
+from agent.cli.common.config_files import (
+    StandbyFile,
+    describe_difference,
+    describe_unmatched,
+    find_differences,
+)
 from agent.cli.show.ready import show_ready
 from agent.cli.ui.terminal import confirm_by_typing, print_error, print_json, print_line
 from agent.services.config_files.messages import FileRequest
@@ -29,7 +34,7 @@ def run_ready(options: Namespace) -> int:
         return exits.USAGE
     hierarchy = require_hierarchy(status, options.name or status.hierarchies[0].name)
     if options.accept:
-        return _accept(options, client, hierarchy.name)
+        return _accept(options, client, hierarchy)
     return (_show if options.diff else _copy)(options, client, hierarchy)
 
 
@@ -118,21 +123,26 @@ def _choose(
     ]
 
 
-def _accept(options: Namespace, client: AgentClient, name: str) -> int:
+def _accept(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> int:
     # These modules take 0.1 s to load.
     from agent.cli.setup.config import apply_config_text  # noqa: PLC0415
     from agent.config.load import digest_of  # noqa: PLC0415
     from agent.config.toml.editor import ConfigEditError, TomlEditor  # noqa: PLC0415
 
-    before = client.config().text
+    before, name = client.config().text, hierarchy.name
     try:
         editor = TomlEditor(before)
-        entries = [*editor.values["hierarchy"][name].get("may_differ", ()), *options.accept]
-        editor.set_list(("hierarchy", name, "may_differ"), list(dict.fromkeys(entries)))
+        known = editor.values["hierarchy"][name].get("may_differ", ())
+        added = [entry for entry in dict.fromkeys(options.accept) if entry not in known]
+        editor.set_list(("hierarchy", name, "may_differ"), [*known, *added])
         text = editor.text()
     except ConfigEditError as error:
         print_error(str(error), "set `may_differ` with `kage config edit`")
         return exits.REFUSED
+    if any(describe_unmatched(added)):  # The comparison is slow, and only finds files of other nodes.
+        differing = [file.difference.path for file in find_differences(client, hierarchy)[0]]
+        for warning in describe_unmatched(added, differing):
+            print_error(f"warning: {warning}", "`kage config edit` can remove the entry from `may_differ`")
     defaults = {"dry_run": False, "timeout": None}
     return apply_config_text(Namespace(**defaults | vars(options)), text, digest_of(before))
 

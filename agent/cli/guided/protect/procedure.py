@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from agent.api.errors import ApiError
 from agent.cli import exits
+from agent.cli.common.config_files import describe_unmatched
 from agent.cli.guided import host
 from agent.cli.guided.protect import compared, database, former_hold, preflight, storage, tables, trial
 from agent.cli.guided.protect.address import plan_address
@@ -360,6 +361,7 @@ class Procedure:
         yield from self._storage.notes() if self._storage else ()
         if application.compare:
             yield f"each standby must have the same {', '.join(application.compare)}; see --accept."
+        yield from describe_unmatched(options.accept)
         if not self._exposed:
             yield self._describe_data()
         if not self._exposed and not options.check:
