@@ -75,6 +75,7 @@ def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
         "faulthandler.cancel_dump_traceback_later": lambda: _agent_process().limit_exit(None),
         "psutil.cpu_times": lambda: cpu_times,  # Every virtual host is idle.
         "signal.signal": lambda *_: None,
+        "signal.raise_signal": lambda number: _agent_process().signal_handlers[number](),
         "threading.Thread.start": forbid,
         "subprocess.Popen.__init__": forbid,
         "os.fork": forbid,
