@@ -17,7 +17,7 @@ from agent.core.enums import Holds, PeerStanding
 from agent.core.events import CopyFound, ReplicasChanged
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import ReplicaReport
-from agent.core.policy import in_sync_set
+from agent.core.policy import in_sync_set, planned_work
 from recovery_kits.contract import NotAgreed
 
 RETRY_INTERVAL_S = (
@@ -69,6 +69,21 @@ class InSyncSets:
             and peer.report.departing
             and (peer.standing is not PeerStanding.ALIVE or node in context.state.dismissed)
             and not context.is_lease_exempt(hierarchy)
+        )
+
+    def awaited(self, hierarchy: HierarchyId, tag: Tag) -> tuple[NodeId, ...]:
+        """Return the peers that are expected to serve their replicas, or () unless the start is planned."""
+        context = self._node_context
+        if context is None or hierarchy not in context.machines:
+            return ()
+        return tuple(
+            NodeId(replica.node)
+            for replica in in_sync_set.replica_set(context, hierarchy, tag).replicas
+            if planned_work.is_in_progress(context, hierarchy)
+            and replica.node != context.state.me
+            and replica.reachable
+            and replica.holds in {Holds.WHOLE, Holds.BLANK, Holds.UNKNOWN}
+            and not self.is_going_down(hierarchy, NodeId(replica.node))
         )
 
     def report_replica(self, hierarchy: HierarchyId, report: ReplicaReport) -> None:
@@ -135,3 +150,7 @@ class ResourceReplicas:
     def is_going_down(self, node: str) -> bool:
         """Return whether the host of `node` is shutting down. See `Replicas.is_going_down`."""
         return self.in_sync_sets.is_going_down(self.hierarchy, NodeId(node))
+
+    def awaited(self) -> tuple[str, ...]:
+        """Return the peers for whose replicas a planned start may wait. See `Replicas.awaited`."""
+        return self.in_sync_sets.awaited(self.hierarchy, self.tag)

@@ -58,7 +58,7 @@ from recovery_kits.mirror.recording.supervisor import Recording
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.link import Link, former_peers
 from recovery_kits.mirror.replication.unsent import UnsentWrites
-from recovery_kits.mirror.source import DISK_HUNG_TIMEOUT_MS, Source
+from recovery_kits.mirror.source import DISK_HUNG_TIMEOUT_MS, Source, clock_ms
 from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.mirror.target import CannotServeError, Target
 
@@ -68,6 +68,8 @@ _STOP_TIMEOUT_S = 2.0  # the time for targets to complete md's final writes when
 _PROBE_TIMEOUT_S = 1.0  # the minimum further time for a target to show that it does not delay the stop
 _AGREE_TIMEOUT_S = 5.0  # for one change of the in-sync set during a stop
 _FORCED_DRAIN_TIMEOUT_S = 5.0
+_ATTACH_TIMEOUT_S = 10.0  # the longest time for which a planned start waits for its targets
+_SYS_MODULE = Path("/sys/module")
 
 
 class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
@@ -126,6 +128,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             log=tools.log,
         )
         self._in_use_error = ""  # the error message if the last stop failed because the device was in use
+        self._started_source: Source | None = None  # the source that `restore` has left for `attend`
+        self._attach_ms: int | None = None  # how long the last `restore` waited for the targets, if it did
         self._inspection: asyncio.Task[None] | None = None
         self._found: FoundDisk | None = None  # the result of the last inspection
         self._controls = Controls(
@@ -173,8 +177,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     async def restore(self) -> None:
         """Promote this node to source by starting the array with the local replica only.
 
-        `attend` attaches the targets afterwards. An array that is already running read-write is left
-        unchanged.
+        A planned start then attaches the targets that were in sync, and `attend` attaches all others. An
+        array that is already running read-write is left unchanged.
         """
         with self._as_kit_error("restore"):
             async with self._target.disk_lock:  # A job that holds the lock may be running a temporary array.
@@ -186,7 +190,11 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
                 await self._load_modules()
                 await self._target.stop_server()
                 await self._disconnect()
+                in_sync = self.tools.replicas.in_sync()
                 await self._promote()
+                self._started_source = self._attach_ms = None
+                if nodes := [node for node in self.tools.replicas.awaited() if node in in_sync]:
+                    await self._attach_targets(nodes)
 
     async def remove(self) -> None:
         """Stop the array, and in async mode wait until the queued writes have reached the targets."""
@@ -250,20 +258,37 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
 
     async def attend(self) -> None:
         """Run as the source until cancelled: attach the targets and keep their replicas in sync."""
+        source, self._started_source = self._started_source, None
+        with self._as_kit_error("attend"):
+            source = self._controls.source = source or await self._create_source()
+            await source.attend()
+
+    async def _attach_targets(self, nodes: Collection[str]) -> None:
+        """Attach `nodes` before the first write, which would otherwise cost a resync of its entire chunk."""
+        started_at = clock_ms()
+        try:
+            async with asyncio.timeout(_ATTACH_TIMEOUT_S):
+                source = self._started_source = await self._create_source()
+                result = f"attached: {', '.join(await source.attach(nodes)) or 'none'}"
+        except (OSError, LegRefusedError) as error:  # `attend` tries again while the application runs.
+            result = str(error) or "timed out"
+        self._attach_ms = clock_ms() - started_at
+        self.tools.log(f"the start waited {self._attach_ms / 1_000:.1f} s for {', '.join(nodes)} ({result})")
+
+    async def _create_source(self) -> Source:
         # The previous kit instance may have created a mapping for the disk.
         self._array.disk = self._spec.leg
         await self._settings.load(self.tools.log)
         await self._replica.load()
-        with self._as_kit_error("attend"):
-            await self._encryption.refresh()
+        await self._encryption.refresh()
         if not self._encryption.required:
             self.tools.log(
                 f"replication is not encrypted; to enable TLS, run kage mirror encrypt {self.tools.tag}"
             )
-        with self._as_kit_error("attend"):
-            await self._unsent.load((await self._local_leg()).superblock.device_uuid)
+        await self._unsent.load((await self._local_leg()).superblock.device_uuid)
         await self._mapping.update_guard(self.tools.log)
-        source = Source(
+        self._recording.adopt(self.tools.replicas.in_sync())
+        return Source(
             self._spec,
             self._array,
             self.tools,
@@ -276,10 +301,6 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             unsent=self._unsent,
             recording=self._recording,
         )
-        self._controls.source = source
-        with self._as_kit_error("attend"):
-            self._recording.adopt(self.tools.replicas.in_sync())
-            await source.attend()
 
     async def stand_by(self) -> None:
         """Run as a target until cancelled: serve the local disk over NBD to the node that is the source."""
@@ -289,6 +310,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             await self._unsent.load()
         self._target.undrained = self._unsent.undrained
         await self._mapping.update_guard(self.tools.log)
+        with suppress(OSError, CommandFailed):  # This only saves time in `restore`, which reports a failure.
+            await self._load_modules()
         await self._target.stand_by()
 
     async def withdraw(self) -> None:
@@ -316,6 +339,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             "fast_resync": self.parameters.fast_resync,
             "can_record": self._recording.is_supported(source.state) if source and source.state else None,
             "legs": source.details() if source is not None else [],
+            "attach_ms": self._attach_ms if source is not None else None,
             "disk": {
                 "path": self._spec.disk,
                 "size_bytes": self._leg_bytes(),
@@ -407,7 +431,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
 
     async def _load_modules(self) -> None:
         for name, *parameters in _MODULES:
-            await self.tools.run("modprobe", name, *parameters)
+            if not (_SYS_MODULE / name.replace("-", "_")).exists():
+                await self.tools.run("modprobe", name, *parameters)
 
     async def _stop(self, timeout_s: float) -> None:
         """Stop the array and disconnect all targets. Raise KitError if the device is in use.
@@ -426,7 +451,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
                 await stopping
             finally:
                 stopping.cancel()
-        self._controls.source = None
+        self._controls.source = self._started_source = None
         await self._disconnect()
 
     async def _stop_array(self) -> None:

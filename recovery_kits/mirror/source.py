@@ -15,14 +15,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any
 
 from agent.core.ids import Instant
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.mirror.local_replica import LocalReplica
 from recovery_kits.mirror.md.array import Array, ArrayState
-from recovery_kits.mirror.md.geometry import KIB, default_chunk_bytes
+from recovery_kits.mirror.md.geometry import KIB, MIB, default_chunk_bytes
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.nbd.devices import DeadLinkListener
 from recovery_kits.mirror.nbd.io_stats import LatencyMonitor, StallTimer, read_io_counters
@@ -33,6 +33,7 @@ from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 from recovery_kits.mirror.replication.leg_controller import LegContext, LegController
 from recovery_kits.mirror.replication.leg_health import MAX_POLL_GAP_MS, POLL_INTERVAL_S
+from recovery_kits.mirror.replication.leg_policy import MemberStatus
 from recovery_kits.mirror.replication.link import former_peers
 from recovery_kits.mirror.replication.resync_pacer import ResyncPacer
 from recovery_kits.mirror.replication.resync_queue import ResyncQueue
@@ -40,6 +41,8 @@ from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
 
 _CHECK_INTERVAL_S = 2.0
+_ATTACH_POLL_INTERVAL_S, _GREETING_TIMEOUT_S = 0.02, 1.0
+_MAX_AWAITED_BYTES = 64 * MIB  # The application's start does not wait for a larger resync.
 DISK_HUNG_TIMEOUT_MS = 10_000  # A local disk that completes no request for this long is considered failed.
 
 
@@ -111,6 +114,42 @@ class Source:
         )
         self._refresh_lock = asyncio.Lock()
 
+    async def attach(self, nodes: Collection[str]) -> list[str]:
+        """Attach the targets `nodes` to an array that has no user yet, and return those that were attached.
+
+        The caller must limit the time. `attend` continues from whichever state this method leaves.
+        """
+        self.apply_pause_settings()
+        await self._refresh_state()
+        turn = asyncio.Lock()  # md resyncs one leg at a time.
+        async with asyncio.TaskGroup() as group:
+            jobs = [self._in_sync_set.run(), self._poll_state(_ATTACH_POLL_INTERVAL_S)]
+            tasks = [group.create_task(job) for job in jobs]
+            await self._configure_array()
+            await asyncio.wait([group.create_task(self._attach_leg(node, turn)) for node in nodes])
+            for task in tasks:
+                task.cancel()
+        return [node for node in nodes if self.controllers[node].member is not MemberStatus.ABSENT]
+
+    async def _attach_leg(self, node: str, turn: asyncio.Lock) -> None:
+        """Wait for a target's disk server, try once to attach its leg, and wait for a short resync."""
+        controller, max_bytes = self.controllers[node], min(_MAX_AWAITED_BYTES, self.resync_limit or 1 << 62)
+
+        def is_awaited() -> bool:
+            self._tools.progress(f"attaching the replica on {node}")
+            is_over = (
+                controller.member in {MemberStatus.IN_SYNC, MemberStatus.FAULTY} or controller.last_error
+            )
+            is_short = controller.details().get("bytes_left", 0) <= max_bytes
+            return is_short and not (is_over or controller.paused) and node in self._tools.replicas.awaited()
+
+        # The former owner starts its disk server only after it has stopped the mirror.
+        while is_awaited() and not await controller.link.is_reachable(timeout_s=_GREETING_TIMEOUT_S):  # noqa: ASYNC110
+            await asyncio.sleep(_ATTACH_POLL_INTERVAL_S)
+        async with turn:
+            while is_awaited():
+                await self._step(controller)
+
     async def attend(self) -> None:
         """Run the leg controllers and the monitoring tasks until cancelled.
 
@@ -119,6 +158,7 @@ class Source:
         self.apply_pause_settings()
         with await DeadLinkListener.listen() as dead_links:
             for controller in (*self.controllers.values(), *self._former_controllers):
+                controller.link.index = None  # A connection that `attach` made may have died unnoticed.
                 controller.adopt_device()
             await self._refresh_state()
             async with asyncio.TaskGroup() as group:
@@ -128,7 +168,7 @@ class Source:
                     group.create_task(self._recording.keep_ready(lambda: self.state))
                 group.create_task(self._in_sync_set.run())
                 group.create_task(self._watch_dead_links(dead_links))
-                group.create_task(self._poll_state())
+                group.create_task(self._poll_state(POLL_INTERVAL_S))
                 group.create_task(self._probe_disk())
                 group.create_task(self._maintain_bitmap())
                 group.create_task(self._pacer.run(lambda: self.state is not None and self.state.is_resyncing))
@@ -265,9 +305,9 @@ class Source:
             for node, controller in self.controllers.items()
         ]
 
-    async def _poll_state(self) -> None:
+    async def _poll_state(self, interval_s: float) -> None:
         while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(interval_s)
             await self._refresh_state()
 
     async def _maintain_bitmap(self) -> None:

@@ -57,6 +57,12 @@ class Replicas(Protocol):
         result is False while this node has no majority that could agree.
         """
 
+    def awaited(self) -> tuple[str, ...]:
+        """Return the peers for whose replicas a `restore` may briefly wait, whether or not they are in sync.
+
+        These peers respond, have a usable disk and are not going down. There are none in a failover.
+        """
+
 
 class _NotReplicated:
     def in_sync(self) -> tuple[str, ...]:
@@ -70,6 +76,9 @@ class _NotReplicated:
 
     def is_going_down(self, node: str) -> bool:  # noqa: ARG002
         return False
+
+    def awaited(self) -> tuple[str, ...]:
+        return ()
 
 
 # The default for kits without replicated data, and for use outside an agent. Its `agree` always raises.

@@ -6,11 +6,13 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from agent.core.enums import Holds, PeerStanding
 from agent.core.ids import NodeId, Tag
-from agent.core.messages import TakeOutOfService
+from agent.core.messages import BringInService, ReplicaReport, TakeOutOfService
 from agent.core.model import Resource
 from agent.executor.replicas import InSyncSets
 from agent.runtime.agent import Agent
@@ -128,3 +130,30 @@ def test_peer_is_not_going_down_for_owner_without_majority() -> None:
     assert is_going_down(scene)
     scene.stop(VOTER)
     assert not is_going_down(scene)
+
+
+def awaited_by_candidate(scene: Scenario) -> tuple[str, ...]:
+    """Return the peers for which the candidate's kit may wait now."""
+    agreements = InSyncSets(lambda _: None, lambda: scene.machines[CANDIDATE].clock(scene.now))
+    agreements.after_step(scene.node(CANDIDATE).context)
+    return agreements.for_resource(SERVICE, Tag("data")).awaited()
+
+
+@pytest.mark.parametrize(("holds", "is_awaited"), [(Holds.WHOLE, True), (Holds.UNREADABLE, False)])
+def test_former_owner_is_awaited_in_switchover_if_its_disk_is_usable(
+    monkeypatch: pytest.MonkeyPatch, holds: Holds, is_awaited: bool
+) -> None:
+    scene = Scenario()
+    scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
+    report = SimpleNamespace(copies=[ReplicaReport(tag=Tag("data"), holds=holds)])
+    monkeypatch.setattr("agent.core.context.NodeContext.peer_report", lambda *_: report)
+    assert (OWNER in awaited_by_candidate(scene)) is is_awaited
+
+
+def test_no_peer_is_awaited_in_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+    scene = Scenario()
+    scene.power_off(OWNER)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
+    monkeypatch.setattr("agent.core.context.NodeContext.peer_status", lambda *_: PeerStanding.ALIVE)
+    assert awaited_by_candidate(scene) == ()

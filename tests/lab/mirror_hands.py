@@ -43,6 +43,7 @@ class FakeVoters:
         self.available = asyncio.Event()
         self.available.set()
         self.agreed: tuple[str, ...] = ()
+        self.responding: tuple[str, ...] = ()
         self.requests: list[list[str]] = []
 
     def in_sync(self) -> tuple[str, ...]:
@@ -60,6 +61,10 @@ class FakeVoters:
     def is_going_down(self, node: str) -> bool:
         """Return False, because no host announces its shutdown without an agent."""
         return False
+
+    def awaited(self) -> tuple[str, ...]:
+        """Return the peers that the test has declared as responding during a planned start."""
+        return self.responding
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
         """Log the state of the local disk that the kit reports."""
@@ -147,6 +152,7 @@ class MirrorDriver:
 
     def _set_voters(self, request: dict[str, Any]) -> dict[str, Any]:
         if "in_sync" in request:
+            self.voters.responding = tuple(request.get("awaited", ()))
             self.voters.agreed = tuple(request["in_sync"])
         if request.get("open", self.voters.available.is_set()):
             self.voters.available.set()

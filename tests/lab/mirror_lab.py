@@ -224,11 +224,11 @@ class MirrorLab:
         """
         wait_settled([self.lab.disk(node) for node in self.lab.nodes], max_bytes)
 
-    def promote(self, node: str, *, in_sync: tuple[str, ...]) -> None:
+    def promote(self, node: str, *, in_sync: tuple[str, ...], awaited: Sequence[str] = ()) -> None:
         """Bring the mirror in service on `node`, with `in_sync` as the in-sync set that the fake voters
-        report.
+        report. With `awaited` peers, the start is a planned one.
         """
-        self.call(node, "voters", in_sync=in_sync)
+        self.call(node, "voters", in_sync=in_sync, awaited=awaited)
         self.call(node, "restore")
         self.call(node, "attend")
 

@@ -37,6 +37,8 @@ def test_start_and_switchover_follow_dependency_order_and_lose_no_record(
     records.stop()
     assert cluster.missing(records, target) == []
     cluster.wait_in_sync(target)
+    assert cluster.mirror(target).nodes[target].details.attach_ms is not None
+    assert cluster.last_resync(target, source).bytes == 0
     print(f"longest wait {records.longest_wait_s():.1f} s")
 
 

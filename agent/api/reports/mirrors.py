@@ -102,6 +102,7 @@ class MirrorDetails(msgspec.Struct, frozen=True, kw_only=True):
     fast_resync: bool = False  # The value of the mirror's parameter.
     can_record: bool | None = None  # Whether the source could record missed blocks with `fast_resync`.
     outdated_server: bool = False  # This target still runs the disk server of an earlier release.
+    attach_ms: int | None = None  # How long the source's planned start waited for the targets, if it did.
 
 
 class ReplicationView(msgspec.Struct, frozen=True, kw_only=True):

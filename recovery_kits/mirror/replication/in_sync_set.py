@@ -61,6 +61,8 @@ class InSyncSet:
 
         A newer set cancels the pending proposal.
         """
+        if self._wanted != self._agreed:  # An earlier call was cancelled before the agreement.
+            self._changed.set()
         while True:
             await self._changed.wait()
             self._changed.clear()

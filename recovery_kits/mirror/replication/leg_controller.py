@@ -429,7 +429,7 @@ class LegController:
 
         Such a resync is reported as a full resync until the leg's superblock shows that it is bitmap-based.
         """
-        if (assumed := self.progress) is None or self._record is not None:
+        if (assumed := self.progress) is None or not assumed.resumed or self._record is not None:
             return
         try:
             leg, local = await self._context.array.read_member(self.link.device), await self._read_local_leg()

@@ -58,7 +58,7 @@ class Progress:
         self, kind: str, extents: Extents, now: Instant, *, resumed: bool = False, start_fraction: float = 0.0
     ) -> None:
         """Track a resync of `extents` that is at the position `start_fraction` of the array, from 0 to 1."""
-        self.kind, self._extents, self._resumed = kind, extents, resumed
+        self.kind, self._extents, self.resumed = kind, extents, resumed
         self._started_at = self._now = now
         self._bytes = extents.bytes_after(start_fraction)
         self._left, self._bytes_per_s = float(self._bytes), 0
@@ -72,7 +72,7 @@ class Progress:
 
     def summary(self, now: Instant) -> Resync:
         """Return the summary of the resync, which has completed at `now`."""
-        return Resync(self.kind, self._bytes, round((now - self._started_at) / 1_000, 1), self._resumed)
+        return Resync(self.kind, self._bytes, round((now - self._started_at) / 1_000, 1), self.resumed)
 
     def details(self) -> dict[str, Any]:
         """Return the progress fields of `LegDetails`.

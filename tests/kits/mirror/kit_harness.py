@@ -67,6 +67,7 @@ class World:
         self.running: ArrayState | None = None
         self.users: list[str] = []
         self.in_sync: tuple[str, ...] = ("db-01", "db-02")
+        self.awaited: tuple[str, ...] = ()
         self.found = FoundDisk(DiskContent.LEG)
         self.failures: dict[str, Exception] = {}
         self.stop_unblocked = asyncio.Event()
@@ -131,6 +132,9 @@ class FakeReplicas:
 
     def is_going_down(self, node: str) -> bool:
         return False
+
+    def awaited(self) -> tuple[str, ...]:
+        return self._world.awaited
 
     def found(self, holds: enums.Holds, as_of_s: int = 0) -> None:
         pass

@@ -47,10 +47,7 @@ class FakeArray:
 
 
 @on_loop
-async def test_sysfs_timeout_is_logged_once_per_outage(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.001)
+async def test_sysfs_timeout_is_logged_once_per_outage() -> None:
     said = list[str]()
     tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws(), log=said.append)  # type: ignore[arg-type]
     array, unused = FakeArray(), SimpleNamespace()
@@ -65,7 +62,7 @@ async def test_sysfs_timeout_is_logged_once_per_outage(
         relays=unused,
         unsent=unused,
     )  # type: ignore[arg-type]
-    watching = asyncio.ensure_future(looking._poll_state())
+    watching = asyncio.ensure_future(looking._poll_state(0.001))
     for times in (1, 2):
         array.hangs = True
         await array.wait_for_polls(5)

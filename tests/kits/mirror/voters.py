@@ -18,7 +18,7 @@ class Voters:
         self.requested: list[frozenset[str]] = []
         self.agreed: list[frozenset[str]] = []
         self.refusals = 0
-        self.going_down = set[str]()
+        self.going_down, self.responding = set[str](), set[str]()
         self.replica_reports: list[tuple[Holds, int]] = []
         self.open = asyncio.Event()
 
@@ -40,6 +40,10 @@ class Voters:
     def is_going_down(self, node: str) -> bool:
         """Return whether the test has added `node` to `going_down`."""
         return node in self.going_down
+
+    def awaited(self) -> tuple[str, ...]:
+        """Return the peers that the test has added to `responding`."""
+        return tuple(sorted(self.responding))
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
         """Record the reported state of the local replica."""
