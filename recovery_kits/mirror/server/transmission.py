@@ -21,7 +21,10 @@ import ssl
 import syslog
 import time
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import DISCONNECT, FLUSH, READ, REPLY, REPLY_MAGIC, REQUEST, WRITE
@@ -31,7 +34,7 @@ from recovery_kits.mirror.server.export import Export
 MAX_REQUESTS = 128  # the queue depth of the kernel's NBD client
 _MAX_ACTIVE_BYTES = 16 << 20
 _MAX_OUTPUT_BYTES = 4 << 20
-_BATCH_REQUESTS, _BATCH_BYTES = 8, 128 << 10  # the disk starts on these while the next ones are read
+_BATCH_REQUESTS, _BATCH_BYTES = 8, 512 << 10  # the disk starts on these while the next ones are read
 _RETRY_INTERVAL_S = 1.0
 _MAX_ATTEMPTS = 1_000  # the source gives up the connection long before
 _NBD_ERRORS = frozenset({errno.EPERM, errno.EIO, errno.ENOMEM, errno.EINVAL, errno.ENOSPC})
@@ -61,6 +64,9 @@ class Transmission:
     ) -> None:
         self._sock, self._disk, self._export = sock, disk, export
         self._is_async, self._replies_in_order = export.mode == "async", replies_in_order
+        self._recv_into: Callable[[memoryview], Any] = sock.recv_into
+        if isinstance(sock, ssl.SSLSocket):  # Its `recv_into` only wraps `read`, at a cost for every record.
+            self._recv_into = partial(sock.read, protocol.MAX_REQUEST_BYTES)
         self._buffers = BufferPool()
         self._header = memoryview(bytearray(REQUEST.size))
         self._missing = self._header  # the part of the current header or payload that has not arrived yet
@@ -141,7 +147,7 @@ class Transmission:
 
     def _fill(self) -> bool:
         """Read the rest of the current header or payload. Return False if the socket has no more data."""
-        missing, recv_into = self._missing, self._sock.recv_into
+        missing, recv_into = self._missing, self._recv_into
         try:
             while missing:
                 if not (count := recv_into(missing)):
