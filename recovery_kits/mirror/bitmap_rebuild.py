@@ -18,7 +18,7 @@ from recovery_kits.contract import KitError
 from recovery_kits.mirror.job import ProgressCallback
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.geometry import KIB
-from recovery_kits.mirror.md.sysfs import IDLE
+from recovery_kits.mirror.md.sysfs import IDLE, SWEEP
 from recovery_kits.mirror.source import Source
 
 
@@ -69,7 +69,7 @@ class BitmapRebuild:
                     f"a bitmap with chunks of {wanted // KIB} KiB does not fit in the space that the disks "
                     f"reserve for it; set bitmap_chunk_kib to at least {smallest // KIB}"
                 )
-            if state.sync_action != IDLE:
+            if state.sync_action not in {IDLE, SWEEP}:
                 raise self._refusal(f"md is busy ({state.sync_action}); repeat the command when it is idle")
             self.require_ready()
             await self._array.renew_bitmap(wanted)

@@ -18,7 +18,7 @@ from recovery_kits.contract import KitError, Run
 from recovery_kits.mirror.bitmap_rebuild import replacement_blocker
 from recovery_kits.mirror.job import ProgressCallback
 from recovery_kits.mirror.md.array import Array, ArrayState
-from recovery_kits.mirror.md.sysfs import FROZEN, IDLE
+from recovery_kits.mirror.md.sysfs import FROZEN, IDLE, SWEEP
 from recovery_kits.mirror.mounted_filesystem import ROUNDING_BYTES, MountedFilesystem, find_filesystem
 from recovery_kits.mirror.replication.leg_controller import LegController
 from recovery_kits.mirror.source import Source
@@ -142,7 +142,7 @@ class Growth:
         """Wait for the resync to finish, and return the array's state. Raise KitError if it stalls."""
         await asyncio.sleep(_POLL_INTERVAL_S)  # md starts the resync after a short delay.
         done_bytes, advanced_at = None, time.monotonic()
-        while (state := await self._state()).sync_action != IDLE:
+        while (state := await self._state()).sync_action not in {IDLE, SWEEP}:
             if state.sync_done_bytes != done_bytes:
                 done_bytes, advanced_at = state.sync_done_bytes, time.monotonic()
             elif time.monotonic() - advanced_at > _STALL_TIMEOUT_S:

@@ -37,6 +37,7 @@ from recovery_kits.mirror.replication.leg_policy import MemberStatus
 from recovery_kits.mirror.replication.link import former_peers
 from recovery_kits.mirror.replication.resync_pacer import ResyncPacer
 from recovery_kits.mirror.replication.resync_queue import ResyncQueue
+from recovery_kits.mirror.replication.sweep import sweep_after_resyncs
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
 
@@ -171,6 +172,9 @@ class Source:
                 group.create_task(self._poll_state(POLL_INTERVAL_S))
                 group.create_task(self._probe_disk())
                 group.create_task(self._maintain_bitmap())
+                group.create_task(
+                    sweep_after_resyncs(self._array, self.bitmap_lock, self._may_sweep, self._tools.log)
+                )
                 group.create_task(self._pacer.run(lambda: self.state is not None and self.state.is_resyncing))
                 if self._spec.mode == "async" or self._spec.tls is not False:
                     group.create_task(self._relays.keep_ready(self._spec.tag, self._tools.log))
@@ -210,6 +214,13 @@ class Source:
     @property
     def _is_recording(self) -> bool:
         return self._recording is not None and self._recording.record is not None
+
+    def _may_sweep(self) -> bool:
+        """Return whether every replica is in sync, and no recording or reconnection needs an idle array."""
+        return not self._is_recording and all(
+            leg.in_sync and not (leg.needs_new_connection or self._in_sync_set.is_going_down(node))
+            for node, leg in self.controllers.items()
+        )
 
     async def end_recording(self, reason: str) -> None:
         """End any recording, which keeps md from running a pass. Raises OSError and NbdError."""

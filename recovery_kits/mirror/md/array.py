@@ -57,6 +57,7 @@ from recovery_kits.mirror.md.sysfs import (
     CHECK,
     FROZEN,
     IDLE,
+    SWEEP_START,
     SYS_BLOCK,
     WRITE_LIMIT,
     ArrayState,
@@ -115,6 +116,8 @@ class Array:
         self.device, self.uuid, self.disk = device, uuid, disk
         self._run, self._blocking, self._sys_block = run, blocking, sys_block
         self._sysfs_reader = BlockingRunner(f"{device} in sysfs", timeout_s=_SYSFS_TIMEOUT_S)
+        self.needs_sweep = True  # A resync may have run since the last sweep (see replication/sweep.py).
+        self._pass_lock = asyncio.Lock()  # Starting or stopping a sweep would interrupt a new `check` pass.
 
     async def state(self) -> ArrayState | None:
         """Return the array's state from sysfs, or None if the array is not running. Performs no disk I/O."""
@@ -242,6 +245,7 @@ class Array:
             return
         await self._make_portable(f"/dev/{device}")
         leg = await self.read_member(device)
+        await self.stop_sweep()
         await self._end_full_resync_mode()
         async with self._frozen():
             await self._mark_dirty(chunks | uncopied_chunks(leg))
@@ -332,10 +336,35 @@ class Array:
 
         When the array is idle again, `ArrayState.mismatch_bytes` has the result.
         """
-        state = await self.state()
-        if state is None or state.sync_action != CHECK:
-            await self._write("sync_min", "0")  # Otherwise md would continue where an interrupted pass ended.
-            await self._write("sync_action", CHECK)
+        async with self._pass_lock:
+            await self._stop_sweep()
+            state = await self.state()
+            if state is None or state.sync_action != CHECK:
+                await self._write("sync_min", "0")  # Otherwise md would continue an interrupted pass.
+                await self._write("sync_action", CHECK)
+
+    async def start_sweep(self) -> None:
+        """Start to copy the dirty chunks between the legs, unless the array is degraded or busy."""
+        async with self._pass_lock:
+            state = await self._sysfs_reader.run(self._running)
+            is_idle = state.sync_action == IDLE and await self._attribute("resync_start") == _NO_RESYNC
+            if is_idle and state.chunk_bytes and not state.degraded:
+                async with self._frozen():
+                    await self._write("resync_start", SWEEP_START)
+                self.needs_sweep = False
+
+    async def stop_sweep(self) -> None:
+        """Cancel any sweep, and set `needs_sweep`. The chunks that it has not reached stay dirty."""
+        async with self._pass_lock:
+            await self._stop_sweep()
+            self.needs_sweep = True
+
+    async def _stop_sweep(self) -> None:
+        if await self._attribute("resync_start") == SWEEP_START:
+            self.needs_sweep = True
+            async with self._frozen():
+                await self._write("resync_start", _NO_RESYNC)
+            await self._settled_state()
 
     async def set_speed_limit(self, limit_bytes_per_s: int | None, *, burst: bool = False) -> None:
         """Set the maximum resync speed. None removes every limit, including md's system-wide default.
@@ -368,6 +397,7 @@ class Array:
         smallest larger size whose bitmap fits after the growth. Otherwise the kernel might choose a chunk
         size that mdadm rejects.
         """
+        await self.stop_sweep()
         before, size_bytes = await self._sysfs_reader.run(self._running), await self.max_size_bytes()
         chunk_bytes = await self._fitting_chunk_bytes(chunk_bytes or before.chunk_bytes, size_bytes)
         if chunk_bytes != before.chunk_bytes:
@@ -398,6 +428,7 @@ class Array:
         """
         state = await self._sysfs_reader.run(self._running)
         if state.raid_disks != legs:
+            await self.stop_sweep()
             await self._write("raid_disks", str(legs))
 
     async def min_chunk_bytes(self, size_bytes: int) -> int:
@@ -410,6 +441,7 @@ class Array:
         The new chunk size is `chunk_bytes` (by default the current size), or the smallest larger size whose
         bitmap fits on the legs.
         """
+        await self.stop_sweep()
         state = await self._sysfs_reader.run(self._running)
         fitting = await self._fitting_chunk_bytes(chunk_bytes or state.chunk_bytes, state.size_bytes)
         await self._replace_bitmap(fitting, state.size_bytes)

@@ -23,6 +23,10 @@ _SYS_DEV_BLOCK = Path("/sys/dev/block")  # includes partitions, unlike /sys/bloc
 WRITE_LIMIT = 4096  # A single write to a sysfs attribute must be shorter than this many bytes.
 CHECK = "check"
 FROZEN, IDLE = "frozen", "idle"  # values of `sync_action`
+SWEEP = "sweep"  # the `sync_action` that this module reports for a resync of `Array.start_sweep`
+# The `resync_start` of a sweep. With a bitmap, md starts at 0 regardless. A position inside the array would
+# make it read everything beyond from the first leg, which may be remote (raid1_should_read_first).
+SWEEP_START = str(1 << 62)
 _NOT_STARTED = frozenset({"clear", "inactive"})  # values of `array_state`
 _MAX_ATTRIBUTE_BYTES = 65_536  # An attribute is at most one memory page long.
 _UNSET_UUID = UUID(int=0)
@@ -74,7 +78,7 @@ class ArrayState:
     state: str
     raid_disks: int
     degraded: int  # the number of legs that are missing or not in sync
-    sync_action: str  # "idle", "frozen", "recover", "resync", "check"
+    sync_action: str  # "idle", "frozen", "recover", "resync", "check", "sweep"
     sync_done_bytes: int | None  # None if no resync or check is running
     sync_total_bytes: int | None
     sync_bytes_per_s: int | None
@@ -125,6 +129,8 @@ def _state(block: Path) -> ArrayState:
     md = block / "md"
     done, total = _progress(_read_attribute(md / "sync_completed", "none"))
     speed = _read_attribute(md / "sync_speed", "none")
+    is_sweep = _read_attribute(md / "resync_start", "none") == SWEEP_START
+    action = _read_attribute(md / "sync_action", IDLE)
     return ArrayState(
         name=block.name,
         uuid=UUID(_read_attribute(md / "uuid")),
@@ -132,7 +138,7 @@ def _state(block: Path) -> ArrayState:
         # The attribute is empty until the array is started.
         raid_disks=int(_read_attribute(md / "raid_disks").partition(" ")[0] or 0),
         degraded=int(_read_attribute(md / "degraded", "0")),
-        sync_action=_read_attribute(md / "sync_action", IDLE),
+        sync_action=SWEEP if is_sweep and action == "resync" else action,
         sync_done_bytes=done,
         sync_total_bytes=total,
         sync_bytes_per_s=None if speed == "none" else int(speed) * 1024,

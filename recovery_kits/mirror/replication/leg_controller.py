@@ -257,6 +257,7 @@ class LegController:
         is_wanted = has_failed and not (self.paused or self.full_resync_requested or self._health.too_slow_ms)
         others = map(self._context.in_sync_set.agreed_status, self._context.spec.peers.keys() - {self.node})
         is_wanted = is_wanted and all(status is AgreedStatus.YES for status in others)
+        is_wanted = is_wanted and not self._context.add_lock.locked()  # Its holder may thaw the array.
         if recording is None or state is None or not is_wanted or not recording.can_start(state):
             await self._detach()
             return

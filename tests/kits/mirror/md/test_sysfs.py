@@ -25,6 +25,7 @@ ARRAY_UUID = array_uuid("garoon", "mirror-r0")
 STARTED = {
     "array_state": "active", "raid_disks": "2", "degraded": "1", "sync_action": "recover",
     "sync_completed": "1024 / 4096", "sync_speed": "2048", "mismatch_cnt": "128", "last_sync_action": "check",
+    "resync_start": "none",
 }  # fmt: skip
 
 
