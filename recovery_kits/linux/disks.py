@@ -20,6 +20,12 @@ DISK_TIMEOUT_S = 0.5  # For I/O in the state directory. If a read times out, the
 EBS_MODEL, INSTANCE_STORE_MODEL = "Amazon Elastic Block Store", "Amazon EC2 NVMe Instance Storage"
 INSTANCE_STORE_RISK = "is an instance store volume, which EC2 erases when the instance stops or is fenced"
 _UNSTABLE_NAME = re.compile(r"/dev/(nvme\d+n\d+|(sd|xvd|vd)[a-z]+)(p?\d+)?")
+_VOLUME = re.compile(r"/nvme-Amazon_Elastic_Block_Store_vol-?([0-9a-f]+)(-part\d+)?$")
+
+
+def ebs_volume_id(device: str) -> str:
+    """Return the ID of the EBS volume that a link in /dev/disk/by-id names, or "" for another path."""
+    return f"vol-{match[1]}" if (match := _VOLUME.search(device)) else ""
 
 
 def is_unstable_name(device: str) -> bool:

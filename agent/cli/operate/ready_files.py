@@ -17,7 +17,7 @@ from agent.cli.common.config_files import (
     describe_unmatched,
     find_differences,
 )
-from agent.cli.show.ready import show_ready
+from agent.cli.show.ready import await_ready, show_ready
 from agent.cli.ui.terminal import confirm_by_typing, print_error, print_json, print_line
 from agent.services.config_files.messages import FileRequest
 from agent.system.text import shell_word
@@ -26,7 +26,7 @@ from agent.system.text import shell_word
 def run_ready(options: Namespace) -> int:
     """Run `kage ready` with or without one of the options for files."""
     if not (options.diff or options.accept or options.copy is not None):
-        return show_ready(options)
+        return await_ready(options) if options.wait or options.wait_in_sync else show_ready(options)
     client = AgentClient(options.socket)
     status = client.status()
     if options.name is None and len(status.hierarchies) != 1:

@@ -7,7 +7,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
@@ -16,9 +15,9 @@ from agent.cli.operate.snapshot_retention import CLUSTER, Snapshot
 from agent.config.model import Config
 from agent.core.ids import Tag
 from recovery_kits.contract import ALWAYS
+from recovery_kits.linux.disks import ebs_volume_id
 
 RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # A new snapshot is not visible at once (eventual consistency).
-_VOLUME = re.compile(r"/nvme-Amazon_Elastic_Block_Store_vol-?([0-9a-f]+)(-part\d+)?$")
 
 
 class SnapshotError(Exception):
@@ -33,9 +32,9 @@ def configured_volumes(config: Config, tag: str) -> dict[str, str]:
     """Map each node to the EBS volume that the configuration names as its disk for a resource."""
     setup = config.resources.get(Tag(tag))
     return {
-        node: f"vol-{match[1]}"
+        node: volume
         for node, parameters in (setup.parameters.items() if setup else ())
-        if (match := _VOLUME.search(str(getattr(parameters, "disk", ""))))
+        if (volume := ebs_volume_id(str(getattr(parameters, "disk", ""))))
     }
 
 

@@ -142,6 +142,12 @@ def _ready(commands: CommandGroup) -> None:
         type=absolute_path,
         help="let this file, or one setting in it such as a server ID, differ between nodes",
     )
+    for option, goal in (
+        ("--wait", "the standbys are ready"),
+        ("--wait-in-sync", "all replicas are in sync"),
+    ):
+        text = f"wait until {goal}; fail after 10 minutes in which no resync makes progress"
+        mode.add_argument(option, action="store_true", help=text)
     parser.add_argument("--yes", action="store_true", help="copy without showing the contents or asking")
 
 

@@ -6,6 +6,7 @@ import asyncio
 import sys
 from argparse import Namespace
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from agent.api.reports import DoctorReport, DoctorView, FindingView
@@ -13,6 +14,7 @@ from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.common.host_checks import run_host_checks
 from agent.cli.common.proxy_warnings import find_proxy_warnings
+from agent.cli.common.resync_estimate import describe_full_resync
 from agent.cli.common.upgrade_warnings import find_upgrade_warnings
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
@@ -24,6 +26,7 @@ from agent.doctor.checks import ACCOUNT, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
 from agent.system.text import one_line
 from recovery_kits.contract import Finding
+from recovery_kits.mirror.md.sysfs import device_size_bytes
 
 KAGE_CHECK = "check"  # The check name of the rows that report the findings of `kage check`.
 
@@ -68,6 +71,18 @@ async def _build_report(config: Config, node: NodeId) -> DoctorReport:
         run_host_checks(config, node), run_checks(config, node)
     )
     notes = [*config.notes, *host_notes]
+    for tag, setup in config.resources.items():
+        if setup.kit == "mirror" and (own := setup.parameters.get(node)):
+            with suppress(OSError):  # The kit's own check reports a missing disk.
+                size, disks = (
+                    device_size_bytes(own.disk),
+                    [str(item.disk) for item in setup.parameters.values()],
+                )
+                notes.append(
+                    await describe_full_resync(
+                        tag, size, disks, region=config.aws.region, limit=own.resync_limit
+                    )
+                )
     if not uses_aws(config):
         subject = "this worker" if is_worker(node, config) else "this configuration"
         notes.append(f"the AWS {ACCOUNT} was not checked, because {subject} does not use AWS.")

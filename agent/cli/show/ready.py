@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
@@ -15,13 +16,18 @@ from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import ReadyView, ShortfallView, StandbyView, StatusReport
 from agent.cli import exits
 from agent.cli.common.config_files import describe_difference, differs_inside, summarize
+from agent.cli.common.polling import Observation, Waiter
 from agent.cli.ui.screen import Cell, Page, Row, Screen
-from agent.cli.ui.terminal import print_json
+from agent.cli.ui.terminal import print_error, print_json, print_line
+from agent.cli.ui.units import format_resync_progress, format_seconds
 from agent.services.config_files.messages import FileReport, FileRequest
 from agent.system.service_view import ServiceView
 
 MAX_FILE_NOTES = 10
 PORT_TIMEOUT_S = 1.0
+POLL_INTERVAL_S = 2.0
+STALL_TIMEOUT_S = 600.0  # This also covers the first checks of a host that has just booted.
+MAX_RESTARTS = 5  # A resync that has started again more often no longer counts as progress.
 _READINESS_LABELS = {True: ("ready", "green"), False: ("not ready", "bold red"), None: ("unknown", "yellow")}
 
 
@@ -46,8 +52,49 @@ def show_ready(options: Namespace) -> int:
         print_json(report)
     else:
         Screen.for_stdout().show(ready_page(report))
-    ready = all(standby.ready for view in report for standby in view.standbys)
-    return exits.OK if ready and not any(view.obstacles for view in report) else exits.REFUSED
+    return exits.OK if _is_ready(report) else exits.REFUSED
+
+
+def await_ready(options: Namespace) -> int:
+    """Wait until the standbys are ready, or only until every running mirror's replicas are in sync."""
+    client, bytes_left = AgentClient(options.socket), dict[tuple[str, str], int]()
+    restarts = Counter[tuple[str, str]]()
+
+    def observe() -> Observation:
+        name = options.name and require_hierarchy(client.status(), options.name).name
+        stale, is_advancing = list[str](), False
+        for mirror in client.mirrors():
+            for node in mirror.nodes if mirror.in_service and name in {None, mirror.hierarchy} else ():
+                key, leg = (mirror.tag, node), mirror.leg(node)
+                if node in mirror.in_sync and (node == mirror.owner or (leg and leg.state == "in-sync")):
+                    continue
+                state = (format_resync_progress(leg) or leg.state) if leg else "unknown"
+                stale.append(f"{mirror.tag} is not in sync on {node} ({state})")
+                if leg and leg.bytes_left is not None:
+                    before, bytes_left[key] = bytes_left.get(key, leg.bytes_left), leg.bytes_left
+                    restarts[key] += leg.bytes_left > before
+                    is_advancing |= leg.bytes_left < before and restarts[key] <= MAX_RESTARTS
+        if stale or options.wait_in_sync:
+            return Observation(reached=not stale, text="; ".join(stale), active=is_advancing)
+        views = [view for view in client.ready() if name in {None, view.hierarchy}]
+        return Observation(reached=_is_ready(views), text="a hierarchy is not ready")
+
+    waiter = Waiter(idle_s=STALL_TIMEOUT_S, interval_s=POLL_INTERVAL_S, shows_progress=not options.json)
+    result, last = waiter.until(observe, lambda observation: observation)
+    code = show_ready(options) if options.wait else exits.OK
+    if options.wait_in_sync and options.json:
+        print_json(result.to_report())
+    elif options.wait_in_sync and result.reached:
+        print_line("Every replica of every running mirror is in sync.")
+    if not result.reached:
+        hint = "`kage ready` and `kage mirror status` show the cause"
+        print_error(f"no progress for {format_seconds(STALL_TIMEOUT_S)}: {last.text}", hint)
+    return code if result.reached else exits.REFUSED
+
+
+def _is_ready(report: Sequence[ReadyView]) -> bool:
+    """Return whether all standbys can take over and all owners can stop."""
+    return all(not view.obstacles and all(standby.ready for standby in view.standbys) for view in report)
 
 
 def _with_ports(status: StatusReport, view: ReadyView, standby: StandbyView) -> StandbyView:

@@ -151,3 +151,15 @@ def test_disks_are_classified_by_the_model_beneath_partitions_and_stacked_device
     assert found == ["nvme1n1", "nvme1n1p1", "dm-0"]
     monkeypatch.setattr(mirror_setup, "describe_disk", describe)
     assert mirror_setup.list_free_disks(tmp_path) == ["/dev/nvme2n1"]
+
+
+def test_plan_estimates_a_later_full_resync():
+    cluster, disk = (
+        FakeCluster(BLANK, erase=""),
+        DiskState(path="/dev/b", size_bytes=100 << 30, is_blank=True),
+    )
+    cluster.change_host = lambda _node, _request: HostReport(disk=disk)
+    storage = Storage(cluster, "db")
+    storage.require_usable_disk(1)
+    (note,) = storage.notes()
+    assert "db-mirror, as after the replacement of a disk, copies 100 GiB in about 14 min" in note

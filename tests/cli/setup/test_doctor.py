@@ -208,3 +208,16 @@ def test_only_a_warning_leaves_the_exit_code_at_zero(
     monkeypatch.setattr("agent.cli.setup.doctor._build_report", AsyncMock(return_value=report))
     example = Path(__file__).parents[3] / "examples/garoon/cluster.toml"
     assert main(["doctor", str(example), "--node", "db-01"]) == code
+
+
+def test_doctor_estimates_full_resync_in_a_note(file, monkeypatch, capsys):
+    text = file.read_text().replace(SCRIPT, 'kit = "mirror"\ndisk = "/dev/absent"\nresync_limit = 1048576\n')
+    file.write_text(text)
+    monkeypatch.setattr(doctor, "run_host_checks", AsyncMock(return_value=([], [])))
+    monkeypatch.setattr(doctor, "run_checks", AsyncMock(return_value=[]))
+    command = ["--config", str(file), "doctor", "--node", "db-01"]
+    assert main(command) == exits.OK
+    assert "a full resync" not in capsys.readouterr().out
+    monkeypatch.setattr(doctor, "device_size_bytes", lambda _disk: 600 << 20)
+    assert main(command) == exits.OK
+    assert "copies 600 MiB in about 10 min at 1.0 MiB/s" in capsys.readouterr().out

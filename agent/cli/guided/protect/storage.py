@@ -7,6 +7,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
@@ -24,6 +25,7 @@ from agent.cli.common.goals import (
 )
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.resync_estimate import describe_full_resync
 from agent.cli.guided import host
 from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster, Table
@@ -129,6 +131,7 @@ class Storage:
         named = tables.parse_disks(cluster.options.mirror, cluster.nodes) if cluster.options.mirror else {}
         self._disks = _configured_disks(resources[self._tag], existing["nodes"]) if existing else named
         self._require_same_disks(named)
+        self._estimates = list[str]()
 
     @property
     def tables(self) -> str:
@@ -136,8 +139,8 @@ class Storage:
         return self._render()
 
     def notes(self) -> list[str]:
-        """Return a warning if a disk's name may denote another disk after a reboot."""
-        return [
+        """Return the duration of a full resync, and a warning for each disk with an unstable name."""
+        return self._estimates + [
             f"{disk} may be another disk after a reboot. Prefer --mirror NODE=/dev/disk/by-id/DISK,NODE=..."
             for disk in dict.fromkeys(self._disks.values())
             if is_unstable_name(disk) and not self.is_configured
@@ -175,6 +178,9 @@ class Storage:
                         "choose a larger disk on every node",
                     )
         self._require_blank_disks(disks)
+        size, region = disks[self._cluster.me].size_bytes, self._cluster.values.get("aws", {}).get("region")
+        estimate = describe_full_resync(self._tag, size or 0, self._disks.values(), region=region)
+        self._estimates = [asyncio.run(estimate)]
 
     def _reachable_nodes(self) -> list[str]:
         """Return the nodes that take host requests. The mirror's kit checks the others later."""

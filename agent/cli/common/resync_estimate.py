@@ -1,0 +1,50 @@
+"""Estimates the duration of a mirror's full resync, for `kage protect` and `kage doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import closing
+
+from agent.aws import AwsError, AwsSession
+from agent.cli.ui.units import format_bytes, format_seconds
+from recovery_kits.linux.disks import ebs_volume_id
+
+GP3_BYTES_PER_S = 125 << 20  # The default throughput of a gp3 volume.
+EC2_TIMEOUT_S = 5.0
+
+
+async def describe_full_resync(
+    tag: str, size_bytes: int, disks: Iterable[str], *, region: str | None, limit: int = 0
+) -> str:
+    """Return a note on how long a full resync takes, and how to shorten it.
+
+    `disks` are the paths of all replicas, and `limit` is the mirror's `resync_limit` in bytes per second.
+    """
+    rate, basis = await _find_throughput(disks, region)
+    remedy = "raise the throughput of every node's volume, up to the instance's EBS bandwidth"
+    if 0 < limit < rate:
+        rate, basis, remedy = limit, "the mirror's resync_limit", "raise that limit"
+    return (
+        f"a full resync of {tag}, as after the replacement of a disk, copies {format_bytes(size_bytes)} in "
+        f"about {format_seconds(size_bytes / rate)} at {format_bytes(rate)}/s ({basis}), or twice as long "
+        f"under load. That standby cannot take over meanwhile. To shorten it, {remedy}."
+    )
+
+
+async def _find_throughput(disks: Iterable[str], region: str | None) -> tuple[int, str]:
+    """Return the throughput of the slowest disk in bytes per second, and the source of that figure."""
+    volumes, reason = {ebs_volume_id(disk) for disk in disks}, "a disk's name has no EBS volume ID"
+    if all(volumes):
+        try:
+            with closing(AwsSession(region)) as aws:
+                async with asyncio.timeout(EC2_TIMEOUT_S):
+                    found = (await aws.ec2("describe_volumes", VolumeIds=sorted(volumes)))["Volumes"]
+        except (AwsError, TimeoutError) as error:
+            cause = error.code if isinstance(error, AwsError) else "timeout"
+            reason = f"the optional ec2:DescribeVolumes failed with {cause}"
+        else:
+            if slowest := min((volume.get("Throughput", 0) for volume in found), default=0):
+                return slowest << 20, "the throughput of the slowest EBS volume"
+            reason = "EBS reports the throughput of no other volume type"
+    return GP3_BYTES_PER_S, f"gp3's default is assumed, because {reason}"
