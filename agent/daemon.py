@@ -430,6 +430,8 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
         )
         jobs.append(restartable("incidents", incidents.run))
         jobs.append(restartable("sequences", partial(backend.sequences.run, agent.notices.all)))
+        if (returns := agent.client_paths.returns) is not None:
+            jobs.append(restartable("returns", partial(returns.run, backend.reports.unready_reason)))
         connections = ConnectionTracker(agent.context, lambda: agent.kits, agent.report_changed)
         jobs.append(restartable("connections", connections.run))
         jobs.append(restartable("flows", ReplicatedFlows(agent.context, agent.flows).run))

@@ -276,6 +276,7 @@ class Kind(DeclaredEnum):
     ARBITER_MENDED = "arbiter-mended", 1, MOMENTARY
     MOVE_BEGUN = "move-begun", 1, MOMENTARY
     MOVE_DRAIN = "move-drain", 4, MOMENTARY
+    MOVE_RETURN = "move-return", 5, MOMENTARY
     FAILOVER_BEGUN = "failover-begun", 1, MOMENTARY
     ADOPTED = "adopted", 1, MOMENTARY
     ACTION_FINISHED = "action-finished", 1, MOMENTARY

@@ -209,6 +209,7 @@ class ClientPathReport:
     owner: NodeId  # the node that ran the resource during the probes
     result: str  # see `agent.runtime.client_paths.monitor`
     why: str = ""
+    returns_to: NodeId | None = None  # set by the owner while a failed path may reverse the last move
 
 
 @dataclass(frozen=True, kw_only=True)

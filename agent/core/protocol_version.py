@@ -30,6 +30,7 @@ from typing import Any, Final, TypeVar, cast
 from agent.core.enums import Action, Holds, Phase, ReadinessState, Reason, ResourceState
 from agent.core.messages import (
     BringInService,
+    ClientPathReport,
     Forward,
     HierarchyReport,
     Maintain,
@@ -135,6 +136,7 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (Report, "lacks_arbiter"): FIRST_VERSION,
     (Report, "dismissed"): FIRST_VERSION,
     (Report, "client_paths"): FIRST_VERSION,
+    (ClientPathReport, "returns_to"): FIRST_VERSION,
     (Report, "stopping"): FIRST_VERSION,
     (Report, "departing"): FIRST_VERSION,
     (Report, "store_failed"): FIRST_VERSION,

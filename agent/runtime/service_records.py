@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerRpc, json_of
 from agent.core.enums import PeerStanding
-from agent.core.ids import HierarchyId, NodeId
+from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.node import Node
 from agent.core.phrases import Phrase
 from agent.core.protocol_version import TRIAL_VERSION
@@ -39,9 +39,12 @@ FILE_NAME = "service-records.json"
 REFRESH_INTERVAL_S = 300.0  # After a crash, the recorded time of service is early by up to this much.
 TRIAL_S = 600.0  # A later failure is not blamed on the move, even if no standby could probe until then.
 MAX_LISTED_FILES = 5
+MAX_PROBES = 256  # The oldest evidence is dropped, because addresses and ports change.
 
 # The request is the name of a hierarchy, and the response is whether a failed trial was on record.
 CLEAR_TRIAL = Method("clear-trial", json_of(str), json_of(bool), 2.0)
+
+Probe = tuple[NodeId, Tag, str, int]  # The probing node, and the resource, host and port that it probes.
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +57,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     config_digest: str = ""  # The configuration at `served_time`.
     passed_term: int = 0  # The latest term in which this node passed its trial.
     failure: Phrase | None = None  # The description of a failed trial.
+    reached_by: tuple[Probe, ...] = ()  # The probes that have succeeded while this node was the owner.
 
 
 class ServiceRecords:
@@ -110,8 +114,21 @@ class ServiceRecords:
 
     def record_failure(self, name: HierarchyId, failure: Phrase) -> None:
         """Record that a client path to this owner has failed, unless the owner's trial is over."""
-        if not self.has_passed(name) and time.monotonic() < self.begin_trial(name) + TRIAL_S:
+        if self.is_on_trial(name):
             self._update(name, failure=failure)
+
+    def is_on_trial(self, name: HierarchyId) -> bool:
+        """Return whether this node, which runs a hierarchy, has neither passed nor outlasted its trial."""
+        return not self.has_passed(name) and time.monotonic() < self.begin_trial(name) + TRIAL_S
+
+    def record_success(self, name: HierarchyId, probe: Probe) -> None:
+        """Record that a probe has reached a hierarchy on this node."""
+        if not self.has_reached(name, probe):
+            self._update(name, reached_by=(*self._record(name).reached_by, probe)[-MAX_PROBES:])
+
+    def has_reached(self, name: HierarchyId, probe: Probe) -> bool:
+        """Return whether a probe has ever reached a hierarchy on this node."""
+        return probe in self._record(name).reached_by
 
     def record_service(self, answering: Mapping[HierarchyId, bool]) -> None:
         """Replace the hierarchies that answer on this node, each with whether all of its paths are tested."""

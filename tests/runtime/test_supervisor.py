@@ -28,6 +28,7 @@ from agent.reconfig.rolling_restart import RollingRestart
 from agent.runtime import agent as agent_module
 from agent.runtime import supervisor
 from agent.runtime.client_paths.monitor import ClientPathMonitor
+from agent.runtime.client_paths.returns import MoveReturns
 from agent.runtime.external import ExternalRequests
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.move_targets import MoveTargets
@@ -76,6 +77,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "client paths": (ClientPathMonitor, "run"),
     "incidents": (IncidentReporter, "run"),
     "sequences": (Sequences, "run"),
+    "returns": (MoveReturns, "run"),
     "boot": (agent_module, "report_end_of_boot"),
     "paths": (PathMonitor, "run"),
     "shortfalls": (KnownShortfalls, "run"),

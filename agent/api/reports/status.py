@@ -225,6 +225,7 @@ class ClientPathView(msgspec.Struct, frozen=True, kw_only=True):
     # "pending" (no result since the resource started) or "unknown" (the node cannot run the probe).
     state: str
     why: str = ""
+    returns_to: str | None = None  # On the owner's paths: the former owner, while a return is possible.
 
 
 class MoveView(msgspec.Struct, frozen=True, kw_only=True):

@@ -163,6 +163,7 @@ def hierarchy_view(
                 node=prober,
                 state=path.result,
                 why=path.why,
+                returns_to=path.returns_to,
             )
             for prober, path in agent.client_paths.results(spec)
         ],

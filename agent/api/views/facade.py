@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.api.analysis.lookup import find_hierarchy
+from agent.api.analysis.standby import describe_unready, standbys_of
 from agent.api.analysis.timeline import RELEASE_KINDS, Releases, build_all_timelines, timelines
 from agent.api.reports import (
     ConfigReport,
@@ -178,6 +180,14 @@ class Facade:
             ready_view(view, results, found)
             for view, found in zip(status.hierarchies, obstacles, strict=True)
         ]
+
+    async def unready_reason(self, name: str, node: str) -> str:
+        """Return why the readiness check does not find the standby `node` of a hierarchy ready, or ""."""
+        standbys = [standby for standby in standbys_of(await self.ready(), name) if standby.node == node]
+        if any(standby.ready for standby in standbys):
+            return ""
+        hierarchy = find_hierarchy(self.status(), name)
+        return describe_unready(hierarchy, standbys) if hierarchy else f"{name} is no longer configured"
 
     def config(self) -> ConfigReport:
         """Return the report of this node's active configuration."""

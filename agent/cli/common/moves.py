@@ -51,31 +51,48 @@ class MoveWatcher:
 
     def _verify(self, goal: Goal) -> Goal:
         """Add the conditions that apply to every move."""
+        origin, cause = "", ""  # The node to which the hierarchy may return, and the path's last error.
 
         def evaluate(hierarchy: HierarchyView) -> Observation:
-            observation = goal(hierarchy)
-            return (_unmet_client_path(hierarchy) or observation) if observation.reached else observation
+            nonlocal origin, cause
+            if cause and origin and in_service_on(origin)(hierarchy).reached:
+                text = f"{hierarchy.name} has returned to {origin}, because {cause}"
+                return self._unmet_client_path(hierarchy) or Observation(text=text, rolled_back=True)
+            if not (observation := goal(hierarchy)).reached:
+                return observation
+            paths = hierarchy.client_paths
+            origin = next((path.returns_to for path in paths if path.returns_to), origin)
+            for path in paths:
+                if path.why and path.state in {"pending", "failed"}:
+                    cause = f"{path.address} on {hierarchy.owner} did not answer {path.node}: {path.why}"
+            return self._unmet_client_path(hierarchy) or observation
 
         return self._aborts.guard(evaluate)
 
-
-def _unmet_client_path(hierarchy: HierarchyView) -> Observation | None:
-    """Describe a virtual address that has answered before and does not yet answer again, or return None."""
-    place = f"{hierarchy.name} runs on {hierarchy.owner}"
-    for path in hierarchy.client_paths:
-        if path.state == "failed":
-            text = (
-                f"{place}, but {path.tag} does not answer {path.node} at {path.address} as it did before: "
-                f"{path.why}. Repair that, or move the service again with: kage switchover {hierarchy.name}"
-            )
-            return Observation(failed=True, text=text)
-        if path.state == "unknown":
-            return Observation(
-                failed=True, text=f"{place}, but {path.node} cannot test {path.address}: {path.why}"
-            )
-    if addresses := [path.address for path in hierarchy.client_paths if path.state == "pending"]:
-        return Observation(text=f"{place}; waiting for an answer at {addresses[0]}")
-    return None
+    def _unmet_client_path(self, hierarchy: HierarchyView) -> Observation | None:
+        """Describe an address that has answered before and does not yet answer again, or return None."""
+        place = f"{hierarchy.name} runs on {hierarchy.owner}"
+        before = find_hierarchy(self._before, hierarchy.name) or hierarchy
+        way_back = f" --node {before.owner}" if before.owner in (hierarchy.ranking or ()) else ""
+        for path in hierarchy.client_paths:
+            if path.state == "failed":
+                text = (
+                    f"{place}, but {path.tag} does not answer {path.node} at {path.address} "
+                    f"as it did before: {path.why}"
+                )
+                if any(other.returns_to for other in hierarchy.client_paths):
+                    return Observation(text=f"{text}. The owner is checking the way back")
+                command = f"kage switchover {hierarchy.name}{way_back}"
+                return Observation(
+                    failed=True, text=f"{text}. Repair that, or move the service again with: {command}"
+                )
+            if path.state == "unknown":
+                return Observation(
+                    failed=True, text=f"{place}, but {path.node} cannot test {path.address}: {path.why}"
+                )
+        if addresses := [path.address for path in hierarchy.client_paths if path.state == "pending"]:
+            return Observation(text=f"{place}; waiting for an answer at {addresses[0]}")
+        return None
 
 
 def moved_to(node: str, before: HierarchyView) -> Goal:

@@ -4,7 +4,7 @@ The owner of a hierarchy probes each target, and so does its first reachable sta
 the nodes' reports, from which every node learns which paths have worked.
 
 Invariants:
-- No result restarts or moves a resource.
+- No result restarts a resource, or moves one except as described in `returns`.
 - Only a path that has worked can fail. It keeps that record when the hierarchy moves or an agent restarts.
 - The first two nodes of a hierarchy share that record. A further node, which may be in another network, has
   its own, and probes in advance until its path has worked once.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
@@ -33,10 +34,11 @@ from agent.core.phrases import message
 from agent.core.policy import maintenance
 from agent.core.protocol_version import CLIENT_PATH_VERSION
 from agent.runtime.client_paths.probes import build_probe
+from agent.runtime.client_paths.returns import MoveReturns
 from agent.runtime.client_paths.targets import Target, find_targets
 from agent.runtime.client_paths.verified import PathKey, VerifiedPaths
 from agent.runtime.context import ServiceContext
-from agent.runtime.service_records import ServiceRecords
+from agent.runtime.service_records import Probe, ServiceRecords
 from agent.runtime.view import running_owner
 from recovery_kits.contract import Check, Finding, Kit, ServesClients
 
@@ -91,6 +93,13 @@ class ClientPathMonitor:
         self._inputs: object = None
         self._is_loaded = False
         self._obstacles: Sequence[Finding] = ()
+        self.returns = (
+            None
+            if service is None
+            else MoveReturns(
+                context, node, service, failed_probes=self._failed_probes, on_decided=self._changed.set
+            )
+        )
 
     def set_obstacles(self, obstacles: Sequence[Finding]) -> None:
         """Replace the known faults outside this host that make virtual addresses on it unreachable."""
@@ -102,6 +111,8 @@ class ClientPathMonitor:
         peers = [(peer.standing, peer.report) for peer in state.peers.values()]
         if (inputs := (self._context.config.digest, state.published, peers)) != self._inputs:
             self._changed.set()
+            if self.returns is not None:
+                self.returns.note_arrivals()
             if self._is_on_trial():  # The next step may already move the hierarchy away.
                 self._record_service()
         self._inputs = inputs
@@ -153,6 +164,13 @@ class ClientPathMonitor:
         specs, me = self._node.state.cluster.hierarchies, self._context.me
         return (spec for spec in specs if running_owner(self._node.context, spec.name) == me)
 
+    def _failed_probes(self, name: HierarchyId) -> list[Probe]:
+        """Return the probes that have failed to reach a hierarchy which is running on this node."""
+        results = (
+            found for spec in self._running_here() if spec.name == name for found in self.results(spec)
+        )
+        return [(node, path.tag, path.host, path.port) for node, path in results if path.result == FAILED]
+
     def _is_on_trial(self) -> bool:
         """Return whether this node runs a hierarchy with an address, and has not passed its trial yet."""
         service = self._service
@@ -163,17 +181,21 @@ class ClientPathMonitor:
 
     def _record_service(self) -> None:
         """Report the failed paths to this node, and the hierarchies that answer on it."""
-        if self._service is None or not self._is_loaded:
+        if self._service is None or self.returns is None or not self._is_loaded:
             return
         answering = dict[HierarchyId, bool]()
         for spec in self._running_here():
             self._service.begin_trial(spec.name)
             results, tags = self.results(spec), {resource.tag for resource in spec.resources}
+            for node, report in results:
+                if report.result == OK:
+                    self._service.record_success(spec.name, (node, report.tag, report.host, report.port))
             if failed := [(node, report) for node, report in results if report.result == FAILED]:
                 node, report = failed[0]
                 address = str(HostPort(report.host, report.port))
                 text = message("shortfall-trial", tag=report.tag, node=node, address=address, why=report.why)
                 self._service.record_failure(spec.name, text)
+                self.returns.has_failed.set()
                 continue
             # The owner's own probe does not pass its firewall, so it cannot replace that of a standby.
             expected = {key.remote for key in self._verified.keys if key.tag in tags}
@@ -193,7 +215,11 @@ class ClientPathMonitor:
     def _publish(self) -> None:
         for kind in (Kind.CLIENT_PATH_FAILED, Kind.CLIENT_PATH_UNKNOWN):
             self._context.conditions.retain(kind, {path.subject for path in self._results})
-        if (results := tuple(self._results.values())) != self._node.state.client_paths:
+        results = tuple(
+            replace(report, returns_to=self.returns.target(path.hierarchy) if self.returns else None)
+            for path, report in self._results.items()
+        )
+        if results != self._node.state.client_paths:
             self._feed(ClientPathsProbed(self._context.clock.boottime_ms(), results))
 
     def _remember(self, specs: Sequence[Hierarchy]) -> None:
@@ -317,8 +343,14 @@ class ClientPathMonitor:
         return report.client_paths if (report := self._report_of(node)) else ()
 
     def _reported(self, path: _Path) -> ClientPathReport | None:
+        tag, endpoint, _ = path.target
         for report in self._reported_by(path.prober):
-            if report.tag == path.target.tag and report == path.report(report.result, report.why):
+            if (report.tag, report.host, report.port, report.owner) == (
+                tag,
+                endpoint.host,
+                endpoint.port,
+                path.owner,
+            ):
                 return report
         return None
 

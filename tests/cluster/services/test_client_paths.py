@@ -49,3 +49,20 @@ def test_switchover_behind_firewall_fails_and_way_back_succeeds(cluster: Cluster
     assert "cleared the failed trial of db-02" in cluster.kage_text(
         "db-01", "recover", "cyde_5_0", "--no-wait"
     )
+
+
+@pytest.mark.long
+def test_switchover_behind_new_firewall_returns(cluster: Cluster) -> None:
+    working = {"db-01": "ok", "db-02": "ok"}
+    cluster.start("db-01", "db-02")
+    cluster.wait_in_service("db-01")
+    cluster.wait_until(lambda: paths(cluster, "db-01") == working, TIMEOUT_S, "both nodes reach the address")
+    for node in ("db-02", "db-01"):
+        cluster.wait_eligible(node)
+        assert cluster.kage("db-01", "switchover", HIERARCHY, "--node", node)["reached"]
+    cluster.wait_eligible("db-02")
+    cluster.machines["db-02"].run("nft", FIREWALL)
+    with pytest.raises(CommandFailedError, match="has returned to db-01"):
+        cluster.kage_text("db-01", "switchover", HIERARCHY)
+    assert cluster.in_service("db-01")
+    assert paths(cluster, "db-01") == working

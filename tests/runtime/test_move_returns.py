@@ -1,0 +1,147 @@
+"""Tests the return of a hierarchy whose clients are lost after a planned move, on a virtual cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from ipaddress import ip_address
+
+import pytest
+
+from agent.config.toml.host_port import HostPort
+from agent.runtime.client_paths import monitor, returns
+from agent.runtime.client_paths.targets import Target
+from recovery_kits.contract import Check
+from tests.cli.operate.test_daily_commands import succeed
+from tests.cli.operate.test_without_terminal import infrequent_polls, launch  # noqa: F401
+from tests.support.virtual_cluster import cluster_toml, simulate
+from tests.support.virtual_cluster.devices import VirtualKit
+
+pytestmark = pytest.mark.slow
+
+VIP = "10.9.9.9"
+
+
+@pytest.fixture(autouse=True)
+def probes(monkeypatch):
+    """Provide the results of the nodes' probes, which succeed by default. If a's fails, b has a firewall."""
+    results = {}
+
+    async def probe(node):
+        return results.get(node, Check.ok())
+
+    monkeypatch.setattr(VirtualKit, "answers_on", classmethod(lambda *_: [ip_address(VIP)]))
+    monkeypatch.setattr(monitor, "find_targets", lambda *_, **__: [Target("app-db", HostPort(VIP, 80), None)])
+    monkeypatch.setattr(monitor, "build_probe", lambda _, tools: lambda: probe(tools.node))
+    return results
+
+
+async def start(cluster, *, has_reached_b=True):
+    await cluster.start(cluster_toml("ab"))
+    await asyncio.sleep(2)
+    for node in "ba" if has_reached_b else "":
+        await succeed(cluster, "switchover", "--node", node)
+    await asyncio.sleep(2)
+    cluster.history.clear()
+
+
+def starts(cluster):
+    return "".join(entry.host for entry in cluster.happened("started"))
+
+
+def decisions(cluster, host="b"):
+    return [entry.notice.text for entry in cluster[host].notices("move-return")]
+
+
+def test_switchover_returns_and_reports_rollback_even_after_restart_of_target(probes):
+    async def scenario(cluster):
+        await start(cluster)
+        await cluster["b"].restart_agent()
+        await cluster.settle()
+        await asyncio.sleep(5)
+        probes["a"] = Check.failed("timed out")
+        command = await launch(cluster, "switchover", "--json")
+        await cluster.until(lambda: starts(cluster) == "ba")
+        probes.clear()
+        result = await command
+        report = json.loads(result.stdout)
+        assert (result.code, report["accepted"], report["reached"], report["rolled_back"]) == (
+            1,
+            True,
+            False,
+            True,
+        )
+        assert report["text"] == f"app has returned to a, because {VIP}:80 on b did not answer a: timed out"
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize(
+    "command", ["switchover", "drill switchover app --yes", "drill switchover app --yes --back"]
+)
+def test_agent_returns_once_without_command_although_no_node_answers(probes, command):
+    async def scenario(cluster):
+        await start(cluster)
+        probes.update(dict.fromkeys("ab", Check.failed("timed out")))
+        (await launch(cluster, *command.split(), for_s=3)).cancel()
+        await asyncio.sleep(50)
+        assert starts(cluster) == "ba"
+        assert [
+            "app stays on a" in text and "did not answer" in text for text in decisions(cluster, "a")
+        ] == [True]
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("obstacle", ["never reached", "not ready", "outreached", "unknown"])
+def test_hierarchy_stays_and_command_fails(probes, monkeypatch, obstacle):
+    async def scenario(cluster):
+        await start(cluster, has_reached_b=obstacle != "never reached")
+        probes["a"] = Check.unknown("no memory") if obstacle == "unknown" else Check.failed("timed out")
+        command = await launch(cluster, "switchover")
+        if obstacle == "not ready":
+            cluster["a"].agent.readiness.service._update("app", failure={"id": "any-node"})
+        monkeypatch.setattr(returns, "allows_switchback", lambda *_: obstacle != "outreached")
+        result = await command
+        await asyncio.sleep(5)
+        assert (result.code, starts(cluster)) == (1, "b")
+        if obstacle != "unknown":
+            assert "kage switchover app --node a" in result.stderr
+            assert ["app stays on b" in text for text in decisions(cluster)] == [True]
+
+    simulate(scenario, seed=1)
+
+
+def test_slow_address_and_failure_after_trial_move_nothing(probes):
+    async def scenario(cluster):
+        await start(cluster)
+        probes["a"] = Check.failed("timed out")
+        command = await launch(cluster, "switchover", for_s=15)
+        probes.clear()
+        assert (await command).code == 0
+        probes["a"] = Check.failed("timed out")
+        await asyncio.sleep(30)
+        assert (starts(cluster), decisions(cluster)) == ("b", [])
+
+    simulate(scenario, seed=1)
+
+
+def test_stop_during_checks_is_not_reversed(probes, monkeypatch):
+    async def scenario(cluster):
+        await start(cluster)
+        checking = []
+
+        async def check_slowly(*_):
+            checking.append(True)
+            await asyncio.sleep(5)
+            return ""
+
+        probes["a"] = Check.failed("timed out")
+        await succeed(cluster, "switchover", "--no-wait")
+        monkeypatch.setattr(type(cluster["b"].agent.context), "check_move", check_slowly)
+        await cluster.until(lambda: checking)
+        await succeed(cluster, "stop", "app")
+        await asyncio.sleep(10)
+        assert (starts(cluster), cluster.hosts_running("app-db")) == ("b", [])
+
+    simulate(scenario, seed=1)
