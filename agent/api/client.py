@@ -252,18 +252,26 @@ class AgentClient:
         return self._get(f"/v1/config/nodes/{_path_segment(node)}", ConfigText)
 
     def depart(
-        self, *, keep_quorum: bool = False, check_targets: bool = False, keep_services: bool = False
+        self,
+        *,
+        keep_quorum: bool = False,
+        check_targets: bool = False,
+        keep_services: bool = False,
+        revocable: bool = False,
     ) -> AnswerReport:
         """Make the agent hand over or stop all its services, because its host is about to stop.
 
         With `keep_quorum`, the agent refuses if the cluster would lose quorum without this node.
-        With `check_targets`, it refuses if a node that would take over has no access to AWS.
+        With `check_targets`, it refuses if a stop or a start would fail.
         With `keep_services`, it refuses if no node would take over a running hierarchy.
+        With `revocable`, which `check_targets` implies, the node stays if a move or a stop fails.
         """
         flags = {"keep_quorum": keep_quorum, "check_targets": check_targets, "keep_services": keep_services}
         body = {key: True for key, is_set in flags.items() if is_set}
         return self._command(
-            "/v1/depart", msgspec.json.encode(body) if body else None, checks_target=check_targets
+            "/v1/depart?revocable=1" if revocable and not check_targets else "/v1/depart",
+            msgspec.json.encode(body) if body else None,
+            checks_target=check_targets,
         )
 
     def bring_in_service(

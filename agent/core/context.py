@@ -246,6 +246,11 @@ class NodeContext:
                 for name, hierarchy in active
                 if hierarchy.leaving is not None and hierarchy.leaving.held
             ),
+            handovers=tuple(
+                (name, hierarchy.handover.term)
+                for name, hierarchy in self.state.hierarchies.items()
+                if hierarchy.handover is not None
+            ),
             restarting=tuple(
                 tag
                 for hierarchy in self.state.hierarchies.values()

@@ -121,7 +121,7 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
         case ConfigLoaded():
             return _handle_config_loaded(context, event)
         case Departing():
-            return shutdown.handle_host_shutdown(context, event.at)
+            return shutdown.handle_host_shutdown(context, event.at, revocable=event.revocable)
         case Stopping():
             return shutdown.handle_agent_stop(context, event.at)
         case Tracked():

@@ -95,6 +95,8 @@ class DurableState:
     stopped: tuple[Tag, ...] = ()  # resources that an operator stopped individually
     # The hierarchies that this node is stopping for an operator, each with the term of that command.
     pending_holds: tuple[tuple[HierarchyId, int], ...] = ()
+    # The planned moves from this node that are pending, each with its term; see `policy.handover`.
+    handovers: tuple[tuple[HierarchyId, int], ...] = ()
     restarting: tuple[Tag, ...] = ()  # resources that an operator's restart may have stopped
     left_failed: tuple[Tag, ...] = ()  # failed resources that are only reported, and not restarted
     voter_list: VoterList = FIRST_VOTERS
@@ -352,6 +354,7 @@ class Kind(DeclaredEnum):
     AGENT_STARTED = "agent-started", 2, MOMENTARY
     PAUSED = "paused", 1, MOMENTARY
     DEPARTING = "departing", 1, MOMENTARY
+    LEAVE_REVOKED = "leave-revoked", 5, MOMENTARY
     INCIDENT = "incident", 4, Derived()
     DRILL = "drill", 2, MOMENTARY
     COMMAND = "command", 1, MOMENTARY

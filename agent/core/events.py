@@ -246,11 +246,11 @@ class ReadinessChecked:
 
 @dataclass(frozen=True)
 class SwitchbackCleared:
-    """The nodes that have just proved their access to AWS, so that a hierarchy may switch back to them."""
+    """The nodes that have just passed the checks for a switchback, or another move that the core starts."""
 
     at: Instant
     hierarchy: HierarchyId
-    nodes: tuple[NodeId, ...] | None  # None if the hierarchy's switchback needs no such check
+    nodes: tuple[NodeId, ...] | None  # None if the hierarchy's moves need no check
 
 
 @dataclass(frozen=True)
@@ -354,6 +354,7 @@ class Departing:
     """The host is about to shut down, so the hierarchies that run on it must be stopped or moved first."""
 
     at: Instant
+    revocable: bool = False  # The shutdown has not begun, so the node stays if a move or a stop fails.
 
 
 @dataclass(frozen=True)
@@ -363,7 +364,15 @@ class Stopping:
     at: Instant
 
 
-BatchedEvent = HeartbeatHeard | ReportHeard | MessageHeard | ActionFinished | ArbiterAnswered | Persisted
+BatchedEvent = (
+    HeartbeatHeard
+    | ReportHeard
+    | MessageHeard
+    | ActionFinished
+    | ArbiterAnswered
+    | Persisted
+    | SwitchbackCleared
+)
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ from agent.core.resources import restart
 from agent.core.state import (
     Activity,
     Goal,
+    Handover,
     HierarchyState,
     NodeState,
     OwnershipState,
@@ -76,6 +77,9 @@ def new_state(
             is_due = not same_boot or resource.tag in durable.boot_probes
             record = hierarchies[spec.name].resources[resource.tag]
             record.needs_boot_probe = is_due and resource.is_probed_after_boot and me in spec.nodes
+    for name, term in durable.handovers if same_boot else ():
+        if name in hierarchies:
+            hierarchies[name].handover = Handover(term)
     for known in durable.definitions:
         if known.hierarchy in hierarchies:
             hierarchies[known.hierarchy].known_definition = known

@@ -45,6 +45,7 @@ from agent.core.phrases import message
 from agent.core.policy import (
     definitions,
     departure,
+    handover,
     in_sync_set,
     maintenance,
     manual_fence,
@@ -187,6 +188,7 @@ class Node:
             *preconditions.tick(context, at),
             *stop_failure.report_past_self_fences(context, at),
             *maintenance.tick(context, at),
+            *handover.revoke_failed_leave(context, at),
             *removal.tick(context, at),
             *self._expire_failures(at),
         ]
@@ -219,6 +221,7 @@ class Node:
         manual_fence.expire(context, name)
         effects = definitions.advance(context, name, at)
         effects += review_failures(context, name, at)
+        effects += handover.review(context, name)
         effects += self._advance_restart(name)
         was_delayed = strays.prepare(context, name, at)
         effects += reconcile(context, name, at)

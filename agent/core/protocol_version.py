@@ -64,6 +64,7 @@ OBSTACLES_VERSION = 4  # the first version with the RPC `stop-obstacles` (`agent
 CLIENT_PATH_VERSION = 4  # the first version that probes virtual addresses (`agent.runtime.client_paths`)
 TRIAL_VERSION = 5  # the first version with the RPC `clear-trial` (`agent.runtime.service_records`)
 SEQUENCE_VERSION = 5  # the first version with the RPC `begin-sequence` (`agent.api.routes.sequences`)
+FAILURE_CHECK_VERSION = 5  # the first version with the RPC `check-failures` (`agent.runtime.move_targets`)
 TIMER_VERSION = 5  # the first version with the RPC `timer-stamp` (`agent.runtime.timer_stamps`)
 CONDITIONS_VERSION = 4  # the first version with the RPC `conditions` (`agent.services.conditions`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)

@@ -293,6 +293,22 @@ class PlannedArrival:
 
 
 @dataclass
+class Handover:
+    """A planned move from this node whose target does not run the hierarchy yet. See `policy.handover`."""
+
+    term: int  # the term in which this node last gave the hierarchy up
+    tried: tuple[NodeId, ...] = ()  # the nodes to which it has been handed
+
+
+@dataclass
+class PlannedLeave:
+    """A `kage leave` that no host shutdown has followed yet, so that it can still be revoked."""
+
+    served: tuple[HierarchyId, ...]  # the hierarchies that ran on this node when the leave began
+    failed: HierarchyId | None = None  # a hierarchy whose move or stop has failed
+
+
+@dataclass
 class Setback:
     """The record of consecutive moves that did not help. See `policy.move_backoff`."""
 
@@ -367,11 +383,12 @@ class HierarchyState:
     known_definition: KnownDefinition | None = None
     reported_superseded: bool = False  # whether the alarm about a missed configuration change is raised
     arrival: PlannedArrival | None = None
+    handover: Handover | None = None
     planned_start: bool = False  # whether the next or current start is planned; see `policy.planned_work`
     draining: bool = False  # only published; see `events.DrainChanged`
     moves: MoveHistory = field(default_factory=MoveHistory)
     shared_fault: SharedFaultState = field(default_factory=SharedFaultState)
-    # The nodes that have just passed the check for a switchback; None if a switchback needs no check.
+    # The nodes that have just passed the checks for a move that the core starts; None if nothing checks them.
     switchback_cleared: tuple[NodeId, ...] | None = None
 
     @property
@@ -499,9 +516,15 @@ class NodeState:
     maintenance_timers: dict[str, MaintenanceTimer] = field(default_factory=dict)  # by their keys
     epoch_ms: int | None = None  # Unix time in milliseconds at instant 0, from the latest clock reading
     addressed: bool = True  # whether this host has one of the node's comm path addresses
-    departing: bool = False  # whether the host is shutting down
+    departing: bool = False  # whether the host is shutting down, or `kage leave` has run on it
+    leave: PlannedLeave | None = None  # set only while `departing` is
     stopping: bool = False
     stopped_at: Instant = NEVER  # when the agent was asked to exit, or has since finished a move
     said_goodbye: bool = False
     dismissed: tuple[NodeId, ...] = ()  # the stopping peers that this node no longer needs
     client_paths: tuple[ClientPathReport, ...] = ()  # only published
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Return whether the host is going down whatever becomes of its hierarchies."""
+        return self.departing and self.leave is None

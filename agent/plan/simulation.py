@@ -515,7 +515,7 @@ def _node_from_snapshot(name: NodeId, snapshot: Snapshot) -> SimulatedNode:
     """Create a simulated node from a snapshot of a real node."""
     for hierarchy in snapshot.state.hierarchies.values():
         if hierarchy.better_since is None:
-            hierarchy.switchback_cleared = None  # No runtime checks a switchback that the incident causes.
+            hierarchy.switchback_cleared = None  # No runtime checks a move that the incident causes.
     records = [
         entry for hierarchy in snapshot.state.hierarchies.values() for entry in hierarchy.resources.items()
     ]

@@ -7,14 +7,16 @@ are not in the context. The composition root passes each of them only to the ser
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
+from enum import Flag, auto
 from pathlib import Path
 from typing import Any, Protocol
 
 from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
 from agent.core.effects import Answer, Kind, Severity
+from agent.core.enums import OnShutdown
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text
@@ -35,6 +37,23 @@ class Submit(Protocol):
         """Submit `command` on behalf of `user`, and return the core's response."""
 
 
+class TargetChecks(Flag):
+    """The findings on a target that prevent a planned move."""
+
+    ACCESS = auto()  # The target does not prove its access to AWS, for whatever reason.
+    FAILURES = auto()  # The start would certainly fail.
+    ALL = ACCESS | FAILURES
+
+
+class CheckTarget(Protocol):
+    """Checks the target of a planned move; see `MoveTargets.rejection`."""
+
+    def __call__(
+        self, name: HierarchyId, target: NodeId | None, checks: TargetChecks = TargetChecks.ALL, /
+    ) -> Awaitable[str]:
+        """Return the reason not to move the hierarchy `name` to `target`, or ""."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class ServiceContext:
     """The identity, configuration, clock, peer RPC and cluster state that an agent gives its services."""
@@ -49,7 +68,7 @@ class ServiceContext:
     submit: Submit
     get_config: Callable[[], Config]
     # Returns the reason not to move a hierarchy to a node (None: its successor), or ""; see `move_targets`.
-    check_target: Callable[[HierarchyId, NodeId | None], Awaitable[str]]
+    check_target: CheckTarget
     # Returns the obstacles to stopping hierarchies of one owner together; see `stop_obstacles`.
     find_obstacles: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]] = find_none
     # Returns whether a client path of a hierarchy that has worked before still lacks a result.
@@ -81,7 +100,15 @@ class ServiceContext:
 
     async def check_departure(self, node: NodeId) -> str:
         """Return the owner's or the targets' reasons not to move all hierarchies off `node`, or ""."""
-        return await self.check_stop(*self.movable_hierarchies(node)) or await self.check_successors(node)
+        names = self.movable_hierarchies(node)
+        return await self.check_stop(*names) or await self.check_successors(node, leaves=True)
+
+    async def check_evacuation(self, node: NodeId) -> str:
+        """Return the certain reasons why the moves for the maintenance of `node` would fail, or ""."""
+        names = self.movable_hierarchies(node)
+        return await self.check_stop(*names) or await _join(
+            self.check_target(name, None, TargetChecks.FAILURES) for name in names
+        )
 
     def movable_hierarchies(self, node: NodeId) -> list[HierarchyId]:
         """Return the hierarchies that `node` owns, except those in maintenance."""
@@ -92,11 +119,14 @@ class ServiceContext:
             if self.cluster.owner_of(name) == node and self.cluster.hierarchy_maintenance(name) is None
         ]
 
-    async def check_successors(self, node: NodeId) -> str:
-        """Return the reasons not to move the hierarchies of `node` to their successors, or ""."""
-        names = [spec.name for spec in self.config.cluster.hierarchies]
-        checks = (self.check_target(name, None) for name in names if self.cluster.owner_of(name) == node)
-        return "; ".join(filter(None, await asyncio.gather(*checks)))
+    async def check_successors(self, node: NodeId, *, leaves: bool = False) -> str:
+        """Return the reasons not to move the hierarchies of `node`, which is lost or `leaves`, or ""."""
+        movable, checks = set(self.movable_hierarchies(node)), dict[HierarchyId, TargetChecks]()
+        for spec in self.config.cluster.hierarchies:
+            if self.cluster.owner_of(spec.name) == node:
+                moves = spec.name in movable and not (leaves and spec.on_shutdown is OnShutdown.STOP)
+                checks[spec.name] = TargetChecks.ALL if moves else TargetChecks.ACCESS
+        return await _join(self.check_target(name, None, wanted) for name, wanted in checks.items())
 
     @property
     def protocol_version(self) -> int:
@@ -107,3 +137,8 @@ class ServiceContext:
     def peers(self) -> list[NodeId]:
         """Return the other configured voters, whether or not they are reachable."""
         return [node for node in self.config.cluster.nodes if node != self.me]
+
+
+async def _join(checks: Iterable[Awaitable[str]]) -> str:
+    """Run checks concurrently, and join their reasons."""
+    return "; ".join(filter(None, await asyncio.gather(*checks)))

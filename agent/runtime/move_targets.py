@@ -1,11 +1,14 @@
-"""Checks that the target of a planned move has access to AWS, before the owner stops anything.
+"""Checks the target of a planned move, before the owner stops anything.
 
-If the move then stalls, the same check on both nodes shows whether a rollback would help. An automatic
-switchback waits for this check, for the owner's search for obstacles (`stop_obstacles`), and until the
-target's kits find nothing that would make the start fail, and the target has no failed trial on record.
+A command is refused if a check fails. A move that the core starts, for maintenance, reach or a switchback,
+waits for these checks and for the owner's search for obstacles (`stop_obstacles`). A switchback is optional,
+so it also waits while the target's kits find any definite problem, or the target has a failed trial.
+
+If a move stalls, the check of the access to AWS on both nodes shows whether a rollback would help.
 
 Invariants:
-- The target calls AWS for every check; no earlier result is used. No response counts as no access.
+- No check uses an earlier result.
+- In the check of access, no response counts as no access. In the check for failures, it prevents nothing.
 - A slow API is not mistaken for an unavailable one: a check that times out is repeated with longer timeouts.
 - Only the move of a running hierarchy from a live owner is checked, so a failover never waits for a check.
 - Differences from the owner do not prevent a move, because they are normal while the nodes are patched.
@@ -18,22 +21,26 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
 from agent.config.model import AwsSetup
 from agent.core.effects import Kind, Notice, Severity, notify
-from agent.core.enums import Phase, Switchback
-from agent.core.events import RollbackAssessed, SwitchbackCleared
+from agent.core.enums import Phase
+from agent.core.events import Batch, RollbackAssessed, SwitchbackCleared
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.phrases import message
-from agent.core.policy import switchback
-from agent.core.policy.eligibility import ranked_nodes
+from agent.core.phrases import Phrase, message
+from agent.core.policy import maintenance, reachability, switchback
+from agent.core.policy.eligibility import best_successor, ranked_nodes
+from agent.core.policy.move_guards import move_obstacle
 from agent.core.policy.move_rules import Cause
-from agent.core.protocol_version import START_CHECK_VERSION, TARGET_CHECK_VERSION
+from agent.core.protocol_version import FAILURE_CHECK_VERSION, START_CHECK_VERSION, TARGET_CHECK_VERSION
 from agent.core.state import Activity, PlannedArrival
 from agent.executor.check_runner import CHECK_TIMEOUT_S, MAX_CHECK_S
 from agent.executor.preflight import blocking_findings, validation_findings
+from agent.runtime.context import TargetChecks
 from agent.runtime.readiness_records import Shortfall
 from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
 from agent.runtime.view import running_owner
@@ -41,12 +48,28 @@ from agent.system.clock import boottime_ms
 from recovery_kits.contract import Kit
 
 POLL_INTERVAL_S = 1.0
-RETRY_INTERVAL_S = 20.0  # the time between two checks for a postponed switchback
+RETRY_INTERVAL_S = 20.0  # the time between two checks for a postponed move
 ASSESS_INTERVAL_S = 10.0  # the time between two assessments of a stalled move's rollback
 
 # The request is the name of a hierarchy, and the response lists the problems.
 CHECK_ACCESS = Method("check-access", json_of(str), json_of(list[str]), MAX_CHECK_S + 2.0)
 CHECK_START = Method("check-start", json_of(str), json_of(list[str]), CHECK_TIMEOUT_S + 2.0)
+# The values of `Finding.code` with which no start succeeds. Most other findings leave a start possible.
+FATAL_CODES = frozenset({"masked", "cannot-start"})
+
+
+class _FailureRequest(msgspec.Struct, frozen=True):
+    """The RPC request for the reasons why the start of a hierarchy would certainly fail."""
+
+    hierarchy: HierarchyId
+    calls_aws: bool
+
+
+CHECK_FAILURES = Method("check-failures", json_of(_FailureRequest), json_of(list[str]), CHECK_TIMEOUT_S + 1.0)
+
+
+def _describe(node: NodeId, name: HierarchyId, problems: Sequence[str]) -> str:
+    return f"{node} is not ready to take over {name}: {'; '.join(problems)}"
 
 
 class MoveTargets:
@@ -59,7 +82,7 @@ class MoveTargets:
         *,
         aws: Callable[[], AwsSetup],
         rpc: PeerRpc,
-        feed: Callable[[SwitchbackCleared | RollbackAssessed], None],
+        feed: Callable[[Batch | RollbackAssessed], None],
         emit: Callable[[Notice], None],
         find_obstacles: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]] = find_none,
         redact: Callable[[str], str] = str,
@@ -68,41 +91,89 @@ class MoveTargets:
         self._failed_trials = failed_trials
         self._node, self._kits, self._rpc, self._feed, self._emit = node, kits, rpc, feed, emit
         self._aws, self._find_obstacles, self._redact = aws, find_obstacles, redact
-        self._retry_at = dict[HierarchyId, float]()  # for each postponed switchback
+        self._retry_at = dict[HierarchyId, tuple[tuple[Cause, NodeId], float]]()  # for each checked move
         rpc.register(CHECK_ACCESS, self._find_problems)
+        rpc.register(CHECK_FAILURES, self._find_failures)
         rpc.register(CHECK_START, self._find_start_problems)
 
-    async def rejection(self, name: HierarchyId, target: NodeId | None) -> str:
+    async def rejection(
+        self, name: HierarchyId, target: NodeId | None, checks: TargetChecks = TargetChecks.ALL
+    ) -> str:
         """Return the reason not to move a hierarchy to `target` (None: its successor), or "".
 
         The result is also "" if the core will reject the move, because the core gives the better reason.
+        Without a `target`, a failure counts only if every standby has one, because each is tried in turn.
         """
-        state, context = self._node.state, self._node.context
+        context = self._node.context
         if running_owner(context, name) is None:
             return ""
         ranked = ranked_nodes(context, name, Cause.OPERATOR, boottime_ms())
-        target = next((node for node in ranked if target in {None, node}), None)
-        if target is None or not self._may_call_aws(state.cluster.hierarchy(name)):
+        if not (nodes := [node for node in ranked if target in {None, node}]):
             return ""
-        if target != state.me and state.peers[target].vocabulary < TARGET_CHECK_VERSION:
+        checks_access = TargetChecks.ACCESS in checks
+        is_checked = checks_access and self._may_call_aws(context.machines[name].spec)
+        is_checked = is_checked and self._supports(nodes[0], TARGET_CHECK_VERSION)
+        if is_checked and (problems := await self._check(nodes[0], name)):
+            return _describe(nodes[0], name, problems)
+        if TargetChecks.FAILURES not in checks:
             return ""
-        problems = await self._check(target, name)
-        return f"{target} is not ready to take over {name}: {'; '.join(problems)}" if problems else ""
+        request = _FailureRequest(name, calls_aws=not checks_access)
+        found = await asyncio.gather(*(self._failures_of(node, request) for node in nodes))
+        reasons = (_describe(node, name, problems) for node, problems in zip(nodes, found, strict=True))
+        return "; ".join(reasons) if all(found) else ""
 
     async def run(self) -> None:
-        """Check the targets of due switchbacks and of possible rollbacks, until cancelled."""
+        """Check the targets of the moves that the core wants to start, and of rollbacks, until cancelled."""
         assessments = dict[HierarchyId, asyncio.Task[None]]()
-        switchbacks = dict[HierarchyId, asyncio.Task[None]]()
+        clearances = dict[HierarchyId, asyncio.Task[None]]()
         async with asyncio.TaskGroup() as group:
             while True:
                 assessments = {name: task for name, task in assessments.items() if not task.done()}
-                switchbacks = {name: task for name, task in switchbacks.items() if not task.done()}
-                for name in list(self._node.context.machines):
+                clearances = {name: task for name, task in clearances.items() if not task.done()}
+                machines = self._node.context.machines
+                self._clear({name: () for name in machines if machines[name].state.switchback_cleared != ()})
+                due = dict[Cause, dict[HierarchyId, NodeId]]()
+                for name in list(machines):
                     if name not in assessments and (arrival := self._stalled_move(name)) is not None:
                         assessments[name] = group.create_task(self._assess_rollback(name, arrival))
-                    if name not in switchbacks and (target := self._poll_switchback(name)) is not None:
-                        switchbacks[name] = group.create_task(self._clear_switchback(name, target))
+                    if name not in clearances and (move := self._poll_move(name)) is not None:
+                        due.setdefault(move[0], {})[name] = move[1]
+                for cause, targets in due.items():
+                    clearances |= dict.fromkeys(targets, group.create_task(self._check_moves(cause, targets)))
                 await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _supports(self, node: NodeId, version: int) -> bool:
+        state = self._node.state
+        return node == state.me or state.peers[node].vocabulary >= version
+
+    async def _failures_of(self, node: NodeId, request: _FailureRequest) -> list[str]:
+        """Return the reasons why a start on `node` would certainly fail, as far as they are known in time."""
+        if node == self._node.state.me:
+            return await self._find_failures(request)
+        if not self._supports(node, FAILURE_CHECK_VERSION):
+            return []
+        try:
+            return await self._rpc.call(node, CHECK_FAILURES, request)
+        except PeerUnavailableError:
+            return []
+
+    async def _find_failures(self, request: _FailureRequest) -> list[str]:
+        """Return the findings on this host that would certainly cause the rollback of a move to it."""
+        context, kits = self._node.context, self._kits()
+        if (machine := context.machines.get(request.hierarchy)) is None:
+            return []
+        tags = [
+            spec.tag
+            for spec in machine.spec.resources
+            if spec.tag in kits and (request.calls_aws or not kits[spec.tag].aws_services)
+            if spec.failover or machine.dependents(spec.tag)
+        ]
+        active = {tag for tag in kits if context.resource_is_active(tag)}
+        return [
+            self._redact(f"{tag}: {finding.problem}")
+            for tag, finding in await blocking_findings(context.state.cluster, kits, tags, active)
+            if finding.access or finding.code in FATAL_CODES
+        ]
 
     async def _check(self, node: NodeId, name: HierarchyId) -> list[str]:
         """Return the problems with the access of `node` to the AWS objects of a hierarchy."""
@@ -142,37 +213,63 @@ class MoveTargets:
                 await asyncio.sleep(ASSESS_INTERVAL_S)
         self._feed(RollbackAssessed(boottime_ms(), name, helps=None))
 
-    def _poll_switchback(self, name: HierarchyId) -> NodeId | None:
-        """Withdraw an earlier clearance, and return the target if a switchback is due to be checked."""
-        context, at = self._node.context, boottime_ms()
-        machine = context.machines[name]
-        spec, since = machine.spec, machine.state.better_since
-        needs_check = spec.switchback is Switchback.AUTOMATIC
-        if machine.state.switchback_cleared != (idle := () if needs_check else None):
-            self._feed(SwitchbackCleared(at, name, idle))
-        if not needs_check or since is None or machine.phase is not Phase.RUNNING or machine.state.hands_off:
+    def _poll_move(self, name: HierarchyId) -> tuple[Cause, NodeId] | None:
+        """Return the cause and the target of a move that waits for its checks, if they are due."""
+        if (move := self._wanted_move(name)) is None:
             self._retry_at.pop(name, None)
             return None
-        if at - since < spec.switchback_after_ms or time.monotonic() < self._retry_at.get(name, 0.0):
-            return None
-        return switchback.preferred_node(context, spec, at) if machine.state.leaving is None else None
+        checked, retry_at = self._retry_at.get(name, (None, 0.0))
+        return move if move != checked or time.monotonic() >= retry_at else None
 
-    async def _clear_switchback(self, name: HierarchyId, target: NodeId) -> None:
-        obstacles = describe_certain(await self._find_obstacles([name]))
-        obstacles = obstacles or await self._start_obstacle(name, target)
-        reason = obstacles or await self.rejection(name, target)
-        if not reason:
-            self._feed(SwitchbackCleared(boottime_ms(), name, (target,)))
-        elif name not in self._retry_at:
-            text = (
-                message("switchback-obstructed", why=reason)
-                if obstacles
-                else message("switchback-postponed", why=reason)
-            )
-            self._emit(
-                notify(boottime_ms(), Kind.STANDBY_NOT_READY, Severity.WARNING, text, hierarchy=name).notice
-            )
-        self._retry_at[name] = time.monotonic() + RETRY_INTERVAL_S
+    def _wanted_move(self, name: HierarchyId) -> tuple[Cause, NodeId] | None:
+        context, at = self._node.context, boottime_ms()
+        machine = context.machines[name]
+        if machine.phase is not Phase.RUNNING or machine.state.hands_off or machine.state.leaving is not None:
+            return None
+        if maintenance.must_move_away(context.state, name):
+            target = best_successor(context, name, at, cause=Cause.MAINTENANCE)
+            if target is not None and not move_obstacle(context, name, Cause.MAINTENANCE, at):
+                return Cause.MAINTENANCE, target
+        if (target := reachability.handover_target(context, name, at)) is not None:
+            return Cause.REACH, target
+        since = machine.state.better_since
+        is_due = since is not None and at - since >= machine.spec.switchback_after_ms
+        target = switchback.preferred_node(context, machine.spec, at) if is_due else None
+        return None if target is None else (Cause.SWITCHBACK, target)
+
+    def _clear(self, nodes: Mapping[HierarchyId, tuple[NodeId, ...]]) -> None:
+        """Give or withdraw clearances in one step, so that hierarchies that move together stop in order."""
+        at = boottime_ms()
+        if events := tuple(SwitchbackCleared(at, name, cleared) for name, cleared in nodes.items()):
+            self._feed(Batch(at, events))
+
+    async def _check_moves(self, cause: Cause, targets: Mapping[HierarchyId, NodeId]) -> None:
+        """Clear the moves that pass their checks, and emit a notice when one is first postponed."""
+        obstacles = await self._find_obstacles(list(targets))
+        checks = (self._objection(cause, name, target, obstacles) for name, target in targets.items())
+        objections = dict(zip(targets, await asyncio.gather(*checks), strict=True))
+        for name, text in objections.items():
+            if text is not None and name not in self._retry_at:
+                effect = notify(boottime_ms(), Kind.STANDBY_NOT_READY, Severity.WARNING, text, hierarchy=name)
+                self._emit(effect.notice)
+            self._retry_at[name] = (cause, targets[name]), time.monotonic() + RETRY_INTERVAL_S
+        self._clear({name: (targets[name],) for name, text in objections.items() if text is None})
+
+    async def _objection(
+        self, cause: Cause, name: HierarchyId, target: NodeId, obstacles: Sequence[Obstacle]
+    ) -> Phrase | None:
+        """Return the message that postpones a move, or None if the move may start."""
+        machine = self._node.context.machines.get(name)
+        tags = machine.state.resources if machine is not None else {}
+        reason = describe_certain(obstacle for obstacle in obstacles if obstacle.about in tags)
+        if cause is not Cause.SWITCHBACK:
+            named = target if cause is Cause.REACH else None
+            reason = reason or await self.rejection(name, named, TargetChecks.FAILURES)
+            return message("move-postponed", why=reason) if reason else None
+        if reason := reason or await self._start_obstacle(name, target):
+            return message("switchback-obstructed", why=reason)
+        reason = await self.rejection(name, target)
+        return message("switchback-postponed", why=reason) if reason else None
 
     async def _start_obstacle(self, name: HierarchyId, target: NodeId) -> str:
         """Return why the peer `target` would fail to start a hierarchy, or "" if it knows of no reason."""
@@ -182,7 +279,7 @@ class MoveTargets:
             problems = await self._rpc.call(target, CHECK_START, name)
         except PeerUnavailableError as error:
             problems = [str(error)]
-        return f"{target} is not ready to take over {name}: {'; '.join(problems)}" if problems else ""
+        return _describe(target, name, problems) if problems else ""
 
     async def _find_start_problems(self, name: str) -> list[str]:
         """Return this host's definite problems with the resources of a hierarchy that do not call AWS."""

@@ -104,6 +104,10 @@ class ClusterView:
             and vote_count.is_hold_committed(context, name)
         ]
 
+    def is_departing(self) -> bool:
+        """Return whether this host is shutting down, or has a `kage leave` that was not revoked."""
+        return self._node_context.state.departing
+
     def quorum_loss(self, node: NodeId, at: Instant) -> str:
         """Return the reason why the cluster would lose quorum without `node`, or "" if it would not."""
         return vote_count.quorum_loss(self._node_context, at, node)
@@ -159,7 +163,7 @@ class ClusterView:
                 in_service=machine.state.arrived and machine.some_active,
                 all_active=machine.all_active,
                 has_stopped_resource=any(resource.stopped for resource in machine.state.resources.values()),
-                is_leaving=machine.state.leaving is not None,
+                is_leaving=machine.state.leaving is not None or machine.state.handover is not None,
                 failure=_describe_failure(machine.state),
                 unrepaired=next(
                     (

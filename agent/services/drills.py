@@ -3,8 +3,7 @@
 Invariants:
 - Each node injects the fault into itself, so all of the cluster's safety rules still apply.
 - Every drill ends automatically, even if the client or node that requested it is gone (see `drill_cleanup`).
-- A drill that would cost quorum, or move a hierarchy to a node without access to AWS, starts only
-  if it is forced.
+- A drill that would cost quorum, or whose move fails the checks of a switchover, starts only if it is forced.
 """
 
 from __future__ import annotations
@@ -217,7 +216,7 @@ class DrillRunner:
                 if rejection := self._fail_resource(Tag(request.name), reason):
                     return rejection
             case "leave":
-                self._faults.depart(Departing(self._context.clock.boottime_ms()))
+                self._faults.depart(Departing(self._context.clock.boottime_ms(), revocable=True))
                 self._restart_after_leaving(loop.time() + LEAVE_TIMEOUT_S)
             case _:
                 return Rejection(message("drill-unknown", node=context.me, event=request.event))
@@ -251,8 +250,10 @@ class DrillRunner:
         """Terminate the agent once all hierarchies have left this node, or at the deadline.
 
         A node that has announced its shutdown rejoins the cluster only after its agent restarts. systemd
-        starts the agent again.
+        starts the agent again. A leave that was revoked needs no restart.
         """
+        if not self._context.cluster.is_departing():
+            return
         loop = asyncio.get_running_loop()
         hierarchies = self._context.cluster.local_hierarchies().values()
         all_stopped = all(

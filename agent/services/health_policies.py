@@ -361,7 +361,7 @@ class HierarchyHealth:
         return is_new or cluster.hierarchy_maintenance(subject.name) is not None
 
     async def _check_target(self, policy: Policy, subject: PolicySubject) -> Rejection | None:
-        """Return a rejection if the policy would move a hierarchy to a node without access to AWS."""
+        """Return a rejection if the policy would move a hierarchy to a node that could not start it."""
         if policy.reaction is not Reaction.SWITCH_OVER:
             return None
         context = self._context

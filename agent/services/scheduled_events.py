@@ -115,7 +115,7 @@ class ScheduledEventMonitor:
         ]
 
     async def _postpone_move(self, now: float) -> bool:
-        """Return whether a due move should wait because its target lacks access to AWS, and warn once."""
+        """Return whether a due move should wait because its target fails a check, and warn once."""
         starts = [
             event.begins for event in self._due_events(now) if event.id not in self._maintenance_started
         ]

@@ -80,9 +80,11 @@ class IncidentSimulator:
             return SimulationResult(simulation, courses, durations)
 
     async def check_targets(self, incident: Incident) -> str:
-        """Return why a node that would take over has no access to AWS, or "", as a real move would."""
+        """Return why a node that would take over is not ready, or "", as a real move would."""
         if isinstance(incident, NodeLost | NodeLeaves):
-            return await self._context.check_successors(incident.node)
+            return await self._context.check_successors(
+                incident.node, leaves=isinstance(incident, NodeLeaves)
+            )
         if isinstance(incident, BringInService) and incident.node is not None:
             return await self._context.check_target(incident.hierarchy, incident.node)
         return ""

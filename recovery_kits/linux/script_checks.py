@@ -19,6 +19,7 @@ def script_findings(script: Path, key: str = "") -> list[Finding]:
     `key` is the configuration key that names the script, for use in the suggested fixes. The function
     performs blocking disk I/O, so do not call it on the event loop.
     """
+    code = "cannot-start" if key == "restore" else ""
     try:
         status = script.stat()
     except OSError as error:
@@ -27,7 +28,7 @@ def script_findings(script: Path, key: str = "") -> list[Finding]:
             f"correct {setting}, or install the script on every node's local disk, because the service's "
             "disk is mounted on only one node"
         )
-        return [Finding(f"{script}: {error.strerror}", remedy, path=str(script))]
+        return [Finding(f"{script}: {error.strerror}", remedy, path=str(script), code=code)]
     if not stat.S_ISREG(status.st_mode):
         return [
             Finding(
@@ -39,7 +40,7 @@ def script_findings(script: Path, key: str = "") -> list[Finding]:
         ]
     findings = _write_access_findings(script)
     if not os.access(script, os.X_OK):
-        findings.append(Finding(f"{script} is not executable", f"chmod +x {shell_word(script)}"))
+        findings.append(Finding(f"{script} is not executable", f"chmod +x {shell_word(script)}", code=code))
     return findings + interpreter_findings(script)
 
 

@@ -121,7 +121,7 @@ class OcfKit(Kit[OcfParameters], FindsObstacles):
             remedy = (
                 "install the package that provides the OCF agent, or correct `agent` (see `kage kit list`)"
             )
-            return [Finding(f"the OCF agent {agent.path} does not exist", remedy)]
+            return [Finding(f"the OCF agent {agent.path} does not exist", remedy, code="cannot-start")]
         if unsafe := await asyncio.to_thread(script_findings, agent.path, "agent"):
             return unsafe
         try:

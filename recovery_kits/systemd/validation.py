@@ -20,6 +20,7 @@ def load_findings(unit: UnitStatus) -> list[Finding]:
             Finding(
                 f"the unit {name} does not exist",
                 "install the package that provides the unit, or correct `unit`",
+                code="cannot-start",
             )
         ]
     if unit.load == "masked":

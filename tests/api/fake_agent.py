@@ -229,7 +229,7 @@ class FakeAgent:
     async def check_successors(self) -> str:
         return self.unready_target
 
-    def depart(self, *, keep_quorum: bool, keep_services: bool) -> AnswerReport:
+    def depart(self, *, keep_quorum: bool, keep_services: bool, revocable: bool) -> AnswerReport:
         if keep_quorum and self.forecast.quorum_loss:
             return AnswerReport(accepted=False, text=self.forecast.quorum_loss)
         self.departed = True

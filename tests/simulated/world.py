@@ -173,11 +173,11 @@ class World(Machines):
         self.counts["boots that ended with probes"] += 1
         self.step(machine, agent, BootFinished(machine.clock(self.now)))
 
-    def depart(self, name: NodeId) -> None:
+    def depart(self, name: NodeId, revocable: bool = False) -> None:
         """Notify the node's agent that its host is about to shut down."""
         machine, agent = self.machines[name], self.machines[name].agent
         if agent is not None and self.resumes_at(machine, agent) <= self.now:
-            self.step(machine, agent, Departing(machine.clock(self.now)))
+            self.step(machine, agent, Departing(machine.clock(self.now), revocable))
 
     def stop(self, name: NodeId, goodbye_delay_ms: int = 0) -> None:
         """Stop the agent cleanly, leaving its resources running.

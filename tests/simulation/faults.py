@@ -210,9 +210,16 @@ class FaultInjector:
         fault.
         """
         world, node, grace_ms = self._world, fault.node, self._duration_ms(fault.roll, 8)
-        world.depart(node)
+        is_announced = fault.roll * 100 % 1 < 0.5  # An operator runs `kage leave` first.
+        world.depart(node, is_announced)
+        if is_announced:
+            world.at(world.now + grace_ms * 3 // 4, self._begin_shutdown, fault)
         world.at(world.now + grace_ms, self._stop_departing, fault)
         world.at(world.now + 2 * grace_ms, self._switch_off_departed, fault)
+
+    def _begin_shutdown(self, fault: ScheduledFault) -> None:
+        if self._is_shutting_down(fault.node):
+            self._world.depart(fault.node)
 
     def _stop_departing(self, fault: ScheduledFault) -> None:
         if self._is_shutting_down(fault.node):

@@ -112,8 +112,8 @@ class RecentEvents:
                 self.failing_destinations[event.node] += 1
             case Kind.DESTINATION_MENDED:
                 self.failing_destinations -= Counter([event.node])
-            case Kind.DEPARTING if is_own:
-                self._is_departing = True
+            case Kind.DEPARTING | Kind.LEAVE_REVOKED if is_own:
+                self._is_departing = notice.kind is Kind.DEPARTING
             case Kind.AGENT_STARTED:
                 del self.failing_destinations[event.node]
                 was_drill = self._drills.pop(event.node, None) is not None

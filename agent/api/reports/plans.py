@@ -47,6 +47,6 @@ class PlanReport(msgspec.Struct, frozen=True, kw_only=True):
     hierarchies: list[PlannedHierarchy]
     remarks: list[str] = []  # Other obstacles and side effects.
     quorum_loss: str = ""  # The reason why the event would cost quorum. The command then needs `--force`.
-    # The reason why a node that would take over has no access to AWS. A command then needs `--force`.
+    # The reason why a node that would take over fails its checks. A command then needs `--force`.
     unready_target: str = ""
     obstacles: str = ""  # The reason why the stop on the owner would fail. A command then needs `--force`.

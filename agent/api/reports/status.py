@@ -335,6 +335,8 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     breaches: list[PolicyStatus] = []  # Current violations of the health policies that this node supervises.
     conditions: list[ConditionView] = []  # The lasting faults that this node knows of without a query.
     closing_rules: list[str] = []  # Load balancer rules that, while enabled, reject every request.
+    # Whether this node is shutting down or has run `kage leave`. Agents before 0.5.0 do not report it.
+    departing: bool | None = None
     removed_by: str = ""  # The peer that reported the removal of this node from the cluster, if any.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 

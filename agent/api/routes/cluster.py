@@ -79,7 +79,7 @@ class DepartureBody(msgspec.Struct, forbid_unknown_fields=True):
     """The optional request body to make this node leave the cluster."""
 
     keep_quorum: bool = False  # Reject the request if the cluster would lose quorum without this node.
-    check_targets: bool = False  # Reject the request if a stop would fail, or a target has no access to AWS.
+    check_targets: bool = False  # Reject the request if a stop or a start would fail.
     keep_services: bool = False  # Reject the request if no node would take over a running hierarchy.
 
 
@@ -233,7 +233,11 @@ class ClusterEndpoints:
             post(f"{resource}/stop", with_timeout(self.stop), "Stop a single resource", body=AloneBody),
             post(f"{resource}/start", with_timeout(self.start), "Start a stopped resource"),
             post(
-                "/v1/depart", self.depart, "Hand over or stop all services on this node", body=DepartureBody
+                "/v1/depart",
+                self.depart,
+                "Hand over or stop all services on this node",
+                body=DepartureBody,
+                query=("revocable",),
             ),
         )
 
@@ -282,10 +286,14 @@ class ClusterEndpoints:
             DepartureBody,
             'send {"keep_quorum": true} or no body',
         )
+        # This is a query parameter, because an older agent rejects an unknown field of the body.
+        revocable = read_number(request, "revocable", default=int(body.check_targets), minimum=0, maximum=1)
         if body.check_targets and (reason := await self._await_check(self._core.check_successors())):
             return command_response(_unready_target(reason))
         return command_response(
-            self._core.depart(keep_quorum=body.keep_quorum, keep_services=body.keep_services)
+            self._core.depart(
+                keep_quorum=body.keep_quorum, keep_services=body.keep_services, revocable=bool(revocable)
+            )
         )
 
     async def in_service(self, request: Request) -> Response:

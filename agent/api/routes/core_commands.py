@@ -68,14 +68,17 @@ class CoreCommands:
         return await self._context.check_stop(name)
 
     async def check_evacuation(self, node: NodeId) -> str:
-        """Return the reason why `node` could not stop the hierarchies that its maintenance moves, or ""."""
-        return await self._context.check_stop(*self._context.movable_hierarchies(node))
+        """Return the reason why `node` could not move its hierarchies for maintenance, or ""."""
+        return await self._context.check_evacuation(node)
 
-    def depart(self, *, keep_quorum: bool = False, keep_services: bool = False) -> AnswerReport:
+    def depart(
+        self, *, keep_quorum: bool = False, keep_services: bool = False, revocable: bool = False
+    ) -> AnswerReport:
         """Start handing over or stopping all services on this node, because its host is about to stop.
 
         With `keep_quorum`, refuse if the cluster would lose quorum without this node. With `keep_services`,
-        refuse if a running hierarchy that is configured to switch over would stay down.
+        refuse if a running hierarchy that is configured to switch over would stay down. With `revocable`,
+        the node stays if a move or a stop fails.
         """
         context = self._context
         loss = context.cluster.quorum_loss(context.me, context.clock.boottime_ms())
@@ -89,7 +92,7 @@ class CoreCommands:
             return AnswerReport(accepted=False, text=text)
         if loss:
             context.emit(Kind.DEPARTING, Severity.WARNING, message("leaves-without-quorum", why=loss))
-        self._depart(Departing(self._context.clock.boottime_ms()))
+        self._depart(Departing(self._context.clock.boottime_ms(), revocable))
         return AnswerReport(
             accepted=True, text=f"{self._context.me} is handing over or stopping its services"
         )

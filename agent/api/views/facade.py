@@ -86,6 +86,7 @@ class Facade:
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
             hierarchies=[hierarchy_view(agent, node, spec, unwritable) for spec in cluster.hierarchies],
             arbiter=arbiter,
+            departing=node.state.departing and (node.state.leave is None or node.state.leave.failed is None),
             removed_by=node.state.quorum.removal.peer if node.state.quorum.removal is not None else "",
             counters=Counters(
                 heartbeats_sent=counters.heartbeats_sent,

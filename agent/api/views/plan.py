@@ -64,7 +64,7 @@ def plan_report(
 def with_readiness(report: PlanReport, status: StatusReport, unready_target: str) -> PlanReport:
     """Add to a plan what is known against the nodes that would take over, which the simulation ignores.
 
-    `unready_target` is the result of a fresh check of their access to AWS.
+    `unready_target` is the result of the checks that a real move would make.
     """
     targets = {(item.hierarchy, item.after) for item in report.hierarchies if item.after != item.before}
     remarks = [

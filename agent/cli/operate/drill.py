@@ -224,10 +224,10 @@ def _confirm(client: AgentClient, plan: PlanReport) -> bool:
 
 
 def _goals(moves: MoveWatcher, plan: PlanReport) -> dict[str, Goal]:
-    """Return the goal of each affected hierarchy. Only a switchover can end in a rollback."""
+    """Return the goal of each affected hierarchy. Only a planned move can end in a rollback."""
     return {
         planned.hierarchy: moves.arrival(
-            planned.hierarchy, planned.after, may_roll_back=plan.event == "in-service"
+            planned.hierarchy, planned.after, may_roll_back=plan.event in {"in-service", "leave"}
         )
         for planned in _affected_hierarchies(plan)
     }

@@ -2,8 +2,8 @@
 
 kagemusha-shutdown.service runs the command when systemd shuts the host down. The node does not take over any
 hierarchy until its agent is restarted. Without `--force`, the command refuses to cost the cluster its quorum,
-or to hand a hierarchy to a node that has no access to AWS. With `--require-handover`, it also refuses to stop
-a hierarchy that no other node would take over.
+or to start a move that fails its checks. With `--require-handover`, it also refuses to stop a hierarchy that
+no other node would take over. Unless the host is shutting down, the agent revokes a leave that fails.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
+from agent.cli.common.evacuation import moved_off
 from agent.cli.common.goals import (
     Goal,
+    in_service_on,
     observe,
 )
 from agent.cli.common.moves import MoveWatcher
@@ -36,19 +38,23 @@ def leave(options: Namespace) -> int:
     before = client.status()
     moves = MoveWatcher(client, before)
     goals = {
-        view.name: moves.departure(view.name, before.node)
+        view.name: moved_off(moves, before.node, view)
         for view in before.hierarchies
         if view.owner == before.node
     }
-    is_forced = options.force or _is_stop_command()
+    revocable = not _is_stop_command()
+    is_forced = options.force or not revocable
     response = client.depart(
-        keep_quorum=True, check_targets=not is_forced, keep_services=options.require_handover
+        keep_quorum=True,
+        check_targets=not is_forced,
+        keep_services=options.require_handover,
+        revocable=revocable,
     )
     if not response.accepted:
         if not is_forced:
             return _report_refusal(response.text, json=options.json)
         print_error(f"warning: {response.text}")
-        client.depart()
+        client.depart(revocable=revocable)
     result, after = _await_handover(client, options, goals)
     text = "; ".join(map(_describe_outcome, after.hierarchies)) or "There are no hierarchies to hand over"
     if options.json:
@@ -56,8 +62,10 @@ def leave(options: Namespace) -> int:
     elif result.reached:
         print_line(f"{text} (took {result.took_s:.1f} s)")
     else:
+        stays = f"{after.node} has not left; " if after.departing is False else ""
         print_error(
-            f"not all hierarchies were handed over: {result.text}", "`kage events` shows what happened"
+            f"not all hierarchies were handed over: {result.text}",
+            f"{stays}`kage events` shows what happened",
         )
     return result.exit_code
 
@@ -99,7 +107,9 @@ def _await_handover(
 
     def evaluate(status: StatusReport) -> Observation:
         observations = [
-            _observe_handover(status, view, goals.get(view.name), needs_owner=options.require_handover)
+            _observe_stay(status, view, goals.get(view.name))
+            if status.departing is False
+            else _observe_handover(status, view, goals.get(view.name), needs_owner=options.require_handover)
             for view in status.hierarchies
         ]
         unmet[:] = [
@@ -111,6 +121,9 @@ def _await_handover(
         return replace(all_of(observations), active=is_stopping)
 
     result, status = waiter.until(client.status, evaluate)
+    if status.departing is False:
+        is_back = bool(unmet) and all(in_service_on(status.node)(view).reached for view in unmet)
+        return replace(result, rolled_back=is_back), status
     is_excused = not (result.timed_out or options.require_handover) and all(
         view.owner is None for view in unmet
     )
@@ -123,12 +136,29 @@ def _observe_handover(
     """Evaluate the handover of one hierarchy. `goal` is None if this node did not own it."""
     if not _is_stopped_locally(status, hierarchy):
         return Observation(text=_describe_progress(hierarchy))
-    if goal is None or hierarchy.owner == status.node or hierarchy.held:
+    if goal is None or hierarchy.held:
+        return Observation(reached=True)
+    # The node remains eligible only for a hierarchy that it would take back.
+    is_pending = bool(status.departing) and hierarchy.nodes[status.node].eligible
+    if is_pending and hierarchy.owner in {None, status.node}:
+        return Observation(text=_describe_progress(hierarchy))
+    if hierarchy.owner == status.node:
         return Observation(reached=True)
     if hierarchy.owner is None and not needs_owner:
         return Observation(blocker=_describe_outcome(hierarchy))
     # A new owner may wait for other hierarchies indefinitely. Those that are moving have goals of their own.
-    return Observation(reached=True) if hierarchy.awaited else observe(status, hierarchy.name, goal)
+    is_left_waiting = bool(hierarchy.awaited) and not is_pending
+    return Observation(reached=True) if is_left_waiting else observe(status, hierarchy.name, goal)
+
+
+def _observe_stay(status: StatusReport, hierarchy: HierarchyView, goal: Goal | None) -> Observation:
+    """Evaluate one hierarchy after the leave was revoked, or was forgotten by a restarted agent."""
+    if goal is None or hierarchy.held:
+        return Observation(reached=True)
+    observation = observe(status, hierarchy.name, goal)
+    if observation.rolled_back or not in_service_on(status.node)(hierarchy).reached:
+        return observation
+    return Observation(blocker=_describe_outcome(hierarchy))  # An alarm with the cause may still arrive.
 
 
 def _is_stopped_locally(status: StatusReport, hierarchy: HierarchyView) -> bool:

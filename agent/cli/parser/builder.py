@@ -139,7 +139,7 @@ def add_force_quorum(parser: ArgumentParser, *, moves: bool = False) -> None:
         "--force",
         action="store_true",
         help="continue even if the cluster would lose quorum"
-        + (", a stop may fail, or a node that takes over has no access to AWS" if moves else ""),
+        + (", a stop may fail, or a node that takes over fails its checks" if moves else ""),
     )
 
 
@@ -148,7 +148,7 @@ def add_force_move(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="move even if the stop may fail or the target has no access to AWS",
+        help="move even if the stop may fail or the target fails its checks",
     )
 
 

@@ -187,13 +187,13 @@ def _candidate(context: NodeContext, node: NodeId, name: HierarchyId, at: Instan
 
 
 def _node_ineligibility(context: NodeContext, name: HierarchyId) -> Phrase | None:
-    """Return the reason why this node cannot take over any hierarchy at all, or None."""
+    """Return the reason why this node cannot take over, whatever the state of the resources, or None."""
     state = context.state
     if state.quorum.removal is not None:
         return message("unfit-removed")
     if state.stopping:
         return message("unfit-stopping")
-    if state.departing:
+    if state.is_shutting_down or (state.departing and state.hierarchies[name].handover is None):
         return message("unfit-departing")
     if not state.addressed:
         return message("unfit-clone")

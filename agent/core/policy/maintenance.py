@@ -8,7 +8,7 @@ Invariants:
   or a lost owner. Operator commands are still executed, and so are the actions that a loss of authority
   requires.
 - A node in maintenance takes over nothing from other nodes. It does restart a hierarchy that it owned last,
-  for example after a reboot.
+  for example after a reboot, and takes back one whose move fails (`policy.handover`).
 - When maintenance ends, every resource is checked before any action is taken.
 - A hierarchy that an operator stopped, for maintenance or otherwise, stays stopped when it is renamed.
 - Authority never depends on maintenance. A node that has not yet received a record takes over as usual.
@@ -47,7 +47,7 @@ def ineligibility(context: NodeContext, name: HierarchyId) -> Phrase | None:
     me, register = context.state.me, context.authority.register(name)
     if node_record(context.state, me) is None or (register.owner or register.previous) == me:
         return None
-    return message("unfit-maintenance", node=me)
+    return None if context.machines[name].state.handover else message("unfit-maintenance", node=me)
 
 
 def ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:

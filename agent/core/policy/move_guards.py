@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from agent.core.context import NodeContext
-from agent.core.ids import HierarchyId, Instant
+from agent.core.enums import Phase
+from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.policy import move_backoff, ordering, preconditions
 from agent.core.policy.move_rules import RULES, Cause, Guard
+from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal
 
 
@@ -24,6 +26,15 @@ def move_obstacle(context: NodeContext, name: HierarchyId, cause: Cause, at: Ins
         if text := _evaluate(context, name, guard, at):
             return MoveObstacle(guard, text)
     return None
+
+
+def is_cleared(machine: HierarchyMachine, target: NodeId) -> bool:
+    """Return whether the runtime's checks permit a move that the core starts (`SwitchbackCleared`).
+
+    A hierarchy that is not in service needs no check, because its move interrupts nothing.
+    """
+    cleared = machine.state.switchback_cleared
+    return cleared is None or target in cleared or machine.phase is not Phase.RUNNING
 
 
 def _evaluate(context: NodeContext, name: HierarchyId, guard: Guard, at: Instant) -> str:

@@ -16,7 +16,7 @@ class Cause(Enum):
 
     OPERATOR = auto()  # A switchover, a drill or a start, which a health policy may also request.
     MAINTENANCE = auto()  # The owner is in maintenance with `--move`.
-    SHUTDOWN = auto()  # The owner's host shuts down or leaves.
+    SHUTDOWN = auto()  # The owner's host shuts down, or is prepared for that with `kage leave`.
     FAILURE = auto()  # A resource or a tracked check has failed on the owner.
     REACH = auto()  # A standby reaches more network targets than the owner.
     SWITCHBACK = auto()

@@ -20,6 +20,7 @@ from agent.core.policy import (
     definitions,
     departure,
     failover,
+    handover,
     initial_probes,
     maintenance,
     move_backoff,
@@ -41,7 +42,7 @@ from agent.core.policy.eligibility import (
     out_of_sync_reason,
     ranked_nodes,
 )
-from agent.core.policy.move_guards import move_obstacle
+from agent.core.policy.move_guards import is_cleared, move_obstacle
 from agent.core.policy.move_rules import Cause
 from agent.core.resources import restart
 from agent.core.resources.action_results import escalate_remaining_failures
@@ -85,6 +86,7 @@ def _abort_move(context: NodeContext, machine: HierarchyMachine, at: Instant) ->
     is_restart = hierarchy.leaving is not None and hierarchy.leaving.successor == context.state.me
     hierarchy.unremoved, hierarchy.leaving, hierarchy.arrival = None, None, None
     move_backoff.record_abort(context, machine, at)
+    handover.fail(context, machine.spec.name, at)
     if is_restart:
         notice = restart.abort(machine, unremoved.tag, unremoved.why, at)
     else:
@@ -145,8 +147,9 @@ def start_move(
     # A stop that began as a failover remains one, whichever command redirects it.
     previous = machine.state.leaving
     is_requested = to is not None or held or maintenance.keeps_stopped(context.state, name)
-    is_planned = is_requested and (previous is None or previous.planned)
+    is_planned = (is_requested or context.state.leave is not None) and (previous is None or previous.planned)
     machine.state.leaving = leaving = PendingRelease(successor=to, held=held, planned=is_planned)
+    handover.begin(context, name, to if is_planned else None)
     is_stopped = held or (to is None and (machine.state.hands_off or _waits_for_reboot(context, machine)))
     text = (
         message("move-out", why=reason)
@@ -236,6 +239,8 @@ def _next_owner_actions(context: NodeContext, machine: HierarchyMachine, at: Ins
         return _continue_move(context, machine, hierarchy.leaving, at)
     if _is_clone(context, machine):
         return []
+    if hierarchy.handover is not None and (effects := _take_back(context, machine, at)) is not None:
+        return effects
     if context.state.departing:
         return _apply_on_shutdown(context, machine, at)
     if effects := _apply_maintenance(context, machine, at) or failover.apply_tracking(context, machine, at):
@@ -243,6 +248,20 @@ def _next_owner_actions(context: NodeContext, machine: HierarchyMachine, at: Ins
     if hierarchy.goal is not Goal.UP:
         return _start_when_ready(context, machine, at)
     return _supervise(context, machine, at)
+
+
+def _take_back(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
+    """Handle a hierarchy that a planned move has left on this node. Return None if the usual rules apply."""
+    name, pending, state = machine.spec.name, machine.state.handover, context.state
+    assert pending is not None, name
+    has_returned = machine.is_down and context.authority.register(name).term > pending.term
+    if has_returned and (state.leave is not None or maintenance.must_move_away(state, name)):
+        to = best_successor(context, name, at, excluded=pending.tried)
+        if to is not None and not machine.state.hands_off:
+            return start_move(context, name, at, message("previous-target-failed"), to=to)
+        move_backoff.record_abort(context, machine, at)
+    handover.fail(context, name, at)
+    return None if state.leave is None else []
 
 
 def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
@@ -256,7 +275,7 @@ def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
     if (rolling_back := failover.roll_back(context, machine, at)) is not None:
         return rolling_back
     target = reachability.handover_target(context, name, at) if hierarchy.arrived else None
-    if target is not None and not move_obstacle(context, name, Cause.REACH, at):
+    if target and is_cleared(machine, target) and not move_obstacle(context, name, Cause.REACH, at):
         reason = reachability.describe_difference(context, name, target)
         return failover.hand_over(
             context,
@@ -287,7 +306,9 @@ def _apply_maintenance(context: NodeContext, machine: HierarchyMachine, at: Inst
         return start_move(context, name, at, message("stopped-for-maintenance"), to=None)
     if not maintenance.must_move_away(state, name):
         return None
-    if (to := _automatic_successor(context, name, Cause.MAINTENANCE, at)) is None:
+    if (to := _automatic_successor(context, name, Cause.MAINTENANCE, at)) is None or not is_cleared(
+        machine, to
+    ):
         return None
     return start_move(context, name, at, message("in-maintenance", node=state.me), to=to)
 
@@ -365,6 +386,10 @@ def _continue_move(
         return effects + _bring_in_service(context, machine, at)  # This is a restart in place.
     if successor not in eligible and not is_fallback(context, name, successor):
         successor = None if leaving.held or stays else _automatic_successor(context, name, Cause.FAILURE, at)
+    if successor is None and machine.state.handover is not None:
+        handover.fail(context, name, at)
+        if context.state.leave is not None:
+            return effects
     if context.state.departing and successor is None and not leaving.held:
         return effects + _apply_on_shutdown(context, machine, at)
     if successor is None and not leaving.held and not maintenance.keeps_stopped(context.state, name):
@@ -375,6 +400,7 @@ def _continue_move(
         # Keep these records, or the hierarchy would be handed over again as soon as a peer is eligible.
         context.state.failures += yielded
         return effects + _bring_in_service(context, machine, at)
+    handover.begin(context, name, successor if leaving.planned else None)
     return effects + context.authority.release(name, at, successor=successor, held=leaving.held)
 
 

@@ -21,18 +21,21 @@ from agent.core.ids import NEVER, HierarchyId, Instant, later
 from agent.core.messages import Register
 from agent.core.phrases import message
 from agent.core.policy import departure
-from agent.core.state import Goal, PendingRelease, ResourceRecord
+from agent.core.state import Goal, PendingRelease, PlannedLeave, ResourceRecord
 
 RELEASE_TIMEOUT_MS = (
     1_000  # The longest that the goodbye waits for a stopped hierarchy's register to reach the disk.
 )
 
 
-def handle_host_shutdown(context: NodeContext, at: Instant) -> list[Effect]:
-    """Record that the host is shutting down. `reconcile` then applies each hierarchy's `on_shutdown`."""
-    if context.state.departing:
+def handle_host_shutdown(context: NodeContext, at: Instant, *, revocable: bool = False) -> list[Effect]:
+    """Record that the host is about to shut down. `reconcile` then applies each hierarchy's `on_shutdown`."""
+    state = context.state
+    if state.departing:
+        state.leave = state.leave if revocable else None
         return []
-    context.state.departing = True
+    served = tuple(name for name, hierarchy in state.hierarchies.items() if hierarchy.goal is Goal.UP)
+    state.departing, state.leave = True, PlannedLeave(served) if revocable else None
     return [notify(at, Kind.DEPARTING, Severity.WARNING, message("departing"))]
 
 

@@ -47,7 +47,7 @@ def handle_stop_failure(context: NodeContext, machine: HierarchyMachine, at: Ins
     has_no_authority = context.authority.status(name, at) is AuthorityStatus.NONE
     must_fence = machine.state.past.was_up and has_no_authority and not context.is_lease_exempt(name)
     leaving = machine.state.leaving
-    if leaving is not None and leaving.planned and context.state.departing:
+    if leaving is not None and leaving.planned and context.state.is_shutting_down:
         leaving.planned = unremoved.stays = False
     if unremoved.stays and not must_fence:
         return _retry_when_due(context, machine, unremoved, at)
@@ -95,7 +95,7 @@ def may_abort(context: NodeContext, machine: HierarchyMachine, at: Instant) -> b
         unremoved is not None
         and unremoved.serial is None
         and context.authority.status(name, at) is AuthorityStatus.HELD
-        and not context.state.departing
+        and not context.state.is_shutting_down
         and not any(record.lingers for _, record in machine.resources())
         and not preconditions.awaits_fencing(context, name)
         and not definitions.is_superseded(context, name)
@@ -171,7 +171,7 @@ def _never_worked(context: NodeContext, machine: HierarchyMachine, tag: Tag, at:
     # A term above 1 proves that there was an earlier owner, even to a node that has lost its own state.
     untried = machine.state.past.untried and context.authority.register(machine.spec.name).term <= 1
     added = resources[tag].added and resources[to_blame].added
-    return (untried or added) and not context.state.departing
+    return (untried or added) and not context.state.is_shutting_down
 
 
 def _recently_self_fenced(context: NodeContext, name: HierarchyId, tag: Tag, at: Instant) -> bool:

@@ -8,7 +8,7 @@ from agent.core.ids import Instant, NodeId, later
 from agent.core.model import Hierarchy
 from agent.core.policy import move_backoff, ordering, reachability
 from agent.core.policy.eligibility import placement_candidates
-from agent.core.policy.move_guards import move_obstacle
+from agent.core.policy.move_guards import is_cleared, move_obstacle
 from agent.core.policy.move_rules import Cause
 from agent.core.policy.placement import rank_candidates
 from agent.core.resources.machine import HierarchyMachine
@@ -56,5 +56,4 @@ def due_target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
     if hierarchy.better_since is None:
         hierarchy.better_since = at
     is_due = context.deadlines.passed(later(hierarchy.better_since, machine.spec.switchback_after_ms), at)
-    cleared = hierarchy.switchback_cleared
-    return target if is_due and (cleared is None or target in cleared) else None
+    return target if is_due and is_cleared(machine, target) else None

@@ -35,11 +35,14 @@ def fails_on_b(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_move_fails_with_cause_if_start_fails(command: tuple[str, ...]) -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(CONFIG)
-        for _ in range(2 if command == EVACUATE else 1):
-            result = await cluster["a"].kage(*command)
-            assert result.code == 1, result
-            assert "no licence" in result.stderr
-            assert "kage recover web" in result.stderr
+        result = await cluster["a"].kage(*command)
+        assert result.code == 1, result
+        assert "no licence" in result.stderr
+        assert "kage recover web" in result.stderr
+        assert cluster.hosts_running("web") == ["a"]
+        if command == EVACUATE:  # A repeated command waits for an eligible standby.
+            result = await cluster["a"].kage(*command, "--timeout", "2s")
+            assert (result.code, "no licence" in result.stderr) == (4, True), result
 
     simulate(scenario, seed=1)
 

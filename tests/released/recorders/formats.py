@@ -29,6 +29,7 @@ from agent.reconfig.active import SavedConfig
 from agent.reconfig.history import PendingVersion, Version
 from agent.runtime import (
     known_shortfalls,
+    move_targets,
     notice_replication,
     readiness,
     readiness_records,
@@ -119,6 +120,8 @@ FORMATS: dict[str, Any] = {
     "balancer-overrides response": str,
     "check-access request": str,
     "check-access response": list[str],
+    "check-failures request": move_targets._FailureRequest,
+    "check-failures response": list[str],
     "check-start request": str,
     "check-start response": list[str],
     "begin-sequence request": bool,

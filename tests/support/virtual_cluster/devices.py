@@ -134,10 +134,16 @@ class VirtualKit(Kit[VirtualParameters]):
     async def remove(self) -> None:
         if self.parameters.id in (await _live_host()).running:
             await asyncio.sleep(self.parameters.stop_ms / 1_000)
-            (await _live_host()).stop_resource(self.parameters.id)
+            await self._stop("")
 
     async def force_remove(self) -> None:
-        (await _live_host()).stop_resource(self.parameters.id, forced_by="force_remove")
+        await self._stop("force_remove")
+
+    async def _stop(self, forced_by: str) -> None:
+        host = await _live_host()
+        if self.parameters.id in host.unstoppable & host.running:
+            raise KitError(self.parameters.id, "remove", f"{self.parameters.id} cannot be stopped")
+        host.stop_resource(self.parameters.id, forced_by=forced_by)
 
     async def quick_check(self) -> Check:
         host = await _live_host()

@@ -27,7 +27,7 @@ from agent.runtime.agent import Agent
 from agent.runtime.platform import Platform
 from agent.storage.notice_log import LoggedNotice
 from tests.support.virtual_cluster.devices import ArbiterStore, GuardianClient, NoJournal
-from tests.support.virtual_cluster.kernel import Process, Program
+from tests.support.virtual_cluster.kernel import Process, Program, current_process
 
 if TYPE_CHECKING:
     from tests.support.virtual_cluster.cluster import VirtualCluster
@@ -87,6 +87,7 @@ class Host:
         self.state_dir.mkdir(parents=True)
         self.running = set[str]()  # the IDs of the resources that run here
         self.broken = set[str]()  # the IDs of the resources whose starts and checks fail here
+        self.unstoppable = set[str]()  # the IDs of the resources that even a forced remove cannot stop here
         self.wall_clock_offset_s = 0.0
         self.start_s = (0.3, 0.8)  # the range of the time that a new agent process needs to load
         self.reboot_after_fence_s: float | None = None  # None leaves a host off after it has self-fenced.
@@ -143,12 +144,13 @@ class Host:
                 return task.result()
         raise AgentGoneError(errno.ECONNRESET, f"the agent on {self.name} is not running")
 
-    async def kage(self, *arguments: str) -> CommandResult:
+    async def kage(self, *arguments: str, is_stop_command: bool = False) -> CommandResult:
         """Run the real `kage` command on this host. The exit code is -9 if the host loses power meanwhile."""
         if not self.is_on:
             return CommandResult(-signal.SIGKILL, "", "")
         self.cluster.log(f"{self.name}: kage {' '.join(arguments)}")
         process, program = Process(self), Program()
+        process.is_stop_command = is_stop_command
         self._commands[process] = None
         task = process.spawn(program.run(partial(_run_kage, ["--socket", str(self._socket), *arguments])))
         try:
@@ -236,7 +238,9 @@ class Host:
         boot, unit = self._boots, "kagemusha-shutdown.service"
         with suppress(TimeoutError):
             async with asyncio.timeout(int(_unit_setting(unit, r"TimeoutStopSec=(\d+)s"))):
-                await self.kage(*_unit_setting(unit, "ExecStop=-?/usr/bin/kage (.*)").split())
+                await self.kage(
+                    *_unit_setting(unit, "ExecStop=-?/usr/bin/kage (.*)").split(), is_stop_command=True
+                )
         if self._boots == boot:
             await self.stop_agent()
         if self._boots == boot:
@@ -284,6 +288,8 @@ class Host:
             )
 
     def notify_systemd(self, message: str) -> None:
+        if current_process().is_stop_command:
+            return  # The message is for the shutdown unit, whose timeout is not extended here.
         assert self.process is not None
         for name, _, value in (line.partition("=") for line in message.splitlines()):
             if name == "READY":

@@ -38,6 +38,7 @@ class Process:
 
     def __init__(self, host: Host) -> None:
         self.host, self.is_alive = host, True
+        self.is_stop_command = False  # whether systemd runs it to stop a unit
         self.tasks: dict[asyncio.Task[Any], None] = {}
         self.files: dict[Any, None] = {}  # sockets and databases, which are closed when the process ends
         self.signal_handlers: dict[int, Callable[[], object]] = {}

@@ -27,6 +27,7 @@ from agent.api import server
 from agent.api.client import AgentClient
 from agent.api.routes.backend import Backend
 from agent.api.transport.caller import caller_headers
+from agent.cli.operate import leave
 from agent.cli.setup import check
 from agent.reconfig import file_watcher
 from agent.system.blocking import BlockingRunner
@@ -88,6 +89,7 @@ def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
         (server, "serve", _serve_api),
         (server, "serve_console", lambda *_: asyncio.sleep(0)),
         (AgentClient, "_exchange", _exchange),
+        (leave, "_is_stop_command", lambda: current_process().is_stop_command),
         (check, "run_host_checks", lambda *_: asyncio.sleep(0, ([], []))),
     ]
     kit = EntryPoint(VirtualKit.kind, f"{VirtualKit.__module__}:{VirtualKit.__name__}", GROUP)

@@ -1,0 +1,84 @@
+"""The former owner's part in a planned move: it remains the way back until the target runs the hierarchy.
+
+`policy.rollback` is the target's part, and `policy.stop_failure` aborts a move whose stop fails.
+
+Invariants:
+- While a handover is pending, neither the node's maintenance nor its `kage leave` makes it ineligible for
+  that hierarchy. A host shutdown does.
+- A node that is being emptied offers a returned hierarchy once to each other standby, and then starts it.
+- If a move or a stop of a `kage leave` fails, the whole leave is revoked. Hierarchies that have moved stay
+  where they are, and those that the leave only stopped start again.
+"""
+
+from __future__ import annotations
+
+from agent.core.context import NodeContext
+from agent.core.effects import Effect, Kind, Severity, notify
+from agent.core.enums import Phase
+from agent.core.ids import HierarchyId, Instant, NodeId, later
+from agent.core.phrases import message
+from agent.core.policy import maintenance, ordering
+from agent.core.state import Handover
+
+RESTART_WINDOW_MS = 60_000  # how long a revoked leave tries to take back a hierarchy in maintenance
+
+
+def begin(context: NodeContext, name: HierarchyId, to: NodeId | None) -> None:
+    """Record that a planned stop hands the hierarchy to `to`, unless that is None or this node."""
+    hierarchy, term = context.machines[name].state, context.authority.register(name).term
+    tried = hierarchy.handover.tried if hierarchy.handover is not None else ()
+    if to is None or to == context.state.me:
+        hierarchy.handover = None
+    else:
+        hierarchy.handover = Handover(term, tried if to in tried else (*tried, to))
+
+
+def review(context: NodeContext, name: HierarchyId) -> list[Effect]:
+    """End a pending handover once another node runs the hierarchy, or the hierarchy is not meant to start."""
+    hierarchy, register = context.machines[name].state, context.authority.register(name)
+    if hierarchy.handover is None:
+        return []
+    stays_down = register.held or maintenance.keeps_stopped(context.state, name)
+    if not (stays_down or _has_arrived(context, name, register.owner)):
+        return []
+    hierarchy.handover = None
+    # A stale record matters only if it would exempt the next agent from this node's maintenance.
+    is_stored = maintenance.node_record(context.state, context.state.me) is not None
+    return [context.authority.persist()] if is_stored else []
+
+
+def _has_arrived(context: NodeContext, name: HierarchyId, owner: NodeId | None) -> bool:
+    """Return whether a peer runs the hierarchy, or owns it and waits for one that is not being moved."""
+    if owner is None or owner not in context.state.peers:
+        return False
+    report = context.peer_report(owner, name)
+    awaited = (context.machines[other].state for other in ordering.not_running(context, name))
+    return (report is not None and report.phase is Phase.RUNNING) or any(
+        other.handover is None and other.leaving is None for other in awaited
+    )
+
+
+def fail(context: NodeContext, name: HierarchyId, at: Instant) -> None:
+    """End a move that leaves the hierarchy on this node, and have the next step revoke a `kage leave`."""
+    context.machines[name].state.handover = None
+    if context.state.leave is not None:
+        context.state.leave.failed = name
+        context.deadlines.passed(later(at, 1), at)
+
+
+def revoke_failed_leave(context: NodeContext, at: Instant) -> list[Effect]:
+    """Make this node an ordinary member again if a part of its `kage leave` has failed."""
+    state, leave = context.state, context.state.leave
+    if leave is None or leave.failed is None or state.stopping:
+        return []
+    state.departing, state.leave = False, None
+    for name, machine in context.machines.items():
+        leaving, register = machine.state.leaving, context.authority.register(name)
+        if name not in leave.served or register.held or maintenance.keeps_stopped(state, name):
+            continue
+        if leaving is not None and leaving.planned and leaving.successor is None and not leaving.held:
+            leaving.successor = state.me
+        elif machine.state.hands_off and register.owner is None and register.successor is None:
+            machine.state.candidacy.wanted_until = later(at, RESTART_WINDOW_MS)
+    text = message("leave-revoked", node=state.me, hierarchy=leave.failed)
+    return [notify(at, Kind.LEAVE_REVOKED, Severity.WARNING, text)]

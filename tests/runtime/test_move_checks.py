@@ -1,0 +1,100 @@
+"""Tests that every planned move has the same checks, with whole agents in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from recovery_kits.contract import Finding
+from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
+from tests.support.virtual_cluster.devices import VirtualKit
+
+MASKED = Finding("app.service is masked", "unmask it", code="masked")
+EVACUATE = ("maintenance", "on", "a", "--move")
+
+
+@pytest.fixture
+def findings(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[Finding]]:
+    """Return the findings that the virtual kit reports on each node."""
+    by_node = dict[str, list[Finding]]()
+
+    async def validate(kit: VirtualKit) -> list[Finding]:
+        return by_node.get(kit.tools.node, [])
+
+    monkeypatch.setattr(VirtualKit, "validate", validate)
+    return by_node
+
+
+def test_certain_failure_refuses_every_command_until_it_is_gone(findings) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        findings["b"] = [MASKED]
+        moves = (("switchover", "app", "--node", "b"), ("leave",), ("leave", "--require-handover"))
+        plans = (("plan", "switchover", "app", "--node", "b"), ("plan", "leave", "a"))
+        for command in (*moves, EVACUATE, ("drill", "leave", "a", "--yes"), *plans):
+            result = await cluster["a"].kage(*command)
+            assert (result.code, MASKED.problem in result.stdout + result.stderr) == (1, True), command
+        assert not cluster.happened("stopped")
+        findings["b"] = [
+            Finding("app.service starts automatically at boot", "disable it", code="starts-at-boot"),
+            Finding("EC2 did not respond", "retry", certain=False, access=True),
+        ]
+        assert (await cluster["a"].kage(*EVACUATE)).code == 0
+
+    simulate(scenario, seed=1)
+
+
+def test_failure_on_one_of_two_standbys_refuses_no_leave(findings) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("abc"))
+        findings["b"] = [MASKED]
+        cluster["b"].broken.add("app-db")
+        assert (await cluster["a"].kage("leave")).code == 0
+        assert cluster.hosts_running("app-db") == ["c"]
+
+    simulate(scenario, seed=1)
+
+
+def test_failure_refuses_no_leave_that_only_stops(findings) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(
+            cluster_toml("ab").replace("[hierarchy.app]\n", '[hierarchy.app]\non_shutdown = "stop"\n')
+        )
+        findings["b"] = [MASKED]
+        assert (await cluster["a"].kage("leave")).code == 0
+
+    simulate(scenario, seed=1)
+
+
+def test_later_move_for_maintenance_waits_for_its_checks(findings) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        owner = cluster["a"]
+        await owner.kage("maintenance", "on", "b")
+        await owner.kage(*EVACUATE, "--timeout", "1s")
+        findings["b"] = [Finding("ReplaceRoute is denied", "grant it", access=True)]
+        await owner.kage("maintenance", "off", "b")
+        await asyncio.sleep(5)
+        assert not cluster.happened("stopped")
+        assert any("postponed" in logged.notice.text for logged in owner.notices("standby-not-ready"))
+        findings.clear()
+        await cluster.until(lambda: cluster.hosts_running("app-db") == ["b"], 25, what="the move")
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("command", [("leave",), EVACUATE])
+@pytest.mark.parametrize("fault", ["broken", "unstoppable"])
+def test_command_reports_cause_and_return(command, fault) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        getattr(cluster["b" if fault == "broken" else "a"], fault).add("app-db")
+        result = await cluster["a"].kage(*command, "--json")
+        assert (result.code, cluster.hosts_running("app-db")) == (1, ["a"])
+        report = json.loads(result.stdout)
+        assert report["rolled_back"]
+        assert ("is broken on b" if fault == "broken" else "cannot be stopped") in report["text"]
+
+    simulate(scenario, seed=1)

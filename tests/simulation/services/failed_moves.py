@@ -1,0 +1,99 @@
+"""After a planned move with one fault of its target or its stop, the service runs again without a command."""
+
+from __future__ import annotations
+
+import asyncio
+
+from agent.core.policy import handover, move_backoff
+from agent.core.state import NodeState
+from tests.simulation.services.layouts import Layout
+from tests.simulation.services.registry import Patch, mutant, simulation
+from tests.support.virtual_cluster import Host, VirtualCluster
+
+MOVES = {
+    "switchover": ("switchover", "app"),
+    "leave": ("leave",),
+    "required handover": ("leave", "--require-handover"),
+    "forced leave": ("leave", "--force"),
+    "maintenance": ("maintenance", "on", "a", "--move", "--timeout", "5min"),
+}
+FAULTS = ("start fails", "start fails", "stop fails", "target loses power", "target's agent restarts")
+
+
+@simulation(seeds=30)
+async def failed_moves(cluster: VirtualCluster) -> None:
+    """Move `app` off host a with one fault. No host may be reset, and the exit code must tell the truth."""
+    random, layout = cluster.random, Layout.choose(cluster.random)
+    await layout.start(cluster)
+    await asyncio.sleep(2 * layout.dead_after_s)
+    owner, target = cluster["a"], cluster["b"]
+    move, fault = random.choice([*MOVES, "maintenance"]), random.choice(FAULTS)
+    cluster.log(f"OPERATION {move}, while the {fault}")
+    since_s, moving_s = cluster.now_s, layout.stop_s + layout.start_s + 1
+    if fault == "start fails":
+        target.broken.add("app-db")
+    elif fault == "stop fails":
+        owner.unstoppable.add("app-db")
+    disturbance = asyncio.create_task(_disturb(target, fault, random.uniform(0, moving_s)))
+    result = await owner.kage(*MOVES[move])
+    has_moved = bool(set(cluster.hosts_running("app-db")) - {"a"})
+    await disturbance
+    # A node that has left, or is in maintenance, is no standby for a target that is lost afterwards.
+    if not (result.code == 0 and fault == "target loses power" and move != "switchover"):
+        await _require_service(cluster, layout)
+    assert not cluster.happened("fenced"), f"{move} reset {cluster.happened('fenced')[0].host}"
+    if fault in {"start fails", "stop fails"}:
+        assert result.code == (0 if has_moved else 1), f"{move} exited with {result.code}: {result.stderr}"
+        stops = [stop for stop in cluster.happened("stopped", since_s=since_s) if stop.detail == "app-db"]
+        assert len(stops) <= 1, f"{move} interrupted the service {len(stops)} times"
+    if fault == "start fails" and layout.nodes == "abc" and move != "switchover":
+        assert has_moved, f"{move} did not try the other standby"
+
+
+async def _disturb(target: Host, fault: str, delay_s: float) -> None:
+    await asyncio.sleep(delay_s)
+    if fault == "target loses power":
+        target.power_off()
+    elif fault == "target's agent restarts":
+        await target.restart_agent()
+
+
+async def _require_service(cluster: VirtualCluster, layout: Layout) -> None:
+    """Wait until `app` runs, and then for long enough to see a move that is repeated at once."""
+    await cluster.until(
+        lambda: cluster.happened("fenced") or cluster.hosts_running("app-db"), 180, what="service to resume"
+    )
+    await asyncio.sleep(2 * layout.dead_after_s + layout.stop_s + layout.start_s + 2)
+    await cluster.until(
+        lambda: cluster.happened("fenced") or cluster.hosts_running("app-db"), 180, what="service to resume"
+    )
+
+
+@mutant(failed_moves, "service to resume")
+def former_owner_is_no_way_back() -> list[Patch]:
+    """Let a node count as having left, or as being in maintenance, as soon as it has released a hierarchy."""
+    return [(handover, "begin", lambda _context, _name, _to: None)]
+
+
+@mutant(failed_moves, "service to resume")
+def handover_ends_at_takeover() -> list[Patch]:
+    """End a handover when the target owns the hierarchy, before the target has started it."""
+    return [(handover, "_has_arrived", lambda context, _name, owner: owner in context.state.peers)]
+
+
+@mutant(failed_moves, "reset a")
+def leave_counts_as_shutdown() -> list[Patch]:
+    """Treat a failed stop during `kage leave` like one during a host shutdown."""
+    return [(NodeState, "is_shutting_down", property(lambda state: state.departing))]
+
+
+@mutant(failed_moves)
+def failed_leave_is_not_revoked() -> list[Patch]:
+    """Keep leaving after a move or a stop has failed."""
+    return [(handover, "revoke_failed_leave", lambda _context, _at: [])]
+
+
+@mutant(failed_moves)
+def aborted_maintenance_move_is_repeated() -> list[Patch]:
+    """Start a move for maintenance again as soon as it has failed."""
+    return [(move_backoff, "delays_maintenance_move", lambda _context, _machine, _at: False)]
