@@ -43,7 +43,8 @@ _NOT_IN_NEW_XFS = {"nrext64": "-i", "exchange": "-i", "parent": "-n", "metadir":
 async def make_filesystem(filesystem: str, device: str, run: Run) -> None:
     """Create an xfs or ext4 filesystem that the baseline kernel can mount, whatever mkfs defaults to."""
     if filesystem == "ext4":
-        await run("mkfs.ext4", "-q", "-F", "-O", _NEW_EXT4, device)
+        # Larger flex groups leave fewer scattered blocks for a mirror's first resync to copy.
+        await run("mkfs.ext4", "-q", "-F", "-G", "64", "-O", _NEW_EXT4, device)
         return
     # mkfs.xfs rejects the name of a feature that it does not know, so a dry run lists those that are on.
     enabled = re.findall(r"(\w+)=1\b", await run("mkfs.xfs", "-N", "-f", device))

@@ -58,7 +58,7 @@ class BitmapRebuild:
 
     async def run(self, _report_progress: ProgressCallback) -> str:
         """Rebuild the bitmap and return the result message. Raises KitError, OSError and CommandFailed."""
-        async with self._source.bitmap_lock:
+        async with self._source.equalizer.paused(), self._source.bitmap_lock:
             if (state := await self._array.state()) is None:
                 raise OSError(errno.ENODEV, f"{self._array.device} was stopped before its bitmap was rebuilt")
             wanted = self._source.preferred_chunk_bytes(state.size_bytes)

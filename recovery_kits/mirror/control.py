@@ -344,6 +344,7 @@ class Controls:
         before = await self._array.state()
 
         async def work(report_progress: ProgressCallback) -> str:
+            await self._wait_until_equalized(source)
             await self._array.verify()
             while (state := await self._array.state()) is not None and state.sync_action == "check":
                 if state.sync_done_bytes is not None and state.sync_total_bytes:
@@ -363,7 +364,25 @@ class Controls:
                 raise self._refusal("verify", source.mismatch_warning)
             return "the replicas are identical"
 
+        if source.equalizer.percent is not None:
+            return self._start_job("verify", work, "the comparison starts when the unused space is equalized")
         return self._start_job("verify", work, "started comparing the mirror's replicas")
+
+    async def _wait_until_equalized(self, source: Source) -> None:
+        """Wait until a new mirror's unused space is identical, so that a difference indicates damage."""
+        source.equalizer.is_awaited = True
+        try:
+            while not source.equalizer.is_complete:
+                is_stale = not all(controller.in_sync for controller in source.controllers.values())
+                if source is not self.source or (is_stale and source.equalizer.percent is not None):
+                    raise self._refusal(
+                        "verify",
+                        "the unused space of the new mirror is not equalized yet; repeat the command when "
+                        "all replicas are in sync",
+                    )
+                await asyncio.sleep(_POLL_INTERVAL_S)
+        finally:
+            source.equalizer.is_awaited = False
 
     def _mismatch_message(self, mismatch_bytes: int, others: Sequence[str]) -> str:
         """Return the message for a mismatch that `verify` found, or "" if the replicas are identical.
@@ -393,7 +412,8 @@ class Controls:
             return await growth.measure()
 
         async def work(report_progress: ProgressCallback) -> str:
-            return await growth.grow(await measuring, report_progress)
+            async with source.equalizer.paused():
+                return await growth.grow(await measuring, report_progress)
 
         # Start the job even if there is nothing to grow, so that the status shows the result of every run.
         measuring = asyncio.create_task(measure(), name="mirror grow: measure")

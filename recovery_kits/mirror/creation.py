@@ -75,11 +75,15 @@ async def create(
 
     The array is left stopped. If mkfs fails, the disk is erased again, because an array without its
     filesystem would look like a complete replica.
+
+    The other replicas need only the chunks that mkfs and the application write, so the bitmap of a mirror
+    with a filesystem has small chunks until they are in sync.
     """
     chunk_bytes = None if chunk_kib is None else chunk_kib * 1024
-    await array.create(raid_disks=1 + len(spec.peers), chunk_bytes=chunk_bytes)
+    await array.create(raid_disks=1 + len(spec.peers), chunk_bytes=chunk_bytes, small_chunks=bool(filesystem))
     try:
         if filesystem is not None:
+            await array.refuse_discards()  # mkfs would discard the whole device, which marks every chunk.
             await _mkfs(filesystem, array.device, run)
     except (CommandFailed, OSError):
         await array.stop()
@@ -87,6 +91,8 @@ async def create(
         raise
     finally:
         await array.stop()
+    if filesystem is not None:
+        await array.note_blank_space()
     suffix = f" with an empty {filesystem} filesystem" if filesystem else ""
     if filesystem and selinux.is_enforcing():
         note = selinux.label_note()

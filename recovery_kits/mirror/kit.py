@@ -187,14 +187,16 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
                 state = await self._array.state()
                 if state is not None and state.is_started and not state.is_read_only:
                     return
-                await self._load_modules()
-                await self._target.stop_server()
-                await self._disconnect()
-                in_sync = self.tools.replicas.in_sync()
-                await self._promote()
-                self._started_source = self._attach_ms = None
-                if nodes := [node for node in self.tools.replicas.awaited() if node in in_sync]:
-                    await self._attach_targets(nodes)
+                with self._loading_relay():
+                    await self._load_modules()
+                    await self._target.stop_server()
+                    await self._disconnect()
+                    in_sync = self.tools.replicas.in_sync()
+                    await self._promote()
+                    self._started_source = self._attach_ms = None
+                    is_new = self._found and self._found.leg and self._found.leg.can_seed
+                    if nodes := [node for node in self.tools.replicas.awaited() if is_new or node in in_sync]:
+                        await self._attach_targets(nodes)
 
     async def remove(self) -> None:
         """Stop the array, and in async mode wait until the queued writes have reached the targets."""
@@ -262,6 +264,18 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         with self._as_kit_error("attend"):
             source = self._controls.source = source or await self._create_source()
             await source.attend()
+
+    @contextmanager
+    def _loading_relay(self) -> Iterator[None]:
+        """Start a relay beside the assembly in a planned start. It is the slowest step of an attachment."""
+        is_needed = self._spec.uses_relays and self.tools.replicas.awaited()
+        jobs = [self._relays.keep_ready(self._spec.tag, self.tools.log)] if is_needed else []
+        tasks = [asyncio.create_task(job) for job in jobs]
+        try:
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
 
     async def _attach_targets(self, nodes: Collection[str]) -> None:
         """Attach `nodes` before the first write, which would otherwise cost a resync of its entire chunk."""
@@ -339,6 +353,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             "fast_resync": self.parameters.fast_resync,
             "can_record": self._recording.is_supported(source.state) if source and source.state else None,
             "legs": source.details() if source is not None else [],
+            "equalized_percent": source.equalizer.percent if source is not None else None,
             "attach_ms": self._attach_ms if source is not None else None,
             "disk": {
                 "path": self._spec.disk,

@@ -30,6 +30,7 @@ from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.recording.supervisor import Recording
 from recovery_kits.mirror.relay.launcher import RelayLauncher
+from recovery_kits.mirror.replication.equalizer import Equalizer
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 from recovery_kits.mirror.replication.leg_controller import LegContext, LegController
 from recovery_kits.mirror.replication.leg_health import MAX_POLL_GAP_MS, POLL_INTERVAL_S
@@ -78,7 +79,7 @@ class Source:
         self._spec, self._array, self._tools, self._settings = spec, array, tools, settings
         self._resync_limit, self._relays = resync_limit, relays
         self._chunk_kib = chunk_kib
-        self._pacer = ResyncPacer(array, lambda: self.resync_limit, tools.log)
+        self._pacer = ResyncPacer(array, lambda: self.resync_limit or self.equalizer.default_limit, tools.log)
         self.bitmap_lock = asyncio.Lock()  # held while a leg is added or the bitmap is replaced
         self._in_sync_set = InSyncSet(tools.replicas, tools.log, self._notify_change)
         self._changed = asyncio.Event()  # set and replaced after each state refresh and each agreement
@@ -101,6 +102,9 @@ class Source:
         self.controllers: Mapping[str, LegController] = {
             node: LegController(node, hands) for node in spec.peers
         }
+        self.equalizer = Equalizer(
+            hands, self.controllers.values(), self.preferred_chunk_bytes, self._pacer.apply
+        )
         self._former_controllers = [LegController(node, hands) for node in former_peers(spec)]
         self._disk_stall = StallTimer(MAX_POLL_GAP_MS)
         self._probe_stalled_ms = (
@@ -175,8 +179,9 @@ class Source:
                 group.create_task(
                     sweep_after_resyncs(self._array, self.bitmap_lock, self._may_sweep, self._tools.log)
                 )
+                group.create_task(self.equalizer.run())
                 group.create_task(self._pacer.run(lambda: self.state is not None and self.state.is_resyncing))
-                if self._spec.mode == "async" or self._spec.tls is not False:
+                if self._spec.uses_relays:
                     group.create_task(self._relays.keep_ready(self._spec.tag, self._tools.log))
                 for controller in self.controllers.values():
                     group.create_task(self._run_controller(controller))
@@ -307,6 +312,8 @@ class Source:
         if self.state is None:
             return None
         preferred = self.preferred_chunk_bytes(self.state.size_bytes)
+        if self.equalizer.percent == 0:  # The equalizer replaces a new mirror's bitmap without an operator.
+            preferred = min(preferred, self.state.chunk_bytes or preferred)
         return {"chunk_bytes": self.state.chunk_bytes, "preferred_chunk_bytes": preferred}
 
     def details(self) -> list[dict[str, Any]]:

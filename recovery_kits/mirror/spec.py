@@ -59,6 +59,11 @@ class MirrorSpec:
         )
 
     @property
+    def uses_relays(self) -> bool:
+        """Return whether a connection to a target may need a relay process."""
+        return self.mode == "async" or self.tls is not False
+
+    @property
     def mapping_name(self) -> str:
         """Return the name of the device-mapper device that presents a converted disk as an md leg."""
         return f"kagemusha-leg-{self.tag}"

@@ -11,6 +11,7 @@ import pytest
 from tests.lab import image, pair
 from tests.lab.guest import Guest
 from tests.lab.lab import DEFAULT_GUEST, VmLab
+from tests.lab.leg_images import fill_with_garbage
 from tests.lab.mirror_lab import MirrorLab
 from tests.lab.mirrored_cluster import MirroredCluster
 from tests.machines.settings import Settings
@@ -40,6 +41,8 @@ def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
     with VmLab(pair.NODES, pair.DISK_MB, kind=DEFAULT_GUEST) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start()
+        for node in pair.NODES:
+            fill_with_garbage(lab.disk(node))
         mirror = MirrorLab(lab)
         mirror.set_up()
         yield mirror

@@ -59,6 +59,13 @@ def clone_leg(source: Path, target: Path) -> None:
         _write_superblock(second, superblock)
 
 
+def fill_with_garbage(image: Path) -> None:
+    """Give a blank image random content after its first MiB, like a new encrypted volume that was erased."""
+    with image.open("r+b") as file:
+        for offset in range(_COPY_BYTES, image.stat().st_size, _COPY_BYTES):
+            os.pwrite(file.fileno(), os.urandom(4096) * (_COPY_BYTES // 4096), offset)
+
+
 def record_block_size(image: Path, block_bytes: int) -> None:
     """Store a logical block size in the superblock of a stopped leg, as Linux 6.19 does for a new array."""
     with image.open("r+b") as file:

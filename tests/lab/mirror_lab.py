@@ -57,7 +57,8 @@ class MirrorLab:
             self.call(node, "stand_by")
         self.promote(first, in_sync=(first,))
         for node in others:
-            assert self.wait_leg(first, "in-sync", node=node)["last_resync"]["kind"] == "full"
+            assert self.wait_leg(first, "in-sync", node=node)["last_resync"]["kind"] == "union"
+        self.wait_equalized(first)
         self.lab.guests[first].run("mount", "/dev/md/dir1", MOUNT)
 
     def set_up_without_resync(self) -> None:
@@ -217,6 +218,12 @@ class MirrorLab:
         description = f"the leg of {node or 'the other node'} is {' or '.join(states)}"
         poll_until(lambda: self.leg(source, node)["state"] in states, TIMEOUT_S, description)
         return self.leg(source, node)
+
+    def wait_equalized(self, source: str) -> None:
+        """Wait until the unused space of a new mirror is identical on all legs."""
+        poll_until(
+            lambda: read_image(self.lab.disk(source)).blank_space is None, TIMEOUT_S, "it is equalized"
+        )
 
     def wait_settled(self, max_bytes: int) -> None:
         """Wait until each leg's bitmap marks at most `max_bytes` as dirty. The first node must be the

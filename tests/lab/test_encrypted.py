@@ -37,7 +37,7 @@ def relays(mirror: MirrorLab) -> list[str]:
 def test_new_encrypted_target_joins_in_sync_set_after_full_resync(mirror: MirrorLab) -> None:
     poll_until(lambda: mirror.requested_sets(SOURCE)[-1] == list(NODES), TIMEOUT_S, "the voters are asked")
     assert mirror.requested_sets(SOURCE)[0] == [SOURCE]
-    assert mirror.leg(SOURCE)["last_resync"]["kind"] == "full"
+    assert mirror.leg(SOURCE)["last_resync"]["kind"] == "union"
     assert mirror.call(SOURCE, "details")["encrypted"]
     assert mirror.call(TARGET, "details")["encrypted"]
 

@@ -24,10 +24,10 @@ pytestmark = [
 UNREPLICATED_PATTERN = b"written by a source that nobody followed "
 
 
-def test_new_target_joins_in_sync_set_only_after_full_resync(mirror: MirrorLab) -> None:
+def test_new_target_joins_in_sync_set_only_after_its_resync(mirror: MirrorLab) -> None:
     mirror.wait_requested_set(SOURCE, BOTH)
     assert mirror.requested_sets(SOURCE)[0] == [SOURCE]
-    assert mirror.leg(SOURCE)["last_resync"]["kind"] == "full"
+    assert 0 < mirror.leg(SOURCE)["last_resync"]["bytes"] < SIZE_BYTES // 4
     poll_until(lambda: not mirror.call(SOURCE, "quick_check")["why"], 90, "no disk is slow from the copy")
     assert mirror.call(SOURCE, "details")["role"] == "source"
     assert mirror.call(TARGET, "details")["role"] == "target"

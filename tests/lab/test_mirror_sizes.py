@@ -139,7 +139,9 @@ def test_target_with_another_sector_size_is_refused_before_the_first_copy(blank:
 def test_mirror_of_disks_with_4096_byte_sectors_mounts_after_a_switchover(blank: MirrorLab) -> None:
     source, target = (blank.lab.guests[node] for node in NODES)
     create(blank, 16 * MIB, sectors=(4096, 4096), mkfs="ext4")
-    complete_copy(blank)
+    blank.wait_leg(SOURCE, "copying", "in-sync")
+    blank.control(SOURCE, "throttle", bytes_per_s="0")
+    blank.wait_requested_set(SOURCE, NODES)
     source.shell(f"mount {ARRAY} {MOUNT}; echo kept >{MOUNT}/kept; umount {MOUNT}")
     blank.call(SOURCE, "remove")
     blank.promote(TARGET, in_sync=NODES)

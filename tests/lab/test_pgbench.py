@@ -7,11 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import mirror_creation
 from tests.lab.disk import some
 from tests.lab.lab import DEFAULT_GUEST
-from tests.lab.leg_images import clone_leg
-from tests.lab.mirrored_cluster import OTHER, TAG, WAIT_TIMEOUT_S, MirroredCluster
+from tests.lab.mirrored_cluster import TAG, WAIT_TIMEOUT_S, MirroredCluster
 from tests.lab.rows import TIMEOUT_OPTIONS
 from tests.machines.machine import Process
 from tests.machines.reference import NODES, RESOURCE, VIRTUAL_ADDRESS
@@ -63,14 +61,6 @@ BALANCE = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) - (SELECT sum(del
 
 class Database(MirroredCluster):
     """The reference cluster with PostgreSQL as its application; the clients run outside the guests."""
-
-    def create(self, first: str) -> None:
-        """Create the mirror through the agent, but clone the sparse disk image instead of running a full
-        resync.
-        """
-        mirror_creation.create_disk(self.api(first), TAG, first, self.filesystem, self._wait)
-        clone_leg(self.machines[first].data.image, self.machines[OTHER[first]].data.image)
-        mirror_creation.activate_first_replica(self.api(first), TAG, first, self._wait)
 
     def install_database(self) -> None:
         """Create a database on the mirror, add it to the hierarchy, and fill pgbench's tables."""

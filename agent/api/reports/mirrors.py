@@ -103,6 +103,8 @@ class MirrorDetails(msgspec.Struct, frozen=True, kw_only=True):
     can_record: bool | None = None  # Whether the source could record missed blocks with `fast_resync`.
     outdated_server: bool = False  # This target still runs the disk server of an earlier release.
     attach_ms: int | None = None  # How long the source's planned start waited for the targets, if it did.
+    # How much of a new mirror's unused space is identical on all replicas. None once all of it is.
+    equalized_percent: float | None = None
 
 
 class ReplicationView(msgspec.Struct, frozen=True, kw_only=True):

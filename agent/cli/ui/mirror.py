@@ -123,6 +123,8 @@ def _activity(mirror: MirrorReport) -> Iterator[Cell]:
                 yield Cell(f"{node}: last resync copied {summary} ({kind})", "dim")
         if replica.details is not None and (attach_ms := replica.details.attach_ms) is not None:
             yield Cell(f"{node}: the start waited {attach_ms / 1_000:.1f} s to attach the replicas", "dim")
+        if replica.details is not None and (equal := replica.details.equalized_percent) is not None:
+            yield Cell(f"unused space: {equal:.0f} % equalized; a takeover does not depend on it", "dim")
         job = replica.details.job if replica.details is not None else None
         if job is not None and job.state != "failed":  # A failed job is already shown among the warnings.
             percent = f" {job.percent:.0f} %" if job.percent is not None and job.state == "running" else ""

@@ -24,13 +24,15 @@ import os
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from uuid import UUID, uuid5
 
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.kernel import explained_by_kernel
-from recovery_kits.mirror.md.bitmap import Bitmap, with_events
+from recovery_kits.mirror.md.bitmap import HEADER_BYTES, Bitmap, with_events
+from recovery_kits.mirror.md.blank_space import BlankSpace, with_note, write_note
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.geometry import (
     GIB,
@@ -39,6 +41,7 @@ from recovery_kits.mirror.md.geometry import (
     clear_delay_s,
     default_chunk_bytes,
     min_chunk_bytes,
+    min_creation_chunk_bytes,
 )
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg, split_offset
 from recovery_kits.mirror.md.portability import remove_block_size
@@ -51,12 +54,14 @@ from recovery_kits.mirror.md.superblock import (
     NoLeg,
     NoLegKind,
     Superblock,
+    as_new_leg,
     parse_superblock,
 )
 from recovery_kits.mirror.md.sysfs import (
     CHECK,
     FROZEN,
     IDLE,
+    REPAIR,
     SWEEP_START,
     SYS_BLOCK,
     WRITE_LIMIT,
@@ -84,6 +89,7 @@ STOP_REFUSED_WITHIN_S = 12.0
 _SETTLE_TRIES, _SETTLE_PAUSE_S = 50, 0.02
 _MAX_BITMAP_RENEWALS, _BITMAP_TRIES = 3, 10
 _MAX_SPEED_KIB = 2**31 - 1  # The largest limit that md can store. Its default, "system", is 200 MB/s.
+_SMALL_CHUNK_BYTES = 2_048 * KIB
 _NO_RESYNC = "none"  # the value of `resync_start` when no resync is pending
 _SYSFS_TIMEOUT_S = 10.0  # A sysfs read normally takes milliseconds.
 
@@ -140,13 +146,18 @@ class Array:
         return await self._require_leg(f"/dev/{device}")
 
     async def create(
-        self, *, raid_disks: int = 2, chunk_bytes: int | None = None, data_offset_bytes: int | None = None
+        self,
+        *,
+        raid_disks: int = 2,
+        chunk_bytes: int | None = None,
+        data_offset_bytes: int | None = None,
+        small_chunks: bool = False,
     ) -> None:
         """Create a degraded array on the local disk, which must be blank. The other legs are added later.
 
         If the disk is already a leg of this array, assemble the array instead. Without `chunk_bytes`, the
         bitmap's chunk size depends on the disk's size. Without `data_offset_bytes`, which must be a multiple
-        of 4096, mdadm chooses where the data starts.
+        of 4096, mdadm chooses where the data starts. With `small_chunks`, a large chunk size is reduced.
         """
         if await self._is_started():
             return
@@ -165,7 +176,10 @@ class Array:
         options = ("--level=1", "--metadata=1.2", f"--raid-devices={raid_disks}", "--assume-clean")
         offset = () if data_offset_bytes is None else (f"--data-offset={data_offset_bytes // 1024}K",)
         disk_bytes = await self._device_bytes(self.disk)
-        bitmap = _bitmap_options(disk_bytes, chunk_bytes or default_chunk_bytes(disk_bytes))
+        chunk_bytes = chunk_bytes or default_chunk_bytes(disk_bytes)
+        if small_chunks:
+            chunk_bytes = min(chunk_bytes, max(_SMALL_CHUNK_BYTES, min_creation_chunk_bytes(disk_bytes)))
+        bitmap = _bitmap_options(disk_bytes, chunk_bytes)
         identity = (f"--uuid={self.uuid}", f"--name={name}", "--homehost=<none>")
         legs = (self.disk, *["missing"] * (raid_disks - 1))
         await self._mdadm(
@@ -274,6 +288,30 @@ class Array:
             # adds the leg with --write-mostly.
             await self._write(f"dev-{device}/state", "writemostly")
 
+    async def note_blank_space(self) -> None:
+        """Record on the leg of a new array that only the chunks in its bitmap hold data."""
+        leg = await self._read_local_leg()
+        if leg.bitmap is not None:
+            slots, cleared = leg.superblock.raid_disks - 1, leg.bitmap.header.events_cleared
+            note = BlankSpace(leg.superblock.created, unused_slots=slots, events_cleared=cleared)
+            await self._blocking.run(lambda: write_note(self.disk, note))
+
+    async def take_seed(self, disk_bytes: int) -> bytes:
+        """Use up an unused slot, and return the metadata that makes a blank disk the leg of that slot."""
+        local = await self._read_local_leg()
+        note, leg = local.blank_space, local.superblock
+        if not local.can_seed or note is None or local.bitmap is None or leg.bitmap_at_bytes is None:
+            raise self._error("the write-intent bitmap has changed while a blank disk was being attached")
+        end = leg.bitmap_at_bytes + HEADER_BYTES + local.bitmap.header.bits_bytes
+        head = await DeviceReader(Path(self.disk), self._blocking)(0, -(-end // (4 * KIB)) * 4 * KIB)
+        block = as_new_leg(
+            head[SUPERBLOCK_AT:][:SUPERBLOCK_BYTES], leg.raid_disks - note.unused_slots, disk_bytes
+        )
+        remaining = replace(note, unused_slots=note.unused_slots - 1)
+        await self._blocking.run(lambda: write_note(self.disk, remaining))
+        first = with_note(bytes(SUPERBLOCK_AT), BlankSpace(note.created))
+        return first + block + head[SUPERBLOCK_AT + SUPERBLOCK_BYTES :]
+
     async def ensure_bitmap_written(self, device: str) -> None:
         """Make md write its bitmap to the leg `device`, and verify that the leg has every dirty bit.
 
@@ -364,6 +402,21 @@ class Array:
             self.needs_sweep = True
             async with self._frozen():
                 await self._write("resync_start", _NO_RESYNC)
+            await self._settled_state()
+
+    async def repair_from(self, offset_bytes: int) -> None:
+        """Start an md `repair` pass at `offset_bytes`, which must be a multiple of 4096."""
+        await self._write("sync_min", str(offset_bytes // SECTOR))
+        await self._write("sync_action", REPAIR)
+
+    async def has_reached_end(self) -> bool:
+        """Return whether the last `repair` pass was completed, provided that it did not start at 0."""
+        return await self._attribute("sync_min") == "0"
+
+    async def interrupt_repair(self) -> None:
+        """End a running `repair` pass."""
+        if (await self._sysfs_reader.run(self._running)).sync_action == REPAIR:
+            await self._write("sync_action", IDLE)
             await self._settled_state()
 
     async def set_speed_limit(self, limit_bytes_per_s: int | None, *, burst: bool = False) -> None:
@@ -542,8 +595,7 @@ class Array:
         if state.sync_action != IDLE or await self._attribute("resync_start") != _NO_RESYNC:
             return
         # Round up to 4 KiB, because md rounds `sync_min` down.
-        await self._write("sync_min", str(-(-state.size_bytes // 4096) * 4096 // SECTOR))
-        await self._write("sync_action", "repair")
+        await self.repair_from(-(-state.size_bytes // 4096) * 4096)
         await self._settled_state()
 
     async def _settled_state(self) -> ArrayState:

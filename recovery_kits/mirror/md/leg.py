@@ -16,11 +16,13 @@ from pathlib import Path
 
 from agent.system.blocking import BlockingRunner
 from recovery_kits.mirror.md.bitmap import HEADER_BYTES, Bitmap, parse_header
+from recovery_kits.mirror.md.blank_space import BlankSpace, parse_note
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.gap_mark import parse_gap_mark
 from recovery_kits.mirror.md.superblock import (
     SUPERBLOCK_AT,
     SUPERBLOCK_BYTES,
+    Feature,
     NoLeg,
     Superblock,
     parse_superblock,
@@ -44,6 +46,19 @@ class Leg:
     bitmap: Bitmap | None
     problem: str = ""  # the reason why `bitmap` is None
     gap_slot: int | None = None  # The slot of a leg whose missed writes the bitmap may not cover.
+    blank_space: BlankSpace | None = None
+
+    @property
+    def can_seed(self) -> bool:
+        """Return whether the bitmap marks all that a blank disk needs (see blank_space.py)."""
+        note, leg = self.blank_space, self.superblock
+        return (
+            note is not None
+            and self.bitmap is not None
+            and 0 < note.unused_slots < leg.raid_disks
+            and note.events_cleared == self.bitmap.header.events_cleared
+            and Feature.BAD_BLOCKS not in leg.features
+        )
 
 
 async def read_leg(read: Read) -> Leg | NoLeg:
@@ -55,10 +70,11 @@ async def read_leg(read: Read) -> Leg | NoLeg:
     superblock = parse_superblock(head[SUPERBLOCK_AT:])
     if isinstance(superblock, NoLeg):
         return superblock
-    bitmap = await _read_bitmap(read, superblock)
+    bitmap, note = await _read_bitmap(read, superblock), parse_note(head, superblock)
     if isinstance(bitmap, str):
-        return Leg(superblock, None, bitmap)
-    return Leg(superblock, bitmap, gap_slot=parse_gap_mark(head, superblock, bitmap.header.events_cleared))
+        return Leg(superblock, None, bitmap, blank_space=note)
+    gap_slot = parse_gap_mark(head, superblock, bitmap.header.events_cleared)
+    return Leg(superblock, bitmap, gap_slot=gap_slot, blank_space=note)
 
 
 def split_offset(offset: int) -> tuple[int, int]:

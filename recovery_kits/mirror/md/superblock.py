@@ -14,7 +14,7 @@ import struct
 from dataclasses import dataclass
 from enum import Enum, IntFlag
 from typing import Final
-from uuid import UUID
+from uuid import UUID, uuid4
 
 SUPERBLOCK_AT: Final = 4096  # byte offset from the start of the leg
 SUPERBLOCK_BYTES: Final = 4096
@@ -30,6 +30,7 @@ _HEADER = struct.Struct(
 )
 _FEATURES_AT, _CHECKSUM_AT, _ROLE_COUNT_AT = 8, 216, 220
 _LEVEL_AT, _RAID_DISKS_AT, _SUPER_OFFSET_AT = 72, 92, 144
+_DATA_SIZE_AT, _RECOVERY_OFFSET_AT = 136, 152
 _BAD_BLOCK_LOG_BYTES = 4096
 _ROLES_AT = 256
 _MAX_ROLES = (SUPERBLOCK_BYTES - _ROLES_AT) // 2
@@ -219,6 +220,18 @@ def without_other_legs(block: bytes) -> bytes:
         if number != leg.number and role <= LAST_SLOT:
             struct.pack_into("<H", changed, _ROLES_AT + 2 * number, _FAULTY)
     return with_feature(bytes(changed), Feature(0))
+
+
+def as_new_leg(block: bytes, slot: int, disk_bytes: int) -> bytes:
+    """Derive from the raw superblock `block` that of a new leg in `slot`, which awaits a bitmap resync."""
+    leg, changed = parse_superblock(block), bytearray(block)
+    if isinstance(leg, NoLeg):
+        raise OSError(leg.problem)
+    struct.pack_into("<Q", changed, _DATA_SIZE_AT, (disk_bytes - leg.data_offset_bytes) // SECTOR)
+    # The checkpoint is followed by the device's number, error count, UUID and flags.
+    struct.pack_into("<QII16sB", changed, _RECOVERY_OFFSET_AT, 0, slot, 0, uuid4().bytes, _WRITE_MOSTLY)
+    struct.pack_into("<H", changed, _ROLES_AT + 2 * slot, slot)
+    return with_feature(bytes(changed), Feature.RECOVERY_OFFSET | Feature.RECOVERY_BITMAP)
 
 
 def with_feature(block: bytes, feature: Feature) -> bytes:

@@ -21,7 +21,7 @@ from recovery_kits.mirror.md.superblock import SECTOR
 SYS_BLOCK = Path("/sys/block")
 _SYS_DEV_BLOCK = Path("/sys/dev/block")  # includes partitions, unlike /sys/block
 WRITE_LIMIT = 4096  # A single write to a sysfs attribute must be shorter than this many bytes.
-CHECK = "check"
+CHECK, REPAIR = "check", "repair"
 FROZEN, IDLE = "frozen", "idle"  # values of `sync_action`
 SWEEP = "sweep"  # the `sync_action` that this module reports for a resync of `Array.start_sweep`
 # The `resync_start` of a sweep. With a bitmap, md starts at 0 regardless. A position inside the array would

@@ -29,7 +29,13 @@ from recovery_kits.mirror.md.recognition import (
     require_same_sectors,
 )
 from recovery_kits.mirror.md.rejoin import FullResync
-from recovery_kits.mirror.md.superblock import SUPERBLOCK_AT, SUPERBLOCK_BYTES, NoLeg, with_raid_disks
+from recovery_kits.mirror.md.superblock import (
+    SUPERBLOCK_AT,
+    SUPERBLOCK_BYTES,
+    NoLeg,
+    NoLegKind,
+    with_raid_disks,
+)
 from recovery_kits.mirror.md.sysfs import IDLE
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
@@ -522,7 +528,10 @@ class LegController:
                 block = await session.read(SUPERBLOCK_AT, SUPERBLOCK_BYTES)
                 await session.write(SUPERBLOCK_AT, with_raid_disks(block, local.superblock.raid_disks))
                 remote = await read_leg(session.read)
-            to_copy = self._lag.add_unsent_chunks(local, plan_resync(local, remote, session.description))
+            if is_seeded := await self._seed(session, local, remote):
+                remote = await read_leg(session.read)
+            to_copy = plan_resync(local, remote, session.description)
+            to_copy = to_copy if is_seeded else self._lag.add_unsent_chunks(local, to_copy)
             if self.full_resync_requested:
                 to_copy = FullResync("an operator requested it")
             if isinstance(to_copy, FullResync):
@@ -530,6 +539,7 @@ class LegController:
                 require_same_sectors(remote, await self._context.array.sector_bytes(), session.sector_bytes)
             await self._probe(session)
             progress = self._plan_progress(local, remote, to_copy)
+            progress.resumed = progress.resumed and not is_seeded
             self._context.queue.acquire(self.node, full=progress.kind == FULL)
             await self._lag.before_connect()
             await self.link.connect(session)
@@ -543,6 +553,22 @@ class LegController:
             raise
         self.full_resync_requested, self._handover_attempts_left = False, 0
         await self._lag.after_attach()
+
+    async def _seed(self, session: Session, local: Leg, remote: Leg | NoLeg) -> bool:
+        """Make a blank disk a leg that needs only the written chunks, and return whether that is possible."""
+        is_blank = isinstance(remote, NoLeg) and remote.kind is NoLegKind.BLANK
+        fits = session.size_bytes >= local.superblock.data_offset_bytes + local.superblock.size_bytes
+        if not (is_blank and fits and local.can_seed) or self.full_resync_requested:
+            return False
+        require_same_sectors(remote, await self._context.array.sector_bytes(), session.sector_bytes)
+        await self._probe(session)
+        self._context.queue.acquire(self.node, full=False)  # This also keeps other targets from the slot.
+        seed, end = await self._context.array.take_seed(session.size_bytes), SUPERBLOCK_AT + SUPERBLOCK_BYTES
+        if seed[end:]:  # A disk with only the bitmap still counts as blank.
+            await session.write(end, seed[end:])
+        await session.write(0, seed[:end])
+        self._context.log(f"{self.node}: the mirror is new, so only the written chunks are copied")
+        return True
 
     async def _read_local_leg(self) -> Leg:
         """Read the superblock and bitmap of this node's leg.

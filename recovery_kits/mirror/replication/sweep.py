@@ -26,6 +26,11 @@ _QUIET_POLLS = 3  # A job that has just run a pass of its own needs time to read
 _UNAFFECTED_RELEASE = "6.1."  # Other versions may have the backport, and a needless sweep copies nothing.
 
 
+def is_sweep_due(array: Array) -> bool:
+    """Return whether a sweep starts soon if the array stays idle."""
+    return array.needs_sweep and not os.uname().release.startswith(_UNAFFECTED_RELEASE)
+
+
 async def sweep_after_resyncs(
     array: Array, lock: asyncio.Lock, may_sweep: Callable[[], bool], log: Callable[[str], None]
 ) -> None:

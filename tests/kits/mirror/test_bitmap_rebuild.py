@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -24,6 +25,7 @@ class FakeMirror:
         link = SimpleNamespace(has_current_server=current)
         self.controllers = {"db-02": SimpleNamespace(node="db-02", in_sync=in_sync, link=link)}
         self.bitmap_lock = asyncio.Lock()
+        self.equalizer = SimpleNamespace(paused=nullcontext)
         self.renewals: list[int] = []
         self._wanted_bytes, self._action = wanted_bytes, action
 

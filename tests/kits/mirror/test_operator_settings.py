@@ -229,6 +229,7 @@ async def run_verify(world: World, monkeypatch: pytest.MonkeyPatch, **state: int
             "disk_stalled_ms": 0,
             "end_recording": AsyncMock(),
             "mismatch_warning": "",
+            "equalizer": SimpleNamespace(is_complete=True, percent=None),
         }
         world.kit._controls.source = SimpleNamespace(controllers={"db-02": controller}, **calm)  # type: ignore[assignment]
     world.running = replace(RUNNING, degraded=0)
@@ -237,6 +238,23 @@ async def run_verify(world: World, monkeypatch: pytest.MonkeyPatch, **state: int
     await until(lambda: not jobs.running)
     text: str = (jobs.details() or {})["text"]
     return text
+
+
+@pytest.mark.parametrize("loses_replica", [False, True])
+@on_loop
+async def test_verify_waits_until_unused_space_is_equalized(
+    world: World, monkeypatch: pytest.MonkeyPatch, *, loses_replica: bool
+) -> None:
+    monkeypatch.setattr("recovery_kits.mirror.control._POLL_INTERVAL_S", 0.001)
+    await run_verify(world, monkeypatch)
+    source: Any = world.kit._controls.source
+    source.equalizer = equalizer = SimpleNamespace(is_complete=False, percent=3.0, is_awaited=False)
+    verifying = asyncio.ensure_future(run_verify(world, monkeypatch))
+    await until(lambda: equalizer.is_awaited)
+    assert world.running is not None
+    assert world.running.last_sync_action != "check"
+    source.controllers["db-02"].in_sync = equalizer.is_complete = not loses_replica
+    assert ("not equalized yet" if loses_replica else "identical") in await verifying
 
 
 @on_loop
@@ -339,12 +357,17 @@ async def test_create_erases_new_leg_when_mkfs_fails(
     run.respond("mkfs.xfs", response=mkfs)
     run.respond("stop", response=stop)
     array: Any = SimpleNamespace(
-        device="/dev/md/m", create=lambda **_: run("create"), stop=lambda: run("stop")
+        device="/dev/md/m",
+        create=lambda **_: run("create"),
+        stop=lambda: run("stop"),
+        refuse_discards=AsyncMock(),
+        note_blank_space=AsyncMock(),
     )
     why = "install the package xfsprogs" if isinstance(mkfs, FileNotFoundError) else "exited with code 1"
     with pytest.raises((CommandFailed, FileNotFoundError), match=why) if mkfs else nullcontext():
         await create(array, SPEC, chunk_kib=64, filesystem="xfs", run=run)
     assert list(dict.fromkeys(argv[0] for argv in run.calls)) == ran
+    assert array.note_blank_space.called is not bool(mkfs)
 
 
 @pytest.mark.parametrize("filesystem", ["btrfs", "xfs; reboot", "../../bin/sh"])

@@ -26,6 +26,7 @@ def world_with_source(monkeypatch, tmp_path, attach):
     world = World(monkeypatch, tmp_path)
     world.source = SimpleNamespace(attach=AsyncMock(side_effect=attach), attend=AsyncMock())
     monkeypatch.setattr(world.kit, "_create_source", AsyncMock(side_effect=[world.source]))
+    monkeypatch.setattr(world.kit._relays, "keep_ready", AsyncMock())
     return world
 
 
@@ -48,6 +49,7 @@ async def test_restore_attaches_only_awaited_targets_that_were_in_sync(
     world.awaited, world.in_sync = awaited, in_sync
     await world.kit.restore()
     assert world.actions == [*PROMOTION_STEPS, *attached]
+    assert world.kit._relays.keep_ready.called is bool(awaited)
 
 
 @pytest.mark.parametrize("fails", [False, True])

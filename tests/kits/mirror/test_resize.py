@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -70,6 +71,7 @@ class World:
         self.filesystem_bytes, self.smallest_chunk_bytes = RUNNING.size_bytes, CHUNK_BYTES
         self.actions: list[tuple[str | int, ...]] = []
         self.bitmap_lock = asyncio.Lock()
+        self.equalizer = SimpleNamespace(paused=nullcontext)
         mount = Mount("9:127", "/", "/mnt/DIR1", False, kind, "/dev/md/dir1")
         monkeypatch.setattr(mounted_filesystem, "_mounted", lambda _device: mount if kind else None)
         monkeypatch.setattr(resize, "_POLL_INTERVAL_S", 0.0)

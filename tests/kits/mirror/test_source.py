@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -133,7 +134,7 @@ async def test_leg_of_removed_node_is_detached_after_voters_agree(
         tools,
         settings=OperatorSettings(tmp_path / "settings.json"),
         replica=kernel,
-        read_local=None,
+        read_local=AsyncMock(return_value=SimpleNamespace(blank_space=None)),
         resync_limit=0,
         relays=None,
         unsent=FakeUnsent({}),

@@ -1,0 +1,133 @@
+"""Tests for seeding a blank disk of a new mirror, and for equalizing the unused space afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from recovery_kits.mirror.md.blank_space import BlankSpace, with_note
+from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.md.leg import read_leg
+from recovery_kits.mirror.md.rejoin import chunks_to_resync
+from recovery_kits.mirror.md.superblock import as_new_leg
+from recovery_kits.mirror.replication import equalizer
+from tests.kits.mirror.controller_harness import SPEC
+from tests.kits.mirror.kit_harness import RUNNING, member
+from tests.kits.mirror.legs import DEVICES, MIB, DiskLeg, Image
+from tests.support.waiting import on_loop
+
+FIRST = DiskLeg(number=0, device=DEVICES[0], roles=[0, 0xFFFF], cleared=0, dirty=[3, 4])
+NEW = BlankSpace(FIRST.created, unused_slots=1)
+
+
+@pytest.mark.parametrize(
+    ("leg", "note", "can_seed"),
+    [
+        (FIRST, NEW, True),
+        (FIRST, None, False),
+        (FIRST, replace(NEW, unused_slots=0), False),
+        (FIRST, replace(NEW, unused_slots=2), False),
+        (replace(FIRST, cleared=39), NEW, False),
+        (replace(FIRST, created=1), NEW, False),
+        (replace(FIRST, features=9), NEW, False),
+    ],
+    ids=["new", "no note", "slot used", "fewer slots", "bitmap replaced", "recreated", "bad blocks"],
+)
+@on_loop
+async def test_disk_is_seeded_only_while_bitmap_has_every_write(leg, note, can_seed):
+    assert (await read_leg(Image(with_note(leg.image(), note)))).can_seed is can_seed
+
+
+@on_loop
+async def test_seeded_leg_is_incomplete_and_needs_only_written_chunks():
+    image = FIRST.image()
+    seed = image[:4096] + as_new_leg(image[4096:8192], 1, 100 * MIB) + image[8192:]
+    first, seeded = await read_leg(Image(image)), await read_leg(Image(seed))
+    assert (seeded.superblock.slot, seeded.superblock.is_recovering) == (1, True)
+    assert seeded.superblock.write_mostly
+    assert chunks_to_resync(first, seeded) == Chunks(((3, 4),))
+
+
+class Mirror:
+    """An `Equalizer` with a fake array, and the notes on that array's legs."""
+
+    def __init__(self, monkeypatch, note=NEW):
+        self.notes = {"/dev/sdx": note}
+        monkeypatch.setattr(equalizer, "write_note", self.notes.__setitem__)
+        self.array = AsyncMock(needs_sweep=False)
+        self.leg = SimpleNamespace(
+            node="db-02", is_responsive=True, needs_new_connection=False, link=SimpleNamespace(device="nbd0")
+        )
+        self.going_down = set()
+        context = SimpleNamespace(
+            spec=SPEC,
+            array=self.array,
+            read_local=AsyncMock(side_effect=lambda: SimpleNamespace(blank_space=self.notes["/dev/sdx"])),
+            in_sync_set=SimpleNamespace(is_going_down=self.going_down.__contains__),
+            add_lock=asyncio.Lock(),
+            recording=None,
+            log=lambda _line: None,
+        )
+        self.equalizer = equalizer.Equalizer(context, [self.leg], lambda _size: 64 * MIB, AsyncMock())
+
+    async def poll(self, **state):
+        members = (member("sdx"), member("nbd0", slot=1, write_mostly=True))
+        self.array.state.return_value = replace(
+            RUNNING, **{"degraded": 0, "members": members, "chunk_bytes": 2 * MIB, **state}
+        )
+        await self.equalizer._advance()
+
+
+@on_loop
+async def test_pass_is_throttled_and_recorded_on_every_leg_until_it_reaches_the_end(monkeypatch):
+    mirror = Mirror(monkeypatch)
+    await mirror.poll(degraded=1)
+    mirror.array.repair_from.assert_not_called()
+    await mirror.poll()
+    mirror.array.renew_bitmap.assert_awaited_once_with(64 * MIB)
+    assert mirror.equalizer.default_limit
+    await mirror.poll(sync_action="repair", sync_done_bytes=5 * MIB + 512)
+    assert mirror.notes == dict.fromkeys(("/dev/sdx", "/dev/nbd0"), BlankSpace(FIRST.created, 5 * MIB))
+    mirror.array.has_reached_end.return_value = False
+    await mirror.poll(last_sync_action="repair")
+    mirror.array.repair_from.assert_awaited_with(5 * MIB)
+    mirror.array.has_reached_end.return_value = True
+    await mirror.poll(last_sync_action="repair")
+    await mirror.poll()
+    assert set(mirror.notes.values()) == {None}
+    assert (mirror.equalizer.is_complete, mirror.equalizer.default_limit) == (True, 0)
+    mirror.array.renew_bitmap.assert_awaited_once()
+
+
+@on_loop
+async def test_pass_that_lost_a_leg_does_not_count(monkeypatch):
+    mirror = Mirror(monkeypatch)
+    await mirror.poll()
+    await mirror.poll(sync_action="repair", sync_done_bytes=5 * MIB, degraded=1)
+    await mirror.poll(last_sync_action="repair", degraded=1)
+    assert not mirror.equalizer.default_limit
+    await mirror.poll(last_sync_action="repair")
+    assert set(mirror.notes.values()) == {BlankSpace(FIRST.created)}
+
+
+@pytest.mark.parametrize("is_responsive", [True, False])
+@on_loop
+async def test_pass_yields_to_shutdown_of_target_unless_that_would_block(monkeypatch, is_responsive):
+    mirror = Mirror(monkeypatch)
+    mirror.going_down.add("db-02")
+    mirror.leg.is_responsive = is_responsive
+    await mirror.poll(sync_action="repair")
+    assert mirror.array.interrupt_repair.called is is_responsive
+
+
+@on_loop
+async def test_pass_starts_only_after_a_due_sweep(monkeypatch):
+    monkeypatch.setattr("os.uname", lambda: SimpleNamespace(release="6.12.0"))
+    mirror = Mirror(monkeypatch)
+    mirror.array.needs_sweep = True
+    await mirror.poll()
+    mirror.array.repair_from.assert_not_called()

@@ -1,0 +1,178 @@
+"""Tests that a new mirror and a planned start copy only what has been written, on real kernels."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from tests.lab.disk import nothing
+from tests.lab.guest import poll_until
+from tests.lab.lab import DEFAULT_GUEST, VmLab
+from tests.lab.leg_images import fill_with_garbage, read_image
+from tests.lab.mirror_lab import MirrorLab
+from tests.lab.pair import NODES, SOURCE, TARGET, assert_legs_equal
+from tests.lab.writes import MOUNT, TIMEOUT_S
+from tests.machines.machine import PROJECT
+from tests.released.checkout import checkout
+
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_200)]
+
+MIB, GIB, DEVICE = 1 << 20, 1 << 30, "/dev/md/dir1"
+# Writes 200 pages of 8 KiB per second all over a file of 1,000 GiB.
+SCATTER = f"""
+import mmap, os, random, time
+file, page, due = os.open("{MOUNT}/table", os.O_WRONLY | os.O_DIRECT), mmap.mmap(-1, 8192), time.monotonic()
+while True:
+    os.pwrite(file, page, random.randrange(1000 << 17) * 8192)
+    due += 0.005
+    time.sleep(max(due - time.monotonic(), 0))
+"""
+
+
+@pytest.fixture
+def create(built):
+    """Provide a context manager that creates a mirror with a filesystem, and starts it as planned work."""
+
+    @contextmanager
+    def new_mirror(nodes, disk_mb, mkfs="ext4", release=None, **parameters):
+        with VmLab(nodes, disk_mb, kind=DEFAULT_GUEST) as lab:
+            lab.start()
+            mirror = MirrorLab(lab, **parameters)
+            for package in ("agent", "recovery_kits") if release else ():
+                lab.guests[TARGET].run(
+                    "mount", "--bind", str(checkout(release) / package), str(PROJECT / package)
+                )
+            for node in nodes:
+                if disk_mb < 1_024:
+                    fill_with_garbage(lab.disk(node))
+                mirror.start_driver(node)
+                mirror.call(node, "stand_by")
+            mirror.control(SOURCE, "create", mkfs=mkfs)
+            assert (job := mirror.wait_job(SOURCE))["state"] == "done", job
+            mirror.promote(SOURCE, in_sync=(SOURCE,), awaited=nodes[1:])
+            lab.guests[SOURCE].run("mount", DEVICE, MOUNT)
+            try:
+                yield mirror
+            finally:
+                print(*(driver.output for driver in mirror.drivers.values()), sep="\n")
+
+    return new_mirror
+
+
+def switch_over(mirror, old, new):
+    mirror.lab.guests[old].run("umount", MOUNT)
+    mirror.call(old, "remove")
+    mirror.call(old, "stand_by")
+    mirror.promote(new, in_sync=mirror.nodes, awaited=[node for node in mirror.nodes if node != new])
+    mirror.lab.guests[new].run("mount", DEVICE, MOUNT)
+
+
+def assert_verified(mirror, source):
+    mirror.control(source, "throttle", bytes_per_s="0")
+    mirror.control(source, "verify")
+    assert mirror.wait_job(source)["text"] == "the replicas are identical"
+    assert_legs_equal(mirror, source)
+
+
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_target_takes_over_right_after_first_resync_and_finishes_equalizing(create, mode):
+    with create(NODES, 96, mode=mode, bitmap_chunk_kib=8_192, resync_limit=4 * MIB) as mirror:
+        source, target = (mirror.lab.guests[node] for node in NODES)
+        digest = source.shell(f"head -c 4M /dev/urandom >{MOUNT}/file; sync; md5sum {MOUNT}/file")
+        assert mirror.wait_leg(SOURCE, "in-sync")["last_resync"]["bytes"] < 48 * MIB
+        mirror.power_cut(SOURCE, nothing)
+        assert read_image(mirror.lab.disk(TARGET)).blank_space is not None
+        mirror.promote(TARGET, in_sync=NODES)
+        assert target.shell(f"mount {DEVICE} {MOUNT}; md5sum {MOUNT}/file") == digest
+        mirror.start(SOURCE)
+        mirror.control(TARGET, "throttle", bytes_per_s="0")
+        mirror.wait_leg(TARGET, "in-sync")
+        with mirror.writing(TARGET):
+            mirror.wait_equalized(TARGET)
+        assert_verified(mirror, TARGET)
+        assert mirror.call(TARGET, "details")["bitmap"]["chunk_bytes"] == 8 * MIB
+        assert (
+            target.shell(
+                f"umount {MOUNT}; e2fsck -fn {DEVICE} >&2; mount {DEVICE} {MOUNT}; md5sum {MOUNT}/file"
+            )
+            == digest
+        )
+
+
+def test_three_nodes_continue_equalizing_after_switchover_that_copies_nothing(create):
+    nodes = (*NODES, "db-03")
+    with create(nodes, 96, resync_limit=2 * MIB) as mirror:
+        for node in nodes[1:]:
+            assert mirror.wait_leg(SOURCE, "in-sync", node=node)["last_resync"]["kind"] == "union"
+        poll_until(lambda: mirror.call(SOURCE, "details")["equalized_percent"], TIMEOUT_S, "it has advanced")
+        assert mirror.control(SOURCE, "rebuild-bitmap")
+        assert mirror.wait_job(SOURCE)["state"] == "done"
+        switch_over(mirror, SOURCE, TARGET)
+        for node in (SOURCE, "db-03"):
+            assert mirror.wait_leg(TARGET, "in-sync", node=node)["last_resync"]["bytes"] == 0
+        assert 0 < mirror.call(TARGET, "details")["equalized_percent"] < 100
+        assert_verified(mirror, TARGET)
+
+
+def test_previous_release_serves_and_runs_mirror_that_is_not_equalized(create):
+    with create(NODES, 96, release="05dac57c", resync_limit=2 * MIB) as mirror:
+        assert mirror.wait_leg(SOURCE, "in-sync")["last_resync"]["kind"] == "union"
+        switch_over(mirror, SOURCE, TARGET)
+        mirror.lab.guests[TARGET].shell(f"echo kept >{MOUNT}/file; sync")
+        mirror.control(TARGET, "throttle", bytes_per_s="0")
+        mirror.wait_leg(TARGET, "in-sync")
+        switch_over(mirror, TARGET, SOURCE)
+        assert mirror.wait_leg(SOURCE, "in-sync")["last_resync"]["bytes"] == 0
+        assert mirror.lab.guests[SOURCE].read(f"{MOUNT}/file") == "kept\n"
+        assert read_image(mirror.lab.disk(SOURCE)).blank_space is not None
+        assert_verified(mirror, SOURCE)
+
+
+def test_wiped_disk_is_copied_in_full_during_first_resync(create):
+    with create(NODES, 96, resync_limit=MIB // 4) as mirror:
+        mirror.control(SOURCE, "pause", node=TARGET)
+        mirror.wait_leg(SOURCE, "paused")
+        mirror.control(TARGET, "wipe")
+        assert mirror.wait_job(TARGET)["state"] == "done"
+        mirror.control(SOURCE, "throttle", bytes_per_s="0")
+        mirror.control(SOURCE, "resume", node=TARGET)
+        assert mirror.wait_leg(SOURCE, "in-sync")["last_resync"]["kind"] == "full"
+        assert_verified(mirror, SOURCE)
+
+
+@pytest.mark.parametrize("mkfs", ["ext4", "xfs"])
+def test_terabyte_under_scattered_writes_copies_little_at_creation_and_switchover(create, mkfs):
+    def written_bytes(node):
+        return int(mirror.lab.guests[node].read("/sys/block/vda/stat").split()[6]) * 512
+
+    def start_load(node):
+        mirror.lab.guests[node].run("fallocate", "--length", "1000G", f"{MOUNT}/table")
+        return mirror.lab.guests[node].spawn(sys.executable, "-I", "-S", "-c", SCATTER, log="load")
+
+    def stop(load):
+        load.send(signal.SIGKILL)
+        load.wait(TIMEOUT_S)
+
+    with create(NODES, 1 << 20, mkfs, tls=True, fast_resync=True) as mirror:
+        load, deadline = start_load(SOURCE), time.monotonic() + 600
+        while (leg := mirror.leg(SOURCE))["state"] != "in-sync":
+            assert time.monotonic() < deadline, leg
+            time.sleep(1)
+        print(f"{mkfs}: {leg['last_resync']}, {written_bytes(TARGET) / GIB:.2f} GiB written to the target")
+        assert leg["last_resync"]["bytes"] < 2 * GIB
+        poll_until(
+            lambda: mirror.call(SOURCE, "details")["bitmap"]["chunk_bytes"] == 256 * MIB,
+            TIMEOUT_S,
+            "the bitmap has its usual chunks",
+        )
+        time.sleep(15)
+        stop(load)
+        switch_over(mirror, SOURCE, TARGET)
+        load = start_load(TARGET)
+        resync = mirror.wait_leg(TARGET, "in-sync")["last_resync"]
+        print(f"switchover: {resync}, attached in {mirror.call(TARGET, 'details')['attach_ms']} ms")
+        assert resync["bytes"] == 0
