@@ -293,6 +293,8 @@ class Kind(DeclaredEnum):
     ACCOUNT_DRIFT = "account-drift", 4, Lasting(ends_with="account-ok")
     ACCOUNT_OK = "account-ok", 4, MOMENTARY
     CLIENTS_CUT_OFF = "clients-cut-off", 5, Lasting(health="down", on_owner=True)
+    WRITES_STALLED = "writes-stalled", 5, Lasting(health="down", ends_with="writes-resumed", on_owner=True)
+    WRITES_RESUMED = "writes-resumed", 5, MOMENTARY
     ROUTE_UNUSED = "route-unused", 4, MOMENTARY
     STOP_FORCED = "stop-forced", 3, MOMENTARY
     RESTART_DUE = "restart-due", 4, Lasting(Severity.INFO, health="healthy", on_owner=True)

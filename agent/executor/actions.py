@@ -134,6 +134,7 @@ class ActionRunner:
             Tag, _RunningAction
         ] = {}  # The most recently started action in progress, per resource.
         self._tasks: set[asyncio.Task[None]] = set()
+        self._hung_since_s: dict[Tag, float] = {}  # The start of the first of consecutive hung checks.
         # For each resource, functions that return whether a task or a process of its actions is still alive.
         self._remnants: dict[Tag, list[Callable[[], bool]]] = {}
         self._yield_lock = asyncio.Lock()
@@ -291,8 +292,21 @@ class ActionRunner:
                 responds=running.responds,
                 runs=is_failed_check and kit is not None and has_processes(request.tag, kit),
                 lingers=bool(remnants),
+                failing_ms=self._measure_failure(running, outcome),
             )
         )
+
+    def _measure_failure(self, running: _RunningAction, outcome: Outcome) -> int:
+        """Return for how long a resource's checks have been hanging or failing, or 0 if they are not."""
+        tag, now_s = running.request.tag, asyncio.get_running_loop().time()
+        since_s = self._hung_since_s.pop(tag, running.started_s or now_s)
+        if running.request.action is not Action.CHECK or outcome not in {Outcome.FAILED, Outcome.TIMED_OUT}:
+            return 0
+        if outcome is Outcome.TIMED_OUT:
+            self._hung_since_s[tag] = since_s
+        if (monitor := self._monitor_of(tag)) is not None and not monitor.probe.tracked:
+            since_s = min(since_s, monitor.verdict.failing_since_s or now_s)
+        return round((now_s - since_s) * 1_000)
 
 
 async def _wait_until_deadline(running: _RunningAction, *futures: asyncio.Future[Any]) -> None:

@@ -54,6 +54,7 @@ class Verdict:
     fall: int
     rise: int
     check: Check = _NO_RESULT
+    failing_since_s: float = 0.0  # The loop time at which the consecutive failures began, or 0.
     _failures: int = 0
     _successes: int = 0
 
@@ -67,9 +68,10 @@ class Verdict:
         health = self.check.health
         return health is Health.FAILED or (health is Health.UNKNOWN and self._failures > 0)
 
-    def record(self, result: Check) -> None:
+    def record(self, result: Check, started_s: float = 0.0) -> None:
         """Count the result of one check. Until a check has passed, fewer than `fall` failures are UNKNOWN."""
         self._failures = self._failures + 1 if result.health is Health.FAILED else 0
+        self.failing_since_s = (self.failing_since_s or started_s) if self._failures else 0.0
         self._successes = self._successes + 1 if result.health is Health.OK else 0
         if self.check.health is Health.FAILED:
             if self._failures or self._successes >= self.rise:
@@ -276,7 +278,7 @@ class HealthChecks:
             ):
                 is_short = clock() - passed_s < interval_s + QUIET_RESTART_S
                 result = before if is_short else Check.unknown(f"{result.why} ({reason})")
-            monitor.verdict.record(result)
+            monitor.verdict.record(result, due_s - interval_s)
             monitor.release_waiters()
             self._report(tag, monitor, before)
             await asyncio.sleep(max(due_s - clock(), 0))

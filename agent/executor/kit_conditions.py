@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId, Tag
-from agent.core.phrases import Text
+from agent.core.phrases import Text, message
 from agent.system.conditions import Conditions
 from recovery_kits.sdk.tools import KitConditions
 
@@ -31,6 +31,7 @@ class ResourceConditions(KitConditions):
         self._keys.pop((kind, subject), None)
 
     def clear_all(self) -> None:
-        """End every condition that this kit has set, without an event."""
+        """End every condition that this kit has set. Only a stall emits an event, which ends its outage."""
         for kind, subject in list(self._keys):
-            self.clear(kind, subject)
+            is_stall = kind == Kind.WRITES_STALLED.value
+            self.clear(kind, subject, message("writes-resumed", tag=self.tag) if is_stall else None)

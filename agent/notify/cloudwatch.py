@@ -31,6 +31,7 @@ class NodeMetrics:
     nodes_alive: int  # including this node
     # hierarchy name -> whether all of its resources are in service on this node
     in_service: Mapping[str, bool]
+    may_be_clone: bool = False  # If true, the values would be mistaken for those of the real node.
 
 
 class CloudWatch:

@@ -61,6 +61,11 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
         return self.why.get("id") in ("incident-no-answer", "incident-cannot-probe")
 
     @property
+    def condition(self) -> str | None:
+        """Return the kind of the condition on the node `why["node"]` that is the cause, if any."""
+        return self.why.get("condition")
+
+    @property
     def is_about_node(self) -> bool:
         """Return whether the cause is the failure of a whole node."""
         return self.why.get("id") in ("incident-node-lost", "incident-node-restarted")

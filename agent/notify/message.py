@@ -168,7 +168,7 @@ def build_message(
     )
     if (announcement := read_announcement(notice)) is None:
         return built
-    if announcement.is_about_client_path:
+    if announcement.is_about_client_path or announcement.condition:
         built = replace(built, did=catalogue.render(message("incident-no-action")))
     return replace(
         built,

@@ -77,11 +77,11 @@ class MetricsPublisher:
             await asyncio.sleep(self._interval_s)
 
     async def _publish(self) -> None:
+        if (metrics := self._get_metrics()).may_be_clone:
+            return
         last_id = self._source.last_id
         new_entries = [entry for entry in self._source.all() if self._last_counted_id < entry.id <= last_id]
-        await self._cloudwatch.put(
-            sum(self._notice_filter(entry.notice) for entry in new_entries), self._get_metrics()
-        )
+        await self._cloudwatch.put(sum(self._notice_filter(entry.notice) for entry in new_entries), metrics)
         self._last_counted_id = last_id
         if not self._alarms_created:
             await self._cloudwatch.put_alarms(self._hierarchies)

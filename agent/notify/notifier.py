@@ -140,6 +140,7 @@ class Notifier:
             node=self._me,
             conditions=self._conditions,
             language=setup.table.language,
+            may_be_clone=lambda: self._get_metrics().may_be_clone,
         )
 
     def _start_task(

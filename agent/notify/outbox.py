@@ -67,8 +67,10 @@ class Outbox:
         node: str,
         conditions: Conditions,
         language: str = "en",
+        may_be_clone: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._language = language
+        self._language, self._may_be_clone = language, may_be_clone
+        self._clone_alarm_id = 0  # the last alarm that was sent ahead of the backlog
         self._name, self._destination, self._notice_filter, self._source = (
             name,
             destination,
@@ -149,14 +151,28 @@ class Outbox:
 
     async def _send_all(self) -> bool:
         """Send all pending notices in order. Return False as soon as a delivery fails, and otherwise True."""
+        if self._may_be_clone():
+            return await self._send_clone_alarm()
         for sent_id, pending in self._pending():
-            if pending is not None:
+            if pending is not None and not 0 < sent_id == self._clone_alarm_id:
                 if not await self._try_send(pending):
                     return False
                 self._unknown_before = 0
             self._processed_id = sent_id
             if pending is not None or self._processed_id - self._saved_id >= SAVE_INTERVAL_IDS:
                 await self._save_position()
+        return True
+
+    async def _send_clone_alarm(self) -> bool:
+        """Send only the alarm that this host may be a clone. The other notices wait until that is refuted."""
+        alarms = [
+            item for item in self._source.all() if dict(item.notice.phrase or {}).get("id") == "not-addressed"
+        ]
+        if not alarms or alarms[-1].id <= max(self._processed_id, self._clone_alarm_id):
+            return True
+        if (pending := self._select(alarms[-1], ())) is not None and not await self._try_send(pending):
+            return False
+        self._clone_alarm_id = alarms[-1].id
         return True
 
     def _pending(self) -> Iterator[tuple[int, NoticeMessage | None]]:

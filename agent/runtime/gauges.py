@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from agent.core.enums import PeerStanding, Phase
 from agent.core.node import Node
+from agent.core.policy.conditions import may_be_clone
 from agent.notify.cloudwatch import NodeMetrics
 
 
@@ -12,5 +13,7 @@ def node_metrics(node: Node) -> NodeMetrics:
     alive = sum(peer.standing is PeerStanding.ALIVE for peer in node.state.peers.values())
     running = {name: machine.phase is Phase.RUNNING for name, machine in node.context.machines.items()}
     return NodeMetrics(
-        nodes_alive=1 + alive, in_service={str(name): is_running for name, is_running in running.items()}
+        nodes_alive=1 + alive,
+        in_service={str(name): is_running for name, is_running in running.items()},
+        may_be_clone=may_be_clone(node.context),
     )

@@ -11,6 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import re
@@ -44,6 +45,7 @@ from recovery_kits.linux.disk_format import DiskFormat, HasDiskFormat
 from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unstable_name_warning
 from recovery_kits.linux.kernel import explained_by_kernel
 from recovery_kits.linux.obstacles import SEARCH_THREADS, FindsObstacles, StopScope
+from recovery_kits.linux.write_stall import max_stall_ms, report_stall
 
 PROBE_FILE = ".kagemusha-check"
 # A shell script that tests writing to the probe file. It unlinks the file and creates it exclusively, so that
@@ -65,6 +67,7 @@ _EXHAUSTION_ERRORS = (
     "Cannot fork",
     *(os.strerror(code) for code in (errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE)),
 )
+_MAX_PROBE_GAP_S = 5.0  # The agent repeats a check that has timed out within this time.
 _FSCK_OPERATIONAL_ERROR = 8
 _TERM_THEN_KILL = (signal.SIGTERM, signal.SIGKILL)
 
@@ -98,6 +101,7 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
     def __init__(self, parameters: FilesystemParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._disk_identity = DiskIdentityRecord(tools.site.state_dir / "disks" / tools.tag, tools.log)
+        self._hung = 0.0, 0.0  # The loop times at which the latest series of hung probes began and ended.
 
     @classmethod
     def notes(cls, parameters: FilesystemParameters) -> tuple[str, ...]:
@@ -150,6 +154,7 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
         if state.elsewhere:
             raise self.error("remove", self._other_mounts_message(state))
         await self._require_free("remove")
+        report_stall(self.tools, 0)
 
     async def force_remove(self) -> None:
         """Unmount every mount of the device, sending SIGKILL to processes that keep one busy.
@@ -168,6 +173,7 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
                     raise
                 await self._lazy_unmount(mount.mount_point)
         await self._require_free("force-remove")
+        report_stall(self.tools, 0)
 
     async def quick_check(self) -> Check:
         """Check that the filesystem is mounted, and that a small file can be written, synced and deleted.
@@ -180,7 +186,7 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
             return Check.unknown(f"cannot determine what is mounted: {problem}")
         if reason := self._mount_problem(state):
             return Check.failed(reason)
-        return await self._probe()
+        return await self._timed_probe()
 
     async def recover(self) -> None:
         """Mount the filesystem again if it is not mounted, or remount it read-write if it became read-only.
@@ -256,6 +262,22 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
         if top.read_only and "ro" not in self.parameters.flags:
             return f"{point} has become read-only"
         return ""
+
+    async def _timed_probe(self) -> Check:
+        """Run the probe, and report a write stall, which may span several probes that time out."""
+        loop, tools = asyncio.get_running_loop(), self.tools
+        since = self._hung[0] if loop.time() - self._hung[1] < _MAX_PROBE_GAP_S else loop.time()
+        # A probe always gets a second, because the stall may have ended since the previous one.
+        due = max(since + max_stall_ms(tools) / 1_000, loop.time() + 1)
+        timer = loop.call_at(due, report_stall, tools, round((due - since) * 1_000))
+        try:
+            check = await self._probe()
+        finally:
+            timer.cancel()
+            self._hung = since, loop.time()
+        self._hung = 0.0, 0.0
+        report_stall(tools, 0)
+        return check
 
     async def _probe(self) -> Check:
         """Write a probe file in a subprocess, or only stat the filesystem if it has the `ro` option."""

@@ -20,6 +20,7 @@ from typing import Any
 
 from agent.core.ids import Instant
 from recovery_kits.contract import CommandFailed, Tools
+from recovery_kits.linux.write_stall import report_stall
 from recovery_kits.mirror.local_replica import LocalReplica
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.geometry import KIB, MIB, default_chunk_bytes
@@ -324,9 +325,14 @@ class Source:
         ]
 
     async def _poll_state(self, interval_s: float) -> None:
-        while True:
-            await asyncio.sleep(interval_s)
-            await self._refresh_state()
+        try:
+            while True:
+                await asyncio.sleep(interval_s)
+                await self._refresh_state()
+                held_ms = (controller.held_ms for controller in self.controllers.values())
+                report_stall(self._tools, max([self.disk_stalled_ms, *held_ms]))
+        finally:
+            report_stall(self._tools, 0)
 
     async def _maintain_bitmap(self) -> None:
         """Create a write-intent bitmap whenever the running array has none. Runs until cancelled."""

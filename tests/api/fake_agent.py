@@ -170,7 +170,7 @@ class FakeAgent:
                 by_node[event.node].append(event)
         return ClusterHistory(by_node, [SourceView(node="db-01"), *([] if here else self.peer_sources)])
 
-    async def all_timelines(self, *, here: bool) -> TimelinesReport:
+    async def all_timelines(self, *, here: bool, history: object = None) -> TimelinesReport:
         await self._start_call()
         nodes = [SourceView(node="db-01"), *([] if here else self.peer_sources)]
         return TimelinesReport(timelines=self.stored_timelines, nodes=nodes)

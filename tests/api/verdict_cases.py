@@ -569,6 +569,12 @@ CASES = {
         [verdict_message("node-removed", node="db-01")],
         ("systemctl disable --now kagemusha",),
     ),
+    "this host may be a clone": Case(
+        structs.replace(status(), may_be_clone=True),
+        "unknown",
+        [verdict_message("may-be-clone", node="db-01")],
+        ("systemctl disable --now kagemusha",),
+    ),
     "an operator is asked": Case(
         waiting_status("confirming"),
         "asks",

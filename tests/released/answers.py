@@ -67,6 +67,8 @@ def agent_for_queries() -> FakeAgent:
     status = filled(StatusReport)
     if hasattr(status, "removed_by"):  # A removed node has a fixed verdict. Earlier releases lack the field.
         status = msgspec.structs.replace(status, removed_by="")
+    if hasattr(status, "may_be_clone"):  # The same applies to a possible clone.
+        status = msgspec.structs.replace(status, may_be_clone=False)
     agent = FakeAgent(status)
     agent.stored_events, agent.stored_timelines = [filled(EventView)], [filled(TimelineReport)]
     return agent

@@ -127,8 +127,11 @@ def _metrics() -> Tree:
     """Return the label names of each metric of a node that is the source of a mirror."""
     status, mirror = plain(filled(StatusReport)), filled(MirrorReport)
     (of_mirror,) = mirror.nodes.values()
+    report = filled(StatusReport)
+    if hasattr(report, "may_be_clone"):  # A possible clone exports few metrics.
+        report = msgspec.structs.replace(report, may_be_clone=False)
     text = render_metrics(
-        filled(StatusReport), [type(mirror)(**{
+        report, [type(mirror)(**{
             **{name: getattr(mirror, name) for name in mirror.__struct_fields__},
             "nodes": {status["node"]: _as_source(of_mirror)},
         })],

@@ -7,6 +7,7 @@ that time.
 Invariants:
 - Time that no agent observed counts as unknown, never as in service.
 - Time before a hierarchy was first in service counts as unknown, never as an outage.
+- Probes and stalls only turn uptime into an outage, so they never shorten one.
 """
 
 from __future__ import annotations
@@ -27,7 +28,16 @@ OFF = "off"  # A per-node state: the node does not run the hierarchy, which is n
 # Tolerance for the end of an agent's run: a power failure loses about the last 30 s of disk writes.
 RUN_END_TOLERANCE_S = 60.0
 _START_EVENTS = {"adopted", "in-service"}
-_PATH_EVENTS = {"client-path-failed", "client-path-ok", "client-path-dropped"}
+MAX_GAP_S = 1.0  # The first probes of an address start within this time after a hierarchy has started.
+_LASTING_FAULTS = {"client-path-failed", "writes-stalled"}
+# The other events end a fault, and may tell for how long it has lasted.
+_FAULT_EVENTS = {
+    *_LASTING_FAULTS,
+    "client-path-ok",
+    "client-path-dropped",
+    "writes-resumed",
+    "resource-failed",
+}
 _POOL_EVENTS = {"pool-down", "pool-up"}
 _STOP_EVENTS = {  # Events that start to stop a hierarchy, and the category of the downtime that follows.
     "move-begun": PLANNED,
@@ -38,6 +48,8 @@ _STOP_EVENTS = {  # Events that start to stop a hierarchy, and the category of t
 }
 
 Events = Mapping[str, Sequence[EventView]]  # By node, oldest first.
+_Key = tuple[object, ...]  # The node, the address or the kind, and the resource of a fault.
+_FaultChange = tuple[_Key, EventView | None]  # None ends all faults whose keys start with this one.
 
 
 class _AgentRun(NamedTuple):
@@ -88,7 +100,7 @@ def availability(
         for node in events
         for change in _state_changes(hierarchy, tags, node, runs[node], resources=resources)
     ]
-    pieces = _with_client_paths(_cluster_spans(changes), hierarchy, resources, runs)
+    pieces = _with_observations(_cluster_spans(changes), hierarchy, resources, runs)
     if _includes_first_start(hierarchy, events):
         pieces = dropwhile(lambda span: span.kind != UP, pieces)
         before = "the hierarchy had not been in service yet"
@@ -361,47 +373,72 @@ def _cluster_spans(changes: Sequence[_StateChange]) -> Iterator[_Span]:
             yield down._replace(since=time)
 
 
-def _with_client_paths(
+def _with_observations(
     spans: Iterable[_Span],
     hierarchy: str,
     resources: Sequence[ResourceView],
     runs: Mapping[str, Sequence[_AgentRun]],
 ) -> Iterator[_Span]:
-    """Turn the uptime in `spans` into an outage while any node finds that a needed address does not answer.
+    """Turn the uptime in `spans` into an outage while a probe, a hung check or a write stall contradicts it.
 
-    A path's failure also ends when the agent that probed it exits.
+    Such a fault also ends when the agent that observed it exits.
     """
-    steps: list[tuple[float, _Span | EventView | str]] = [(span.since, span) for span in spans]
+    steps: list[tuple[float, _Span | _FaultChange]] = [(span.since, span) for span in spans]
     for node, node_runs in runs.items():
         for run in node_runs:
-            probes = (event for event in run.events if event.kind in _PATH_EVENTS)
-            steps += [(_onset(event), event) for event in probes if event.time <= (run.until or event.time)]
-            steps += [(run.until, node)] if run.until is not None else []
-    current, failures = None, list[EventView]()
+            steps += _fault_changes(hierarchy, {resource.tag for resource in resources}, run)
+            steps += [(run.until, ((node,), None))] if run.until is not None else []
+    current, faults = None, dict[_Key, EventView]()
     for time, step in sorted(steps, key=itemgetter(0)):
         if isinstance(step, _Span):
             current = step
-        elif isinstance(step, str):
-            failures = [failure for failure in failures if failure.node != step]
+        elif step[1] is not None:
+            faults[step[0]] = step[1]
         else:
-            failures = [failure for failure in failures if _client_path(failure) != _client_path(step)]
-            failures += [step] if step.kind == "client-path-failed" and step.hierarchy == hierarchy else []
+            faults = {key: fault for key, fault in faults.items() if key[: len(step[0])] != step[0]}
         if current is None:
             continue
-        if current.kind == UP and interrupts_service(resources, {failure.tag or "" for failure in failures}):
-            yield _Span(time, FAILURE, failures[-1].text, current.node)
+        # Any node may probe an address, but only the owner's resources serve clients.
+        seen = {
+            str(key[-1]): fault
+            for key, fault in faults.items()
+            if fault.node == current.node or "path" in fault.kind
+        }
+        if current.kind == UP and interrupts_service(resources, seen):
+            tag, fault = seen.popitem()
+            reason = f"{tag}: {fault.text}" if fault.kind == "resource-failed" else fault.text
+            yield _Span(time, FAILURE, reason, current.node)
         else:
             yield current._replace(since=time)
 
 
-def _onset(event: EventView) -> float:
-    """Return the time of the first probe that had the result which an event reports."""
-    return event.time - float(str((event.phrase or {}).get("seconds", 0)))
+def _fault_changes(hierarchy: str, tags: set[str], run: _AgentRun) -> Iterator[tuple[float, _FaultChange]]:
+    for event in (event for event in run.events if event.time <= (run.until or event.time)):
+        if (event.kind, event.hierarchy) == ("out-of-service", hierarchy):
+            yield event.time, ((event.node, "writes"), None)
+        elif event.kind in _FAULT_EVENTS:
+            values, is_lasting = event.phrase or {}, event.kind in _LASTING_FAULTS
+            tag, onset = event.tag or values.get("tag"), find_onset(event.time, event.took_ms, values)
+            key = event.node, values.get("address", event.kind.partition("-")[0]), tag
+            if (event.hierarchy == hierarchy or tag in tags) and (is_lasting or onset < event.time):
+                yield onset, (key, event)
+            if not is_lasting:
+                yield event.time, (key, None)
 
 
-def _client_path(event: EventView) -> tuple[object, ...]:
-    values = event.phrase or {}
-    return event.node, event.tag or values.get("tag"), values.get("address")
+def find_onset(time: float, took_ms: int | None, phrase: Mapping[str, object] | None) -> float:
+    """Return the time at which the fault that an event reports at `time` was first observed."""
+    return time - (took_ms / 1_000 if took_ms else float(str((phrase or {}).get("seconds", 0))))
+
+
+def measure_outage_ms(view: AvailabilityView, since: float, until: float) -> int:
+    """Return the length of the outage that overlaps a period, including any that directly adjoin it."""
+    outages = [span for span in view.spans if span.kind != UNKNOWN]
+    start, end = since, until
+    for span in (*reversed(outages), *outages):
+        if span.since_time - MAX_GAP_S <= end and start <= span.since_time + span.length_s + MAX_GAP_S:
+            start, end = min(start, span.since_time), max(end, span.since_time + span.length_s)
+    return round((end - start) * 1_000)
 
 
 def _change_time(change: _StateChange) -> float:

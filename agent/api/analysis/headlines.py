@@ -25,7 +25,7 @@ from agent.api.reports import Advice, HierarchyView, Problem, Saying, StatusRepo
 TAKEOVER_REASONS = {"standby", "awaits-check", "readiness-unknown", "first-choice", "first-choices"}
 _RUNNING = {"in-service", "damaged"}
 _MOVING = {"stopping", "not-in-service", "waiting", "stopped", "starting"}
-_HEADLINE_PROBLEMS = {"no-backends", "writes-stalled"}  # Each of these is also the ID of a headline.
+_HEADLINE_PROBLEMS = {"no-backends", "writes-stalled", "not-serving"}  # These are the IDs of headlines.
 
 
 def with_headline(status: StatusReport, hierarchy: HierarchyView, verdict: Verdict) -> Verdict:
@@ -49,9 +49,10 @@ def with_problem_headline(
 ) -> HierarchyView:
     """Return a running hierarchy with the first of `problems` that its clients notice as its headline."""
     for problem in problems:
-        is_noticed = problem.service == view.name and problem.id in _HEADLINE_PROBLEMS
+        id_ = "not-serving" if problem.condition and problem.state == "down" else problem.id
+        is_noticed = problem.service == view.name and id_ in _HEADLINE_PROBLEMS
         if is_noticed and view.verdict is not None and service_state(status, view) == SERVING:
-            headline = Saying(id=problem.id, values={**problem.values, "owner": view.owner or ""})
+            headline = Saying(id=id_, values={**problem.values, "owner": view.owner or ""})
             tone = "down" if problem.state == "down" else "warning"
             # A standby would have no backends either, and a stalled replica may be on a dead node.
             why = [reason for reason in view.verdict.why if reason.id not in TAKEOVER_REASONS]

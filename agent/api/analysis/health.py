@@ -16,9 +16,10 @@ from itertools import zip_longest
 from msgspec.structs import replace
 
 from agent.api.analysis.headlines import with_problem_headline
-from agent.api.analysis.lookup import RUNNING_STATES
+from agent.api.analysis.lookup import RUNNING_STATES, find_hierarchy, is_restarting
 from agent.api.analysis.quorum_loss import count_voters
 from agent.api.analysis.replicas import stall_problems
+from agent.api.analysis.service_state import interrupts_service
 from agent.api.analysis.verdict import (
     REACHABLE,
     absent_node_advice,
@@ -66,6 +67,9 @@ def add_health(status: StatusReport, evidence: Evidence) -> StatusReport:
 
 def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
     """Return the health of the cluster and of each service. The hierarchies must already have verdicts."""
+    if status.may_be_clone:
+        services = dict.fromkeys([*(view.name for view in status.hierarchies), *status.pools], UNKNOWN)
+        return HealthReport(state=UNKNOWN, services=services, problems=[*_condition_problems(status, ())])
     on_standbys = [problem for hierarchy in status.hierarchies for problem in _standby_problems(hierarchy)]
     problems = [
         *_balancer_problems(status, evidence.balancers),
@@ -236,7 +240,7 @@ def _client_path_problems(status: StatusReport) -> Iterator[Problem]:
     """Yield a problem for each address whose first probes have failed, but too few to confirm an outage."""
     for hierarchy in status.hierarchies:
         for path in hierarchy.client_paths:
-            if path.state == "pending" and path.why:
+            if path.state == "pending" and path.why and not is_restarting(hierarchy):
                 values: Values = {
                     "tag": path.tag,
                     "node": path.node,
@@ -298,7 +302,7 @@ def _condition_problems(status: StatusReport, on_standbys: Sequence[Problem]) ->
         covered.add((status.node, "arbiter-trouble", "arbiter"))
     for view in warning_conditions(status):
         if (view.node, view.kind, view.subject) not in covered and _is_in_scope(status, view):
-            yield _condition_problem("warning", view)
+            yield _condition_problem(status, "warning", view)
 
 
 def _peer_problems(status: StatusReport, evidence: Evidence) -> Iterator[Problem]:
@@ -315,7 +319,9 @@ def _peer_problems(status: StatusReport, evidence: Evidence) -> Iterator[Problem
         ):
             groups.setdefault((view.service, view.text), []).append(view)
     for views in groups.values():
-        yield _condition_problem("peer-warning", views[0], nodes=sorted({view.node for view in views}))
+        yield _condition_problem(
+            status, "peer-warning", views[0], nodes=sorted({view.node for view in views})
+        )
     if silent := [node for node in evidence.unreported if node not in absent]:
         yield Problem(id="conditions-unknown", values={"nodes": silent}, state=DEGRADED)
 
@@ -325,8 +331,14 @@ def _is_in_scope(status: StatusReport, view: ConditionView) -> bool:
     return view.service in {"", *status.pools, *(hierarchy.name for hierarchy in status.hierarchies)}
 
 
-def _condition_problem(id_: str, view: ConditionView, **values: list[str]) -> Problem:
+def _condition_problem(status: StatusReport, id_: str, view: ConditionView, **values: list[str]) -> Problem:
     state = view.state if view.state in STATES else UNKNOWN  # A later release may have further states.
+    if view.kind == "writes-stalled":  # Clients may not need the resource, and a pool has other instances.
+        hierarchy, tag = find_hierarchy(status, view.service), view.subject.partition("/")[0]
+        is_needed = (
+            hierarchy and hierarchy.owner == view.node and interrupts_service(hierarchy.resources, [tag])
+        )
+        state = DOWN if is_needed else DEGRADED
     return Problem(
         id=id_, values={"text": view.text, **values}, state=state, service=view.service, condition=view
     )

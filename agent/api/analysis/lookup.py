@@ -122,6 +122,11 @@ def is_left_running(hierarchy: HierarchyView) -> bool:
     return hierarchy.unattended and owner is not None and owner.phase == "unknown"
 
 
+def is_restarting(hierarchy: HierarchyView) -> bool:
+    """Return whether an operator's restart of the hierarchy or of one of its resources is in progress."""
+    return hierarchy.restart is not None and hierarchy.restart.pending
+
+
 def restarted_tags(hierarchy: HierarchyView, tag: str | None) -> list[str]:
     """Return `tag` and its direct and indirect dependents that are not stopped, or all tags for None."""
     if tag is None:

@@ -172,6 +172,8 @@ def samples(status: StatusReport, mirrors: Iterable[MirrorReport]) -> Iterator[S
     for view in status.conditions:
         labels = {"node": view.node, "kind": view.kind, "subject": view.subject, "service": view.service}
         yield Sample("condition", labels, 1)
+    if status.may_be_clone:
+        return
     yield Sample("heartbeats_sent_total", {}, status.counters.heartbeats_sent)
     yield Sample("heartbeats_heard_total", {}, status.counters.heartbeats_heard)
     for reason, count in status.counters.dropped.items():

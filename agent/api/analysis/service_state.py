@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from agent.api.analysis.lookup import RUNNING_STATES, is_left_running, stopped_resources
+from agent.api.analysis.lookup import RUNNING_STATES, is_left_running, is_restarting, stopped_resources
 from agent.api.reports import HierarchyView, ResourceView, StatusReport, WaitView
 
 SERVING, INTERRUPTED, UNKNOWN = "serving", "interrupted", "unknown"
@@ -44,7 +44,7 @@ def failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
 
 def service_state(status: StatusReport, hierarchy: HierarchyView) -> str:
     """Return `SERVING`, `INTERRUPTED`, or `UNKNOWN` if the reporting node has no evidence for either."""
-    if status.removed_by:
+    if status.removed_by or status.may_be_clone:
         return UNKNOWN
     if hierarchy.owner is None:
         return INTERRUPTED
@@ -92,11 +92,24 @@ def is_planned(status: StatusReport, hierarchy: HierarchyView) -> bool:
 
 def is_down_for_restart(hierarchy: HierarchyView) -> bool:
     """Return whether an operator's restart is stopping, or has stopped, a resource that clients need."""
-    if hierarchy.owner is None or hierarchy.restart is None or not hierarchy.restart.pending:
+    if hierarchy.owner is None or not is_restarting(hierarchy):
         return False
-    states = ((resource.tag, resource.nodes.get(hierarchy.owner)) for resource in hierarchy.resources)
-    down = {tag for tag, status in states if status and (status.action or status.state not in RUNNING_STATES)}
-    return interrupts_service(hierarchy.resources, down.difference(stopped_resources(hierarchy)))
+    return interrupts_service(hierarchy.resources, _restarting_tags(hierarchy))
+
+
+def health_during_restart(status: StatusReport, hierarchy: HierarchyView) -> str:
+    """Return the health of an interrupted hierarchy, which is "down" unless probes vouch for its restart."""
+    paths = [path for path in hierarchy.client_paths if path.state != "unverified"]
+    covered = {path.tag for path in paths}
+    if not (paths and is_restarting(hierarchy) and is_planned(status, hierarchy)):
+        return "down"
+    for resource in hierarchy.resources:  # Each resource precedes its dependencies.
+        covered.update(resource.depends_on if resource.tag in covered else ())
+    covered.update(resource.tag for resource in hierarchy.resources if resource.is_address)
+    unprobed = _restarting_tags(hierarchy) - covered
+    if interrupts_service(hierarchy.resources, unprobed) or any(path.why for path in paths):
+        return "down"
+    return "degraded" if all(path.state == "ok" for path in paths) else "unknown"
 
 
 def standbys(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
@@ -122,6 +135,12 @@ def lacks_arbiter(status: StatusReport, node: str) -> bool:
     # An older agent reports only its own access to the arbiter.
     is_local_fault = node == status.node and bool(status.arbiter.trouble)
     return is_local_fault or any(view.name == node and view.lacks_arbiter for view in status.nodes)
+
+
+def _restarting_tags(hierarchy: HierarchyView) -> set[str]:
+    states = ((resource.tag, resource.nodes.get(hierarchy.owner or "")) for resource in hierarchy.resources)
+    down = {tag for tag, status in states if status and (status.action or status.state not in RUNNING_STATES)}
+    return down.difference(stopped_resources(hierarchy))
 
 
 def _tags_of_paths(hierarchy: HierarchyView, state: str) -> list[str]:

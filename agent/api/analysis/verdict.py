@@ -25,6 +25,7 @@ from agent.api.analysis.service_state import (
     INTERRUPTED,
     SERVING,
     failed_on,
+    health_during_restart,
     lacks_arbiter,
     service_state,
     standbys,
@@ -74,6 +75,9 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     """Return the health verdict for one hierarchy of a status report, taking maintenance into account."""
     if status.removed_by:
         return removed_verdict(status)
+    if status.may_be_clone:
+        advice = Advice(id="stop-clone", command="systemctl disable --now kagemusha")
+        return Verdict(id="may-be-clone", tone="unknown", values={"node": status.node}, advice=[advice])
     return with_headline(
         status, hierarchy, _with_failure_expiry(hierarchy, _phase_verdict(status, hierarchy))
     )
@@ -115,7 +119,7 @@ def hierarchy_health(status: StatusReport, hierarchy: HierarchyView) -> str:
         return "healthy" if verdict.tone == "ok" else "degraded"
     if verdict.tone == "off":  # The hierarchy is meant to be stopped.
         return "healthy" if verdict.id == "no-instance" else "degraded"
-    return "down" if state == INTERRUPTED else "unknown"
+    return health_during_restart(status, hierarchy) if state == INTERRUPTED else "unknown"
 
 
 def _voter_repairs(status: StatusReport) -> Iterator[Advice]:

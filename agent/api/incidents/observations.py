@@ -61,7 +61,7 @@ def observe(status: StatusReport, evidence: Evidence) -> dict[Subject, Observati
     for hierarchy in status.hierarchies:
         if service.service_state(status, hierarchy) == service.SERVING:
             outage, standby = (
-                _observe_serving(hierarchy, problems, evidence),
+                _observe_serving(status.node, hierarchy, problems, evidence),
                 _observe_standby(status, hierarchy),
             )
         else:
@@ -109,8 +109,13 @@ def describe_failure(tag: str, node: str, why: str) -> Phrase:
     return message("about", what=failure, why=why) if why else failure
 
 
+def describe_condition(node: str, kind: str, text: str) -> Phrase:
+    """Return the cause of an incident that a condition reports, in a phrase that 0.4.0 can also render."""
+    return Phrase({**message("clauses", clauses=[text]), "condition": kind, "node": node})
+
+
 def _observe_serving(
-    hierarchy: HierarchyView, problems: Sequence[Problem], evidence: Evidence
+    me: str, hierarchy: HierarchyView, problems: Sequence[Problem], evidence: Evidence
 ) -> Observation:
     """Return the state of a hierarchy whose resources run, but whose load balancer may lack backends."""
     owner = [hierarchy.owner or ""]
@@ -126,12 +131,19 @@ def _observe_serving(
         why = message("incident-no-backends", pool=empty.values["pool"])
         return Observation(state, why, grace_s=BACKEND_GRACE_S)
     for problem in problems:
-        if problem.service == hierarchy.name and (view := problem.condition):
-            why = Phrase(view.phrase) if view.phrase else message("about", what=view.node, why=view.text)
+        if (
+            problem.service == hierarchy.name
+            and (view := problem.condition)
+            and problem.state in (DOWN, UNKNOWN)
+        ):
+            if view.kind == "writes-stalled" and hierarchy.maintenance is not None:
+                return _IN_MAINTENANCE
+            if view.node != me:
+                return _PENDING  # Only the node that has a condition opens its incident.
+            why = describe_condition(me, view.kind, view.text)
             if problem.state == DOWN:
                 return Observation(State.FAILED, why, owner, FAILURE_GRACE_S)
-            if problem.state == UNKNOWN:
-                return Observation(State.UNEXPLAINED, why, is_certain=False)
+            return Observation(State.UNEXPLAINED, why, is_certain=False)
     if "backends-unknown" in own or any(path.state == "pending" for path in hierarchy.client_paths):
         return _PENDING
     return Observation(State.OK, nodes=owner)
@@ -139,6 +151,8 @@ def _observe_serving(
 
 def _observe_interruption(status: StatusReport, hierarchy: HierarchyView) -> Observation:
     """Return the state of a hierarchy that is not known to serve its clients."""
+    if status.may_be_clone:
+        return _PENDING  # The grace periods start when the host has an address again.
     is_planned, owner = service.is_planned(status, hierarchy), hierarchy.owner
     if hierarchy.held or hierarchy.term == 0:
         return _STOPPED

@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Collection
 from typing import NamedTuple
 
+from agent.api.analysis.availability import find_onset
 from agent.api.analysis.service_state import interrupts_service
-from agent.api.incidents.observations import OVERRUN_S, describe_failure
+from agent.api.incidents.observations import OVERRUN_S, describe_condition, describe_failure
 from agent.api.reports import HierarchyView, StatusReport
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Action, Outcome
@@ -138,12 +139,19 @@ class RecentEvents:
         # A standby also reports a failure, if it cannot stop a stray resource.
         was_owner = hierarchy.owner == node or (last is not None and last.kind is Kind.OWNERSHIP_TAKEN)
         if has_failed and was_owner and notice.tag and interrupts_service(hierarchy.resources, [notice.tag]):
-            return Failure(node, describe_failure(notice.tag, node, notice.text), event.time)
-        # A drill switches back as soon as the address has failed, so no status may show that outage.
-        if notice.kind is Kind.CLIENT_PATH_FAILED and notice.phrase and notice.tag:
-            why = message("incident-no-answer", where=notice.phrase["address"], node=node)
-            is_outage = interrupts_service(hierarchy.resources, [notice.tag])
-            return Failure(str(notice.phrase["owner"]), why, event.time) if is_outage else None
+            since = event.time if is_start else find_onset(event.time, notice.took_ms, None)
+            return Failure(node, describe_failure(notice.tag, node, notice.text), since)
+        if notice.kind in (Kind.WRITES_STALLED, Kind.CLIENT_PATH_FAILED) and notice.phrase and notice.tag:
+            since = find_onset(event.time, None, notice.phrase)
+            if not interrupts_service(hierarchy.resources, [notice.tag]):
+                return None
+            # A drill switches back as soon as the address has failed, so no status may show that outage.
+            if notice.kind is Kind.CLIENT_PATH_FAILED:
+                why = message("incident-no-answer", where=notice.phrase["address"], node=node)
+                return Failure(str(notice.phrase["owner"]), why, since)
+            # The other nodes may not see the condition, and would resolve the incident at once.
+            if node == self._me and was_owner and hierarchy.maintenance is None:
+                return Failure(node, describe_condition(node, notice.kind.value, notice.text), since)
         if notice.kind is Kind.FAILOVER_BEGUN:
             why = dict(notice.phrase or {}).get("why", notice.text)
             return Failure(node, message("about", what=node, why=why), event.time)

@@ -8,10 +8,12 @@ Invariants:
   messages are delivered in order, so a delayed opening is never the last message about an incident.
 - An announcement that its node may have failed to deliver is repeated by another node, with the same ID.
 - An incident is resolved only by evidence of recovery, or by an operator's decision.
+- A fault keeps its ID even if a peer of 0.4.0, which cannot see it, resolves the incident too early.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
@@ -134,7 +136,8 @@ class IncidentTracker:
         announcement = read_announcement(event.notice)
         if announcement is not None and event.id > self._ledger.last_ids.get(event.node, 0):
             self._ledger.last_ids[event.node] = event.id
-            self.enter(event.node, announcement)
+            if not self._is_premature(event.node, announcement):
+                self.enter(event.node, announcement)
         if (failure := self._events.read(event, self._status)) is None:
             return
         subject = Subject(str(event.notice.hierarchy), Topic.OUTAGE)
@@ -143,9 +146,19 @@ class IncidentTracker:
             watch = self._watches[subject]
             episode = watch.episode = watch.episode or _Episode(failure.since, self._now)
             watch.changed_at, episode.last_failure = self._now, failure
+            episode.since = min(episode.since, failure.since)
             if episode.failure is None:
                 episode.failure, episode.failed_at = failure, self._now
-                episode.since = min(episode.since, failure.since)
+
+    def _is_premature(self, node: str, announcement: Announcement) -> bool:
+        """Return whether a peer has resolved the incident of a condition that is still active here."""
+        is_active = any(view.kind == announcement.condition for view in self._status.conditions)
+        return (
+            announcement.resolved
+            and node != self._me
+            and announcement.why.get("node") == self._me
+            and is_active
+        )
 
     def _observe(self, subject: Subject, watch: _Watch, seen: Observation) -> None:
         for incident in self._ledger.find(subject):
@@ -219,8 +232,8 @@ class IncidentTracker:
         return self._now >= due_at + TURN_S * [*self._reporters, self._me].index(self._me)
 
     def _decide(self, subject: Subject, watch: _Watch) -> Iterator[Announcement | None]:
-        if self._status.removed_by:
-            return  # A removed node knows nothing about the services, and could never resolve an incident.
+        if self._status.removed_by or self._status.may_be_clone:
+            return  # Such a node knows nothing about the services, and could never resolve an incident.
         for incident in self._ledger.find(subject):
             if (resolution := find_resolution(incident)) is None:
                 yield self._follow_up(incident, watch)
@@ -285,7 +298,8 @@ class IncidentTracker:
         opening = incident.get(self._me) or first_announcement(incident)
         if self._must_repeat(incident):
             return self._with_latest_cause(opening, watch)
-        if watch.seen.state not in _WELL:
+        peers = [node.name for node in self._status.nodes if node.standing == "alive"]
+        if watch.seen.state not in _WELL or (opening.condition and opening.why.get("node") in peers):
             return None
         is_flapping = self._is_flapping(opening.subject, opening.time_ms / 1_000)
         due_at = watch.changed_at + (
@@ -297,7 +311,8 @@ class IncidentTracker:
         failure = watch.episode.failure if watch.episode is not None else None
         if failure is not None and (not opening.is_certain or opening.is_about_client_path):
             opening = replace(opening, is_certain=True, why=failure.why)
-        length_s = max(0.0, self._status.time - (self._now - watch.changed_at) - opening.since_ms / 1_000)
+        since = min(opening.since_ms / 1_000, watch.episode.since if watch.episode else math.inf)
+        length_s = max(0.0, self._status.time - (self._now - watch.changed_at) - since)
         what = sentences.describe_resolution(opening, watch.seen, length_s, is_flapping=is_flapping)
         return replace(opening, resolved=True, length_ms=round(length_s * 1_000), what=what)
 

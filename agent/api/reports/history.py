@@ -52,6 +52,7 @@ class TimelineReport(msgspec.Struct, frozen=True, kw_only=True):
     steps: list[TimelineStep]
     reason: str | None = None  # Machine-readable form of `why`, such as "owner-lost".
     rollback: bool = False  # The failover returned the hierarchy after a failed planned move.
+    outage_ms: int | None = None  # The whole outage around a move, if it is known to exceed `total_ms`.
 
 
 class SourceView(msgspec.Struct, frozen=True, kw_only=True):

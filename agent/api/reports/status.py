@@ -338,6 +338,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     # Whether this node is shutting down or has run `kage leave`. Agents before 0.5.0 do not report it.
     departing: bool | None = None
     removed_by: str = ""  # The peer that reported the removal of this node from the cluster, if any.
+    may_be_clone: bool = False  # The host has none of the node's addresses, so it vouches for nothing else.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 

@@ -9,21 +9,24 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from agent.api.analysis.availability import availability
+from agent.api.analysis.availability import availability, measure_outage_ms
 from agent.api.analysis.event_filter import HistoryQuery, decode_cursor, encode_cursor, merge_events
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.reports import (
     AvailabilityReport,
     AvailabilityView,
     EventView,
+    HierarchyView,
     HistoryReport,
     StatusReport,
+    TimelineReport,
     TimelinesReport,
 )
 from agent.api.routes.backend import Backend
 from agent.api.routes.evidence import current_health
 from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get
 from agent.api.transport.responses import HttpError, to_json
+from agent.api.views.facade import ClusterHistory
 from agent.decoding import convert
 from agent.system.timeslice import run_in_slices
 
@@ -77,12 +80,14 @@ class HistoryEndpoints:
     async def timelines(self, request: Request) -> Response:
         """Respond with the newest takeover timelines that match the query, newest first."""
         query, _ = _parse_query(request)
-        report = await self._reports.all_timelines(here=query.here)
+        history, status = await self._reports.history({}, here=query.here), self._reports.status()
+        report = await self._reports.all_timelines(here=query.here, history=history)
         if query.of:
-            hierarchy = find_hierarchy(self._reports.status(), query.of)
+            hierarchy = find_hierarchy(status, query.of)
             query = msgspec.structs.replace(query, of=hierarchy.name if hierarchy else query.of)
         matches = [timeline for timeline in report.timelines if query.matches_timeline(timeline)]
-        return to_json(TimelinesReport(timelines=matches[: query.limit], nodes=report.nodes))
+        timelines = await run_in_slices(_with_outages(matches[: query.limit], history, status))
+        return to_json(TimelinesReport(timelines=timelines, nodes=report.nodes))
 
     async def availability(self, request: Request) -> Response:
         """Respond with the uptime and the outages of each hierarchy in the queried period."""
@@ -93,28 +98,9 @@ class HistoryEndpoints:
             raise HttpError(
                 400, "invalid query parameter since: it must be in the past and earlier than until"
             )
-        unreachable = {source.node for source in history.nodes if source.trouble}
-
-        def compute_views() -> Generator[None, None, list[AvailabilityView]]:
-            results = list[AvailabilityView]()
-            selected = find_hierarchy(status, query.of) if query.of else None
-            for hierarchy in [selected] if selected else status.hierarchies:
-                tags = set(_resource_tags(status, hierarchy.name))
-                results.append(
-                    availability(
-                        hierarchy.name,
-                        history.events,
-                        unreachable,
-                        since=query.since,
-                        until=until,
-                        tags=tags,
-                        resources=hierarchy.resources,
-                    )
-                )
-                yield
-            return results
-
-        views = await run_in_slices(compute_views())
+        selected = find_hierarchy(status, query.of) if query.of else None
+        hierarchies = [selected] if selected else status.hierarchies
+        views = await run_in_slices(_compute_availability(history, hierarchies, query.since, until))
         report = AvailabilityReport(
             cluster=status.cluster,
             since_time=query.since,
@@ -124,6 +110,35 @@ class HistoryEndpoints:
             health=await current_health(self._backend, status) if until == status.time else None,
         )
         return to_json(report)
+
+
+def _compute_availability(
+    history: ClusterHistory, hierarchies: Sequence[HierarchyView], since: float, until: float
+) -> Generator[None, None, list[AvailabilityView]]:
+    unreachable = {source.node for source in history.nodes if source.trouble}
+    compute = partial(availability, events=history.events, unreachable=unreachable, since=since, until=until)
+    views = list[AvailabilityView]()
+    for hierarchy in hierarchies:
+        tags = {resource.tag for resource in hierarchy.resources}
+        views.append(compute(hierarchy.name, tags=tags, resources=hierarchy.resources))
+        yield
+    return views
+
+
+def _with_outages(
+    timelines: list[TimelineReport], history: ClusterHistory, status: StatusReport
+) -> Generator[None, None, list[TimelineReport]]:
+    """Add to each move the length of its outage, as the availability report has it."""
+    names = {timeline.hierarchy for timeline in timelines}
+    hierarchies = [view for view in status.hierarchies if view.name in names]
+    for view in (yield from _compute_availability(history, hierarchies, 0.0, status.time)):
+        for index, move in enumerate(timelines):
+            if move.hierarchy == view.hierarchy and move.cause != "start":
+                outage_ms = measure_outage_ms(view, move.start_time, move.start_time + move.total_ms / 1_000)
+                if outage_ms > move.total_ms:
+                    timelines[index] = msgspec.structs.replace(move, outage_ms=outage_ms)
+                yield
+    return timelines
 
 
 def _filter_events(

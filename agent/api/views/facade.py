@@ -44,6 +44,7 @@ from agent.config.redaction import resource_parameters
 from agent.config.resolve.workers import is_worker
 from agent.config.schema.rules import RuleTable
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.policy.conditions import may_be_clone
 from agent.pools.reports import MonitoringStatus
 from agent.reconfig.rejected_file import FileRejection
 from agent.reconfig.validation import ConfigRejectedError
@@ -88,6 +89,7 @@ class Facade:
             arbiter=arbiter,
             departing=node.state.departing and (node.state.leave is None or node.state.leave.failed is None),
             removed_by=node.state.quorum.removal.peer if node.state.quorum.removal is not None else "",
+            may_be_clone=may_be_clone(node.context),
             counters=Counters(
                 heartbeats_sent=counters.heartbeats_sent,
                 heartbeats_heard=counters.heartbeats_heard,
@@ -137,9 +139,9 @@ class Facade:
         events = await run_in_slices(event_views(later))
         return ClusterHistory(events, [source_view(source, logs.get(source.node, ())) for source in sources])
 
-    async def all_timelines(self, *, here: bool) -> TimelinesReport:
+    async def all_timelines(self, *, here: bool, history: ClusterHistory | None = None) -> TimelinesReport:
         """Return the takeover timelines of all nodes, or only of this node if `here` is set, newest first."""
-        history = await self.history({}, here=here)
+        history = history or await self.history({}, here=here)
         reports = await run_in_slices(build_all_timelines(history.events.values(), self._releases()))
         return TimelinesReport(timelines=reports, nodes=history.nodes)
 

@@ -21,6 +21,7 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.phrases import Phrase, message
 from agent.core.policy import strays
+from agent.core.policy.conditions import may_be_clone
 from agent.core.policy.vote_count import count_votes
 from agent.i18n import in_english
 from agent.reconfig.rejected_file import CONFIG_FILE, KEY_FILE
@@ -36,6 +37,8 @@ def status_conditions(
     views = services.conditions.local()
     if removed := [view for view in views if view.kind == Kind.NODE_REMOVED.value]:
         return removed  # The fix for any other condition would not work on a removed node.
+    if may_be_clone(agent.node.context):
+        return [view for view in views if (view.kind, view.subject) == (Kind.ISOLATED.value, "addresses")]
     views += [_view(agent.me, *found) for found in _observe(agent, services, arbiter)]
     for node, name, tag, text in strays.find_all(agent.node.context):
         view = _view(node, Kind.STRAY_RESOURCE.value, tag, text, service=name)

@@ -59,6 +59,8 @@ def _heading(timeline: TimelineReport) -> list[Row]:
     total = catalogue.render(
         message("timeline-complete" if timeline.complete else "timeline-open", ms=timeline.total_ms)
     )
+    if timeline.outage_ms is not None:
+        total = catalogue.render(message("timeline-outage", what=total, ms=timeline.outage_ms))
     lines = [
         Row(
             (

@@ -12,6 +12,12 @@ from agent.core.policy import removal
 from agent.core.policy.vote_count import arbiter_errors
 
 
+def may_be_clone(context: NodeContext) -> bool:
+    """Return whether this host has none of the node's addresses, and has run no hierarchy since its boot."""
+    machines = context.machines.values()
+    return not context.state.addressed and not any(machine.state.past.was_up for machine in machines)
+
+
 def find_conditions(context: NodeContext) -> Iterator[Condition]:
     """Yield the lasting faults of this node that its report does not show to the peers."""
     state, me = context.state, context.state.me

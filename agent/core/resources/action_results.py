@@ -198,20 +198,22 @@ def _apply_check(
                 record.check_at = result.at
                 return []
             reason = f"quick-check timed out {record.timeouts} times (timeout {spec.limits.check_ms} ms)"
-            return _mark_failed(machine, spec, reason, result.at)
+            return _mark_failed(machine, spec, reason, result)
         case Outcome.FAILED:
             is_drift = result.fault is Fault.IN_PART and _may_repair(machine, spec)
             handle = _repair_drift if is_drift else _mark_failed
-            return handle(machine, spec, result.detail or "quick-check failed", result.at)
+            return handle(machine, spec, result.detail or "quick-check failed", result)
 
 
 def _may_repair(machine: HierarchyMachine, spec: Resource) -> bool:
     return spec.local_recovery and spec.max_recoveries > 0 and not machine.state.hands_off
 
 
-def _repair_drift(machine: HierarchyMachine, spec: Resource, reason: str, at: Instant) -> list[Effect]:
+def _repair_drift(
+    machine: HierarchyMachine, spec: Resource, reason: str, result: ActionFinished
+) -> list[Effect]:
     """Schedule a reassert of a setting that another tool has changed. The resource stays in service."""
-    record = machine.state.resources[spec.tag]
+    record, at = machine.state.resources[spec.tag], result.at
     record.reassert_at, record.timeouts = (at, *record.reassert_at), 0
     has_alarm, record.unknown_why = bool(record.unknown_why), reason
     return (
@@ -258,14 +260,19 @@ def _mark_healthy(
     return [machine.notify(at, Kind.RESOURCE_RECOVERED, Severity.INFO, text, tag=spec.tag)]
 
 
-def _mark_failed(machine: HierarchyMachine, spec: Resource, reason: str, at: Instant) -> list[Effect]:
+def _mark_failed(
+    machine: HierarchyMachine, spec: Resource, reason: str, result: ActionFinished
+) -> list[Effect]:
     """Handle a failed check: schedule a local recovery if the policy allows it, or escalate the failure."""
-    record = machine.state.resources[spec.tag]
+    record, at = machine.state.resources[spec.tag], result.at
     if machine.state.hands_off:
         return _mark_failed_in_maintenance(machine, spec, reason, at)
     record.failed_why, record.unknown_why, record.timeouts, record.activity = reason, "", 0, Activity.UNKNOWN
     record.doubted_at, record.watched, record.fault = None, True, Fault.HERE
-    effects: list[Effect] = [machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, reason, tag=spec.tag)]
+    took_ms = result.failing_ms if result.failing_ms >= 1_000 else None  # This dates the outage back.
+    effects: list[Effect] = [
+        machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, reason, tag=spec.tag, took_ms=took_ms)
+    ]
     window_start = at - spec.recovery_window_ms
     record.recoveries = [recovered_at for recovered_at in record.recoveries if recovered_at > window_start]
     if spec.notify_only:

@@ -9,6 +9,7 @@ Invariants:
 - The first two nodes of a hierarchy share that record. A further node, which may be in another network, has
   its own, and probes in advance until its path has worked once.
 - A result counts only while the resource and the hierarchy's addresses stay in service on the same owner.
+  The separate probes during an operator's restart raise no alarm, and end at their first failure.
 - A standby's failed probe counts only while the owner's heartbeats arrive. A lost node has its own alarm.
 """
 
@@ -19,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address, ip_network
+from itertools import islice
 from typing import Any, NamedTuple
 
 from agent.config.toml.host_port import HostPort
@@ -32,7 +34,7 @@ from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.phrases import message
 from agent.core.policy import maintenance
-from agent.core.protocol_version import CLIENT_PATH_VERSION
+from agent.core.protocol_version import CLIENT_PATH_VERSION, RESTART_PROBE_VERSION
 from agent.runtime.client_paths.probes import build_probe
 from agent.runtime.client_paths.returns import MoveReturns
 from agent.runtime.client_paths.targets import Target, find_targets
@@ -47,6 +49,7 @@ INTERVAL_S, RETRY_S, UNVERIFIED_INTERVAL_S = 10.0, 2.0, 60.0
 CONFIRMATIONS = 5  # The consecutive failures after which a path has failed.
 # A standby tolerates more failures before its first result, because a new route takes effect with a delay.
 INITIAL_CONFIRMATIONS = 10
+RESTART_INTERVAL_S = 0.25
 BATCH_S = 0.1  # The shortest interval between two updates, which each examine every hierarchy.
 
 
@@ -58,6 +61,7 @@ class _Path(NamedTuple):
     owner: NodeId
     prober: NodeId
     key: PathKey  # The key under which the path is remembered.
+    in_restart: bool = False  # The probes only show whether an operator's restart fails requests.
 
     @property
     def subject(self) -> str:
@@ -212,6 +216,12 @@ class ClientPathMonitor:
             text = message("client-path-dropped", tag=tag, address=str(endpoint), node=path.prober)
             self._context.emit(Kind.CLIENT_PATH_DROPPED, Severity.INFO, text)
 
+    def _announce_delay(self, path: _Path, delay_ms: int) -> None:
+        """Log that a path has answered late after a start, which lengthens the reported outage."""
+        tag, address, seconds = path.target.tag, str(path.target.endpoint), round(delay_ms / 1_000)
+        text = message("client-path-late", tag=tag, address=address, node=path.prober, seconds=seconds)
+        self._context.emit(Kind.CLIENT_PATH_OK, Severity.INFO, text)
+
     def _publish(self) -> None:
         for kind in (Kind.CLIENT_PATH_FAILED, Kind.CLIENT_PATH_UNKNOWN):
             self._context.conditions.retain(kind, {path.subject for path in self._results})
@@ -252,23 +262,40 @@ class ClientPathMonitor:
         for path in self._paths(spec):
             if path.prober == me:
                 yield path
-            elif path.key.remote and me in spec.nodes:
+            elif path.key.remote and me in spec.nodes and not path.in_restart:
                 own = _path(spec, path.target, path.owner, me)
                 if own.key.stand_in and own.key not in self._verified.keys:
                     yield own
 
     def _paths(self, spec: Hierarchy) -> Iterator[_Path]:
         """Yield the paths of a hierarchy that any node must probe now."""
-        if (owner := self._context.cluster.owner_of(spec.name)) is None or not (tags := self._serving(spec)):
+        if (owner := self._context.cluster.owner_of(spec.name)) is None:
             return
-        local = [
-            _path(spec, target, owner, owner) for target in self._targets(spec, owner) if target.tag in tags
-        ]
+        tags = self._serving(spec)
+        yield from self._restart_paths(spec, owner, tags)
+        targets = self._targets(spec, owner) if tags else ()
+        local = [_path(spec, target, owner, owner) for target in targets if target.tag in tags]
         yield from local
         if (standby := self._remote_prober(spec, owner)) is not None:
             for path in local:  # A failure on the owner needs no second alarm.
                 if (report := self._reported(path)) is None or report.result != FAILED:
                     yield _path(spec, path.target, owner, standby)
+
+    def _restart_paths(self, spec: Hierarchy, owner: NodeId, serving: set[Tag]) -> Iterator[_Path]:
+        """Yield a path that has worked, preferably a standby's, to each target that a restart interrupts."""
+        core, is_mine = self._node.context, owner == self._context.me
+        state = (
+            core.machines[spec.name].state
+            if is_mine
+            else self._report_of(owner) and core.peer_report(owner, spec.name)
+        )
+        has_older_peer = any(peer.vocabulary < RESTART_PROBE_VERSION for peer in core.state.peers.values())
+        if not (state and state.restart and state.restart.pending) or has_older_peer:
+            return
+        probers = [node for node in (self._remote_prober(spec, owner), owner) if node]
+        for target in (target for target in self._targets(spec, owner) if target.tag not in serving):
+            paths = (_path(spec, target, owner, prober)._replace(in_restart=True) for prober in probers)
+            yield from islice((path for path in paths if path.key in self._verified.keys), 1)
 
     def _remote_prober(self, spec: Hierarchy, owner: NodeId) -> NodeId | None:
         """Return the standby that must probe a hierarchy, or None if there is none."""
@@ -370,10 +397,15 @@ class ClientPathMonitor:
             started_at, obstacle = clock.boottime_ms(), self._find_obstacle(path)
             check = Check.failed(obstacle) if obstacle else await probe()
             if check.health is Health.OK:
+                if failures > 1 and path in self._results and self._results[path].result == PENDING:
+                    self._announce_delay(path, started_at - failing_since)
                 failures = 0
                 self._record(path, OK, check)
-                await asyncio.sleep(interval_s)
+                await asyncio.sleep(RESTART_INTERVAL_S if path.in_restart else interval_s)
                 continue
+            if path.in_restart:
+                self._record(path, PENDING, check)
+                return
             failing_since = failing_since if failures else started_at
             is_pending = path not in self._results or self._results[path].result == PENDING
             if is_pending and path.key in self._verified.keys:

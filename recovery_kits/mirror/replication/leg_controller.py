@@ -193,6 +193,11 @@ class LegController:
         return bool(self.in_sync) and not (self._health.stalled_ms or self.link.dead)
 
     @property
+    def held_ms(self) -> int:
+        """Return for how long the leg has been holding up the array's writes, or 0 if it is not."""
+        return self._health.stalled_ms if self.member in {MemberStatus.IN_SYNC, MemberStatus.COPYING} else 0
+
+    @property
     def slow_ms(self) -> int:
         """Return the mean service time of an in-sync target if the target is slow, or 0 otherwise."""
         return self._health.slow_ms

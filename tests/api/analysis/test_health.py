@@ -94,6 +94,18 @@ CASES = {
     "all is well": Case(status(), "healthy"),
     "configuration note": Case(replace(status(warnings=["no quorum"]), notes=["no quorum"]), "healthy"),
     "status warning": Case(status(warnings=["no watchdog"]), "degraded", ("warning",)),
+    "writes have stalled for long": Case(
+        replace(
+            status(warnings=["stalled"]),
+            conditions=[
+                condition_view(
+                    Condition(Kind.WRITES_STALLED, "fs-dir1/writes", "stalled", "groupware"), "db-01"
+                )
+            ],
+        ),
+        "down",
+        ("warning",),
+    ),
     "address has not answered yet": Case(
         status(
             replace(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from agent.api.analysis.health import with_health
 from agent.api.incidents.observations import State, observe
@@ -54,5 +55,11 @@ def test_balancer_without_backends_has_failed_unless_all_are_drained(
     ],
 )
 def test_condition_under_which_a_service_may_be_down_opens_an_incident(kind: Kind, expected: State) -> None:
-    evidence = Evidence(conditions=[condition_view(Condition(kind, "it", "the cause", "groupware"), "db-02")])
-    assert observe(status(), evidence)[Subject("groupware", Topic.OUTAGE)].state is expected
+    view = condition_view(Condition(kind, "it", "the cause", "groupware"), "db-01")
+    subject, own = (
+        Subject("groupware", Topic.OUTAGE),
+        replace(status(warnings=[view.text]), conditions=[view]),
+    )
+    assert observe(own, Evidence())[subject].state is expected
+    on_peer = observe(status(), Evidence(conditions=[replace(view, node="db-02")]))[subject].state
+    assert on_peer is (State.OK if expected is State.OK else State.PENDING)

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.reports import NodeView, PlanWanted, StatusReport, WaitView
@@ -329,7 +330,7 @@ def test_move_after_resource_failure_is_failover_and_health_recovers_by_itself(c
     (failover, _start) = b.api.all_timelines(HistoryQuery()).timelines
     assert (failover.cause, failover.reason, failover.node) == ("failover", "handed-over", "b")
     assert "web" in failover.why
-    assert b.api.timelines(1) == [failover]
+    assert b.api.timelines(1) == [structs.replace(failover, outage_ms=None)]
     assert health(a) == health(b) == "degraded"
     assert any(
         "web failed" in explanation.why for explanation in b.api.explain("app") if explanation.node == "a"

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
+from unittest.mock import Mock, patch
 
 from agent.core.enums import Health
+from recovery_kits.linux import write_stall
 from tests.kits.filesystem.sandbox import (
     MountSandbox,
     assert_actions_are_idempotent,
     scenario,
     sh,
 )
+from tests.support.waiting import until as wait_until
 
 
 @scenario
@@ -74,6 +78,25 @@ async def check_does_not_write_through_symlink(place: MountSandbox) -> None:
     (place.mount_point / ".kagemusha-check").symlink_to(victim)
     assert (await kit.quick_check()).health is Health.OK
     assert victim.read_text() == "precious"
+
+
+@scenario
+async def freeze_is_write_stall_until_it_is_thawed(place: MountSandbox) -> None:
+    with place.ext4() as loop, patch.object(write_stall, "MARGIN_MS", 1):
+        kit, conditions = place.kit(loop), Mock()
+        site = replace(kit.tools.site, dead_after_ms=0)
+        kit = type(kit)(kit.parameters, replace(kit.tools, site=site, conditions=conditions))
+        await kit.restore()
+        sh("fsfreeze", "--freeze", str(place.mount_point))
+        check = asyncio.create_task(kit.quick_check())
+        try:
+            await wait_until(lambda: conditions.set.called)
+            assert not conditions.clear.called
+        finally:
+            sh("fsfreeze", "--unfreeze", str(place.mount_point))
+        assert (await check).health is Health.OK
+        assert conditions.set.call_args.args[0] == conditions.clear.call_args.args[0] == "writes-stalled"
+        await kit.remove()
 
 
 @scenario

@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -19,6 +19,7 @@ from recovery_kits.mirror import source
 from recovery_kits.mirror.md.sysfs import ArrayState
 from recovery_kits.mirror.nbd import devices
 from recovery_kits.mirror.operator_settings import OperatorSettings
+from recovery_kits.mirror.replication.leg_policy import MemberStatus
 from recovery_kits.mirror.source import Source
 from recovery_kits.testing import NoAws
 from tests.kits.fakes import ScriptedRunner
@@ -72,6 +73,27 @@ async def test_sysfs_timeout_is_logged_once_per_outage() -> None:
         array.hangs = False
         await array.wait_for_polls(2)
     watching.cancel()
+
+
+@pytest.mark.parametrize("status", list(MemberStatus))
+@on_loop
+async def test_long_stall_of_attached_leg_is_write_stall(status) -> None:
+    conditions, array, unused = Mock(), FakeArray(), SimpleNamespace()
+    tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws(), conditions=conditions)
+    others = dict.fromkeys(("settings", "replica", "read_local", "relays", "unsent"), unused)
+    mirror = Source(SPEC, array, tools, resync_limit=0, **others)
+    leg, polling = mirror.controllers["db-02"], asyncio.ensure_future(mirror._poll_state(0.001))
+    leg.member, leg._health.stalled_ms = status, 11_999
+    await array.wait_for_polls(2)
+    assert not conditions.set.called
+    leg._health.stalled_ms = 12_000
+    await array.wait_for_polls(2)
+    assert conditions.set.called == (status in {MemberStatus.IN_SYNC, MemberStatus.COPYING})
+    conditions.reset_mock()
+    leg._health.stalled_ms = 0
+    await array.wait_for_polls(2)
+    assert conditions.clear.call_args.args[0] == "writes-stalled"
+    polling.cancel()
 
 
 class Kernel:
