@@ -89,6 +89,7 @@ def _benchmarks(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Ca
     return {
         "balanced": lambda: outages.outages("balanced", times),
         "fast": lambda: outages.outages("fast", times),
+        "releases": lambda: outages.switchover_by_release(2 * times),
         "zones": lambda: zones.figures(1 if quick else 3),
         "address-and-route": lambda: outages.address_and_route(times),
         "address-beside-route": lambda: outages.address_beside_route(times),

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 from agent.api.reports import TimelineReport
 from tests.bench.figures import Figure, medians
 from tests.machines.client import Client, now_s
 from tests.machines.lab import EXAMPLE, HIERARCHY, NODES, PORT, ClusterLab
 from tests.machines.settings import Settings
+from tests.released.checkout import RELEASED, VERSIONS
 
 STABLE_S = 0.5  # How long the client must be served before and after each measurement.
 TIMEOUT_S = 30.0
@@ -41,6 +43,31 @@ def outages(preset: str, times: int) -> Iterator[Figure]:
         if preset == "balanced":
             samples = [_failover(lab, client, JUST_REJOINED_S) for _ in range(times)]
             yield _figure(f"the same, {JUST_REJOINED_S:.0f} s after the standby's return", samples, None)
+
+
+def switchover_by_release(times: int) -> Iterator[Figure]:
+    """Measure switchovers of the two latest releases and of this tree.
+
+    The three clusters take turns, so that a change in the host's speed affects all of them.
+    """
+    versions = {VERSIONS[commit]: commit for commit in RELEASED[-2:]} | {"this tree": None}
+    with ExitStack() as stack:
+        clusters = {}
+        for version, commit in versions.items():
+            lab = stack.enter_context(ClusterLab({"cluster.preset": "balanced"}))
+            for node in NODES:
+                lab.install(node, commit)
+            clusters[version] = lab
+            _start_cluster(lab).stop()
+        samples = {version: list[tuple[float, TimelineReport]]() for version in versions}
+        for _ in range(times):
+            for version, lab in clusters.items():
+                client = lab.start_client()
+                _wait_until_ready(lab, client)
+                samples[version].append(_switchover(lab, client))
+                client.stop()
+    for version, measured in samples.items():
+        yield _figure(f"switchover, {version}", measured, None)
 
 
 def address_and_route(times: int) -> Iterator[Figure]:
