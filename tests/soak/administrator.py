@@ -40,6 +40,7 @@ class Administrator:
     owner: str = NODES[0]  # The owner when the step began.
     is_racing: bool = False  # A fault strikes during the work, and may undo the effect of any command.
     is_undisturbed: bool = False  # The step has one operation, so nothing excuses the failure of `kage`.
+    rollback_s: float = 0.0  # The downtime that the manual adds to a move to the damaged standby.
     repairs: ExitStack = field(default_factory=ExitStack, init=False)  # These end the step's faults.
     # The commands to run after the repairs, each after its node.
     pending: list[tuple[str, str]] = field(default_factory=list, init=False)
@@ -90,6 +91,17 @@ class Administrator:
         with suppress(ValueError, KeyError):  # A command that has failed announces nothing.
             for service in json.loads(command.output)["hierarchies"]:
                 self.announce(service["out_ms"] / 1_000 if service["after"] else math.inf, "the plan")
+        if self.rollback_s:
+            self.announce(self.rollback_s)
+        return command.code == 0
+
+    def move(self, node: str, text: str, target: str) -> bool:
+        """Run a planned move, and return whether it has succeeded. Otherwise expect the owner to serve."""
+        command = self.run(node, text)
+        self.expect_server(command, target)
+        if command.code and not self.is_racing:
+            end = command.end + self.rollback_s + self.limits.restart_s
+            self.await_promise(Promise(command.end, end, "rollback", command.text, self.owner))
         return command.code == 0
 
     def expect_server(self, command: Command, node: str) -> None:

@@ -91,12 +91,13 @@ def check_health(history: History, limits: Limits) -> Iterator[Violation]:
 
 
 def check_promises(history: History, _limits: Limits) -> Iterator[Violation]:
-    """Require a takeover after `kage ready`, and the effect of every other command that exits with 0."""
+    """Require a takeover after `kage ready`, the rollback of a failed move, and the effect of a command."""
     for promise in history.select(Promise):
         nodes = {write.node for write in history.select(Write, promise.start, promise.end)}
         if promise.node not in nodes if promise.node else any(nodes):
             result = f"{promise.node} does not serve" if promise.node else "a node still serves"
-            yield Violation(promise.start, promise.check, f"`{promise.command}` exited with 0, but {result}")
+            ending = "failed, and" if promise.check == "rollback" else "exited with 0, but"
+            yield Violation(promise.start, promise.check, f"`{promise.command}` {ending} {result}")
     for effect in history.select(Effect):
         if not effect.is_observed:
             yield Violation(effect.end, "command", f"not true after exit code 0: {effect.description}")

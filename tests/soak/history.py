@@ -73,9 +73,9 @@ class Command(Event):
 
 @dataclass(frozen=True)
 class Promise(Event):
-    """A successful command's claim that `node` serves the client by `end`, or that none does if it is ""."""
+    """A command's claim that `node` serves the client by `end`, or that none does if it is ""."""
 
-    check: Literal["takeover", "command"]
+    check: Literal["takeover", "command", "rollback"]
     command: str
     node: str
 

@@ -28,6 +28,7 @@ from tests.systemd.test_guarded_units import DATABASE
 from tests.systemd.test_guided_setup import CONFIG
 
 UNIT_STOP_TIMEOUT_S = 90.0  # systemd's default.
+RESTORE_TIMEOUT_S = 300.0
 ARBITER_DETECTION_S = 35.0  # The manual says that a plan can miss an arbiter outage of the last 30 s.
 # Without a standby, an account check (45 s) and the probes after it (20 s) take longer than a takeover may.
 DRIFT_MARGIN_S = 15.0
@@ -41,6 +42,7 @@ MARK_SHUTDOWN = (  # This unit stops after the agent.
 Operation = Callable[[Administrator, str], None]
 WORK: dict[str, Operation] = {}  # Planned work.
 DEFECTS: dict[str, Operation] = {}  # Latent defects, which last for the step and excuse no downtime.
+DAMAGES: dict[str, Operation] = {}  # The defects that keep the standby from running the service.
 FAULTS: dict[str, Operation] = {}  # Faults that may interrupt the service.
 
 
@@ -49,7 +51,7 @@ def _register(table: dict[str, Operation], operation: Operation) -> Operation:
     return operation
 
 
-work, defect, fault = (partial(_register, table) for table in (WORK, DEFECTS, FAULTS))
+work, defect, damage, fault = (partial(_register, table) for table in (WORK, DEFECTS, DAMAGES, FAULTS))
 
 
 @work
@@ -60,16 +62,21 @@ def inspect(admin: Administrator, node: str) -> None:
         admin.run(node, f"kage {arguments}", may_fail=True)
 
 
+def _switchover_command(admin: Administrator) -> str:
+    """Return the command for a switchover. It names a damaged standby, which the agent would not choose."""
+    return f"kage switchover {SERVICE}" + f" --node {admin.standby}" * bool(admin.rollback_s)
+
+
 @work
 def switchover(admin: Administrator, node: str) -> None:
     admin.plan(node, f"switchover {SERVICE} --node {admin.standby}")
-    admin.expect_server(admin.run(node, f"kage switchover {SERVICE}"), admin.standby)
+    admin.move(node, _switchover_command(admin), admin.standby)
 
 
 @work
 def interrupt_switchover(admin: Administrator, node: str) -> None:
     admin.plan(node, f"switchover {SERVICE} --node {admin.standby}")
-    admin.interrupt(node, f"kage switchover {SERVICE}", "TERM")
+    admin.interrupt(node, _switchover_command(admin), "TERM")
 
 
 @work
@@ -105,9 +112,8 @@ def maintain_service(admin: Administrator, node: str) -> None:
 
 @work
 def maintain_node(admin: Administrator, node: str) -> None:
-    if admin.run(node, "kage ready").code == 0:
-        admin.plan(node, f"switchover {SERVICE} --node {admin.standby}")
-        admin.expect_server(admin.run(node, f"kage maintenance on {admin.owner} --move"), admin.standby)
+    admin.plan(node, f"switchover {SERVICE} --node {admin.standby}")
+    if admin.move(node, f"kage maintenance on {admin.owner} --move", admin.standby) or admin.is_racing:
         admin.complete(node, f"kage maintenance off {admin.owner}")
 
 
@@ -204,11 +210,11 @@ def reboot(admin: Administrator, node: str) -> None:
 @work
 def leave_and_reboot(admin: Administrator, node: str) -> None:
     admin.plan(node, f"leave {node}")
-    command = admin.run(node, "kage ready && kage leave --require-handover")
-    admin.expect_server(command, admin.standby if node == admin.owner else admin.owner)
-    if command.code == 0:
+    if admin.move(
+        node, "kage leave --require-handover", admin.standby if node == admin.owner else admin.owner
+    ):
         _reboot(admin, node)
-    else:  # A node that has left takes nothing over until its agent restarts.
+    elif admin.is_racing:  # A node that has left takes nothing over until its agent restarts.
         admin.pending.append((node, "systemctl restart kagemusha"))
 
 
@@ -243,7 +249,44 @@ def interrupt_reprotect(admin: Administrator, node: str) -> None:
 
 
 @defect
+@damage
+def mask_standby_unit(admin: Administrator, _node: str) -> None:
+    # systemctl does not mask a unit whose file is in /etc, but this directory takes precedence over it.
+    link = f"/etc/systemd/system.control/{SERVICE}.service"
+    _damage_standby(admin, f"mkdir -p {link.rpartition('/')[0]}; ln -s /dev/null {link}", f"rm {link}")
+
+
+@defect
+@damage
+def break_standby_program(admin: Administrator, _node: str) -> None:
+    program = f"/usr/local/bin/{SERVICE}"
+    _damage_standby(
+        admin,
+        f"sed -i '/^if __name__/i raise SystemExit(1)' {program}",
+        f"sed -i '/^raise SystemExit/d' {program}",
+    )
+    admin.rollback_s = admin.limits.detection_s
+
+
+@defect
+@damage
+def break_standby_database(admin: Administrator, _node: str) -> None:
+    file = "$(echo /etc/postgresql/*/main)/conf.d/mistyped.conf"
+    _damage_standby(admin, f"echo 'mistyped = 1' >{file}", f"rm {file}")
+    admin.rollback_s = admin.limits.detection_s
+
+
+def _damage_standby(admin: Administrator, command: str, repair: str) -> None:
+    """Change the standby just before the step, so that no periodic check has seen the change."""
+    apply = "; systemctl daemon-reload; sync --file-system /"
+    admin.run(admin.standby, command + apply)
+    admin.pending.append((admin.standby, repair + apply))
+
+
+@defect
+@damage
 def edit_standby_settings(admin: Administrator, _node: str) -> None:
+    admin.rollback_s = RESTORE_TIMEOUT_S  # A refused connection does not end a start early.
     edit = f"echo LISTEN={{}} >{SETTINGS}; sync {SETTINGS}"
     admin.run(admin.standby, edit.format("127.0.0.1"))
     admin.pending.append((admin.standby, f"{edit.format('0.0.0.0')}; systemctl try-restart {SERVICE}"))
@@ -386,5 +429,6 @@ def enable_source_check(admin: Administrator, node: str) -> None:
 
 
 OPERATIONS = WORK | DEFECTS | FAULTS
+MOVES = ("switchover", "interrupt-switchover", "maintain-node", "leave-and-reboot")
 # Release 0.3.0 lacks these. They are not mixed with faults, because the service is unprotected meanwhile.
 UNPROTECTING = ("reprotect", "interrupt-reprotect")

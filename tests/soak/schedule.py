@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from tests.soak.operations import DEFECTS, FAULTS, OPERATIONS, UNPROTECTING, WORK
+from tests.soak.operations import DAMAGES, DEFECTS, FAULTS, MOVES, OPERATIONS, UNPROTECTING, WORK
 
 _ACTION = re.compile(r"([a-z0-9-]+)(?:@(owner|standby))?(?::([0-9]+(?:\.[0-9]+)?))?")
 MAX_DELAY_S = 8.0
@@ -56,7 +56,11 @@ def generate(seed: int, *, is_legacy: bool = False) -> Iterator[Step]:
 
     work = deal([name for name in WORK if not (is_legacy and name in UNPROTECTING)])
     defects, faults = deal(list(DEFECTS)), deal(list(FAULTS))
+    damages, moves = deal(list(DAMAGES)), deal(list(MOVES))
     while True:
+        if rng.random() < 0.25:
+            yield next(damages), Action(next(moves).name)
+            continue
         first = next(work if rng.random() < 0.75 else faults)
         step: Step = (first,)
         if first.name not in UNPROTECTING:

@@ -47,6 +47,12 @@ CASES: dict[str, tuple[str, list[Event], Event | None, Event | None]] = {
     "early resolution": ("notification", [FAULTY, OPENED], RESOLVED, replace(RESOLVED, start=31, end=31)),
     "second outage": ("notification", [FAULTY, PLAN], None, Write(70, 80, 70, "")),
     "no takeover": ("takeover", [], Promise(9, 69, "takeover", "", "b"), Promise(9, 50, "takeover", "", "b")),
+    "no rollback": (
+        "rollback",
+        [],
+        Promise(9, 30, "rollback", "", "a"),
+        Promise(11, 30, "rollback", "", "a"),
+    ),
     "wrong node": ("command", [], Promise(1, 4, "command", "", "a"), Promise(1, 4, "command", "", "b")),
     "not stopped": ("command", [], Promise(10, 13, "command", "", ""), Promise(9, 12, "command", "", "")),
     "no effect": ("command", [], Effect(1, 1, "", is_observed=True), Effect(1, 1, "", is_observed=False)),
