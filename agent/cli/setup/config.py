@@ -15,7 +15,7 @@ import msgspec
 
 from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.client import AgentClient
-from agent.api.errors import AgentTimeoutError, Unreachable
+from agent.api.errors import AgentTimeoutError, ApiError, Unreachable
 from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
@@ -157,6 +157,8 @@ def rollback(options: Namespace) -> int:
     client, version = AgentClient(options.socket), _find_version(options, options.number)
     if version is None:
         return exits.REFUSED
+    if not options.dry_run:
+        _await_commit(client, options)
     versions = client.versions()
     later = [other.text for other in versions[versions.index(version) + 1 :]]
     outdated = {} if options.use_outdated_mirror else find_outdated_mirrors(version.text, later)
@@ -170,6 +172,23 @@ def rollback(options: Namespace) -> int:
     if outdated:
         return exits.REFUSED
     return apply_config_text(options, version.text, name=f"version {version.number}")
+
+
+def _await_commit(client: AgentClient, options: Namespace) -> None:
+    """Wait while the nodes commit a change, because they refuse another one until then.
+
+    A change that awaits a restart is not waited for, because a later change replaces it.
+    """
+
+    def evaluate(report: ChangeReport) -> Observation:
+        is_busy = not report.nodes or not {"prepared", "committing"}.isdisjoint(report.nodes.values())
+        return Observation(
+            reached=report.outcome != "pending" or not is_busy, text="waiting for the earlier change"
+        )
+
+    waiter = Waiter.from_options(options, "the rollback has not begun", interval_s=POLL_INTERVAL_S)
+    with suppress(ApiError):  # There has been no change, or the agent is too old to report it.
+        waiter.until(lambda: client.config_change("latest"), evaluate)
 
 
 def _find_version(options: Namespace, number: int) -> VersionView | None:

@@ -28,6 +28,7 @@ PENDING = ChangeResult(
     states={NodeId("a"): State.COMMITTING},
     timeout_s=60.0,
 )
+EARLIER = ChangeResult(Status.DONE, "a: ended", change="1-0123456789ab")  # A rollback first asks for this.
 
 
 @pytest.mark.parametrize("command", [("rollback", "1"), ("wait",), ("wait", CHANGE)])
@@ -45,6 +46,8 @@ def test_pending_change_is_followed_to_its_end(
     code: int,
 ) -> None:
     agent.change_results = [PENDING, ChangeResult(status, "a: ended", change=CHANGE)]
+    if command[0] == "rollback":
+        agent.change_results.insert(0, EARLIER)
     assert kage("config", *command, "--json") == code
     report = json.loads(capsys.readouterr().out)
     assert (report["outcome"], report["accepted"]) == (outcome, code == 0)
@@ -52,7 +55,12 @@ def test_pending_change_is_followed_to_its_end(
 
 
 def test_poll_that_a_restarting_agent_abandons_is_repeated(agent: FakeAgent, kage: Kage) -> None:
-    agent.change_results = [PENDING, TimeoutError(), ChangeResult(Status.DONE, "a: ended", change=CHANGE)]
+    agent.change_results = [
+        EARLIER,
+        PENDING,
+        TimeoutError(),
+        ChangeResult(Status.DONE, "a: ended", change=CHANGE),
+    ]
     assert kage("config", "rollback", "1") == 0
 
 
