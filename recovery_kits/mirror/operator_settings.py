@@ -47,7 +47,7 @@ class OperatorSettings:
     """The state file that stores the settings of `kage mirror pause` and `throttle` for one mirror."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self._path, self._lock = path, asyncio.Lock()  # Subcommands run concurrently.
         self._loaded_fields = dict[
             str, Any
         ]()  # the loaded JSON object, which may have fields of a newer version
@@ -68,12 +68,14 @@ class OperatorSettings:
 
     async def pause(self, node: str, *, paused: bool) -> None:
         """Save whether replication to `node` is paused. Raises OSError."""
-        others = {name for name in self.current.paused if name != node}
-        await self._save(replace(self.current, paused=tuple(sorted(others | {node} if paused else others))))
+        async with self._lock:
+            nodes = {*self.current.paused, node} if paused else {*self.current.paused} - {node}
+            await self._save(replace(self.current, paused=tuple(sorted(nodes))))
 
     async def limit(self, bytes_per_s: int | None) -> None:
         """Save the resync rate limit: 0 for no limit, or None for the configured limit. Raises OSError."""
-        await self._save(replace(self.current, resync_limit=bytes_per_s))
+        async with self._lock:
+            await self._save(replace(self.current, resync_limit=bytes_per_s))
 
     async def _save(self, settings: Settings) -> None:
         if self._format_error:
