@@ -209,7 +209,11 @@ def _handle_live_owner(
     name, node, me = command.hierarchy, command.node, context.state.me
     if owner != me and command.owner_is_off in context.authority.register(name).suspects:
         return ForwardTo(owner)  # The owner is waiting for this confirmation.
-    if node in {None, owner} and owner != me and (command.ignore_order or _needs_start(context, owner, name)):
+    if (
+        node in {None, owner}
+        and owner != me
+        and (command.ignore_order or _needs_start(context, owner, command))
+    ):
         return ForwardTo(owner)
     candidacy = context.machines[name].state.candidacy
     if node in {None, me} and command.ignore_order and candidacy.waits_for is Reason.START_ORDER:
@@ -532,12 +536,15 @@ def _describe_unreachable(context: NodeContext, node: NodeId) -> str:
     return describe_unreachable(node, context.peer_status(node))
 
 
-def _needs_start(context: NodeContext, owner: NodeId, name: HierarchyId) -> bool:
-    """Return whether a peer that owns the hierarchy has a failed resource, or has failed to stop one."""
-    report = context.peer_report(owner, name)
-    if report is None or report.phase is Phase.STOPPING:
+def _needs_start(context: NodeContext, owner: NodeId, command: BringInService) -> bool:
+    """Return whether a peer that owns the hierarchy has a failure to retry, or a planned stop to cancel."""
+    if (report := context.peer_report(owner, command.hierarchy)) is None:
         return False
-    return report.phase is Phase.STUCK or _failed_tag(report) is not None
+    # A start without a node lets a switchover finish.
+    cancels = report.planned and (command.node == owner or report.moves_to is None)
+    if report.phase is Phase.STOPPING:
+        return cancels
+    return (cancels and report.leaving) or report.phase is Phase.STUCK or _failed_tag(report) is not None
 
 
 def _needs_recover(context: NodeContext, peer: NodeId, name: HierarchyId) -> bool:
