@@ -21,6 +21,7 @@ from dataclasses import replace
 
 from agent.core.context import NodeContext
 from agent.core.effects import AskArbiter, Effect, Kind, Severity, notify
+from agent.core.enums import GROWTH_REASON
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.ineligibility import describe
 from agent.core.messages import Maintenance
@@ -114,10 +115,14 @@ def attach_to_arbiter_write(state: NodeState, request: AskArbiter) -> AskArbiter
     return replace(request, write=replace(request.write, maintenance=record))
 
 
-def takeover_suppressed_alarm(name: HierarchyId, owner: NodeId | None, at: Instant) -> Effect:
+def takeover_suppressed_alarm(
+    name: HierarchyId, owner: NodeId | None, at: Instant, *, record: Maintenance | None = None
+) -> Effect:
     """Return the alarm that this node would take over the hierarchy now if it were not in maintenance."""
     state = message("node-lost", node=owner) if owner is not None else message("not-in-service")
     text = message("left-in-maintenance", state=state, hierarchy=name)
+    if record is not None and record.why == GROWTH_REASON:
+        text = message("about", what=state, why=GROWTH_REASON)
     return notify(at, Kind.MAINTENANCE, Severity.ALARM, text, hierarchy=name, peer=owner)
 
 
@@ -140,6 +145,11 @@ def tick(context: NodeContext, at: Instant) -> list[Effect]:
         if in_maintenance is not machine.state.hands_off:
             machine.state.hands_off = in_maintenance
             _recheck_resources(machine, at)
+            leaving = None if in_maintenance or state.departing else machine.state.leaving
+            if leaving is not None and leaving.planned and not (leaving.successor or leaving.held):
+                leaving.successor = (
+                    state.me
+                )  # The unfinished stop for maintenance becomes a restart in place.
     return effects
 
 

@@ -91,7 +91,8 @@ def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> lis
     waits_for = blocker.reason if blocker is not None and blocker.reason in REPORTED_BLOCKERS else None
     newly_blocked = waits_for is Reason.MAINTENANCE is not candidacy.waits_for
     if newly_blocked and not maintenance.keeps_stopped(context.state, name):
-        effects.append(maintenance.takeover_suppressed_alarm(name, owner, at))
+        record = maintenance.hierarchy_record(context.state, name)
+        effects.append(maintenance.takeover_suppressed_alarm(name, owner, at, record=record))
     candidacy.waits_for, candidacy.awaited = waits_for, ()
     if blocker is not None and not blocker.lacks_votes:
         return effects + preconditions.resolve_blocker(context, name, blocker.reason, at)

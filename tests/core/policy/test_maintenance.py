@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.core.effects import Kind, Severity
-from agent.core.enums import Action, Quorum, ResourceState, Switchback
+from agent.core.enums import GROWTH_REASON, Action, Quorum, ResourceState, Switchback
 from agent.core.events import ClockRead
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import BringInService, Maintain, Maintenance
@@ -44,6 +44,15 @@ def maintain(world: World, at: Any = A, *, lasts_ms: int = LONG_MS, **options: A
     request = world.command(at, Maintain(word=Maintenance(since_ms=world.now, until_ms=until_ms, **about)))
     world.run(1_000)
     return world.answers[request].accepted
+
+
+def test_alarm_does_not_advise_a_start_while_protect_adds_a_directory() -> None:
+    world = running()
+    assert maintain(world, why=GROWTH_REASON)
+    world.power_off(A)
+    world.run(20_000)
+    (alarm,) = notices_of_kind(world, Kind.MAINTENANCE, B)
+    assert alarm.phrase == message("about", what=message("node-lost", node=A), why=GROWTH_REASON)
 
 
 def test_failover_from_lost_owner_waits_until_maintenance_ends() -> None:
