@@ -152,6 +152,8 @@ async def test_mirror_create_pause_and_force_work_against_real_agent(
         assert out[2].startswith(f"app is {english('headline.in-service', node='a')} (took ")
         mirror = await kage.mirror()
         assert (mirror.owner, mirror.in_service, mirror.in_sync) == ("a", True, ["a"])
+        assert await kage("mirror", "create", "db", "a", "--mkfs", "xfs", *word) == 0
+        assert len(pretended.calls) == 1, "the repeated command creates nothing"
         assert await kage("mirror", "create", "db", "b") == 1
         assert "the replica on a is already in sync" in capsys.readouterr().err
 
@@ -175,6 +177,7 @@ async def test_mirror_create_pause_and_force_work_against_real_agent(
         assert await kage("mirror", "force", "db", "a", "--lose-writes-of", "b") == 0
         assert "the data that exists only on b" in capsys.readouterr().out
         assert (await kage.mirror()).in_sync == ["a"]
+        assert await kage("mirror", "force", "db", "a", "--lose-writes-of", "b") == 1
 
 
 @on_loop

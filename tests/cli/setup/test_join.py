@@ -227,6 +227,15 @@ def test_join_and_invite_suggest_sudo_on_permission_error(verb: tuple[str, ...],
     assert done.stderr.endswith("Permission denied\n  hint: use sudo\n")
 
 
+def test_second_invitation_leaves_the_first_valid(
+    cluster: Loopback, inviting: InviteProcess, new: NewHost
+) -> None:
+    second = InviteProcess(cluster, "--timeout", "1ms")
+    assert second.text != inviting.text
+    assert second.wait()[0] == 4
+    assert new.join(inviting.text) == 0
+
+
 def test_invite_exits_4_after_timeout(cluster: Loopback) -> None:
     code, _ = InviteProcess(cluster, "--timeout", "1s").wait()
     assert code == 4
