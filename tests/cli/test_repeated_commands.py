@@ -46,7 +46,7 @@ POOL = (
     + '[pool.shop.resource.shop]\nkit = "virtual"\nid = "shop"\nis_instance = true\n'
     + 'start = "1s"\nstop = "1s"\n'
 )
-NO_AGENT = ""
+NO_AGENT, RESTART_AGENT = "", "systemctl restart kagemusha"
 SETTLE_S = 2.5  # This is longer than a stop and a start together.
 LOSS_S = 8  # A node counts as lost after this time.
 Step = str | Callable[[VirtualCluster], Awaitable[None]]
@@ -114,6 +114,9 @@ class Session:
     async def run(self, line: str) -> CommandResult:
         node, _, arguments = line.partition(": ")
         host = self.cluster[node]
+        if arguments == RESTART_AGENT:
+            await host.restart_agent()
+            return CommandResult(0, "", "")
         if "TASK" in arguments and not self._task:
             self._task = str(json.loads((await host.kage("tasks", "--json")).stdout)["tasks"][0]["number"])
         words = arguments.replace("TASK", self._task).replace("STATE", str(host.state_dir)).split()
@@ -389,6 +392,7 @@ TABLE: dict[str, list[Twice | Meanwhile | InKit | Elsewhere]] = {
     "leave": [
         Twice("a: leave --require-handover"),
         Meanwhile("a: leave --require-handover", "a: leave --require-handover", ON_B),
+        Meanwhile("a: leave --require-handover", f"a: {RESTART_AGENT}", ON_B),
     ],
     "maintenance on": [
         Twice("b: maintenance on app --why backup"),
