@@ -11,25 +11,26 @@ from tests.simulation.services.registry import Patch, mutant, simulation
 from tests.support.virtual_cluster import Host, VirtualCluster
 
 MOVES = {
-    "switchover": ("switchover", "app"),
+    "maintenance": ("maintenance", "on", "a", "--move", "--timeout", "5min"),
     "leave": ("leave",),
+    "switchover": ("switchover", "app"),
     "required handover": ("leave", "--require-handover"),
     "forced leave": ("leave", "--force"),
-    "maintenance": ("maintenance", "on", "a", "--move", "--timeout", "5min"),
 }
-FAULTS = ("start fails", "start fails", "stop fails", "target loses power", "target's agent restarts")
+FAULTS = ("start fails", "stop fails", "target loses power", "target's agent restarts")
 
 
-@simulation(seeds=30)
+@simulation(seeds=20)
 async def failed_moves(cluster: VirtualCluster) -> None:
     """Move `app` off host a with one fault. No host may be reset, and the exit code must tell the truth."""
     random, layout = cluster.random, Layout.choose(cluster.random)
     await layout.start(cluster)
     await asyncio.sleep(2 * layout.dead_after_s)
     owner, target = cluster["a"], cluster["b"]
-    move, fault = random.choice([*MOVES, "maintenance"]), random.choice(FAULTS)
+    # Any 20 consecutive seeds cover every pair of a move and a fault.
+    move, fault = list(MOVES)[cluster.seed % len(MOVES)], FAULTS[cluster.seed // len(MOVES) % len(FAULTS)]
     cluster.log(f"OPERATION {move}, while the {fault}")
-    since_s, moving_s = cluster.now_s, layout.stop_s + layout.start_s + 1
+    moving_s = layout.stop_s + layout.start_s + 1
     if fault == "start fails":
         target.broken.add("app-db")
     elif fault == "stop fails":
@@ -44,8 +45,8 @@ async def failed_moves(cluster: VirtualCluster) -> None:
     assert not cluster.happened("fenced"), f"{move} reset {cluster.happened('fenced')[0].host}"
     if fault in {"start fails", "stop fails"}:
         assert result.code == (0 if has_moved else 1), f"{move} exited with {result.code}: {result.stderr}"
-        stops = [stop for stop in cluster.happened("stopped", since_s=since_s) if stop.detail == "app-db"]
-        assert len(stops) <= 1, f"{move} interrupted the service {len(stops)} times"
+        begun = [logged for logged in owner.notices("move-begun") if logged.notice.hierarchy == "app"]
+        assert len(begun) <= (len(layout.nodes) - 1 if fault == "start fails" else 1), f"{move} was repeated"
     if fault == "start fails" and layout.nodes == "abc" and move != "switchover":
         assert has_moved, f"{move} did not try the other standby"
 
@@ -75,25 +76,25 @@ def former_owner_is_no_way_back() -> list[Patch]:
     return [(handover, "begin", lambda _context, _name, _to: None)]
 
 
-@mutant(failed_moves, "service to resume")
+@mutant(failed_moves, "service to resume", first_seed=1)
 def handover_ends_at_takeover() -> list[Patch]:
     """End a handover when the target owns the hierarchy, before the target has started it."""
     return [(handover, "_has_arrived", lambda context, _name, owner: owner in context.state.peers)]
 
 
-@mutant(failed_moves, "reset a")
+@mutant(failed_moves, "reset a", first_seed=6)
 def leave_counts_as_shutdown() -> list[Patch]:
     """Treat a failed stop during `kage leave` like one during a host shutdown."""
     return [(NodeState, "is_shutting_down", property(lambda state: state.departing))]
 
 
-@mutant(failed_moves)
+@mutant(failed_moves, "service to resume", first_seed=1)
 def failed_leave_is_not_revoked() -> list[Patch]:
     """Keep leaving after a move or a stop has failed."""
     return [(handover, "revoke_failed_leave", lambda _context, _at: [])]
 
 
-@mutant(failed_moves)
+@mutant(failed_moves, "was repeated", first_seed=5)
 def aborted_maintenance_move_is_repeated() -> list[Patch]:
     """Start a move for maintenance again as soon as it has failed."""
     return [(move_backoff, "delays_maintenance_move", lambda _context, _machine, _at: False)]

@@ -86,6 +86,7 @@ class VirtualCluster:
     """The hosts a to e, their network and their arbiter. All hosts are off at first."""
 
     def __init__(self, seed: int, home: Path, echo: Callable[[str], object] | None) -> None:
+        self.seed = seed
         self.random = Random(seed)  # the source of all randomness, which the scenario may use too
         self.clock = Clock(START_S)
         self.loop = Loop(self.clock, self.random)
