@@ -1,9 +1,6 @@
-"""Sets of write-intent bitmap chunks, stored as ranges.
+"""Sets of write-intent bitmap chunks, stored as one integer with a bit for each chunk.
 
-A terabyte can have millions of chunks, but usually has few runs of dirty chunks.
-
-Invariants:
-- The ranges of a `Chunks` are sorted, and neither overlap nor adjoin. Equal sets therefore compare equal.
+A fine bitmap can have a million runs of dirty chunks, and the set operations run on the event loop.
 """
 
 from __future__ import annotations
@@ -17,38 +14,59 @@ Range = tuple[int, int]  # the first and the last chunk, inclusive
 _RUN_OR_MIXED = re.compile(rb"\xff+|[^\x00\xff]", re.DOTALL)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, init=False, repr=False)
 class Chunks:
-    """An immutable set of bitmap chunk numbers, stored as sorted inclusive ranges."""
+    """An immutable set of bitmap chunk numbers."""
 
-    ranges: tuple[Range, ...] = ()
+    bits: int
+
+    def __init__(self, ranges: Iterable[Range] = (), *, bits: int = 0) -> None:
+        """Build a set from inclusive `ranges`, which may overlap and be in any order, and from `bits`."""
+        content = bytearray()
+        for first, last in ranges:
+            start, end = first // 8, last // 8 + 1
+            content += bytes(max(end - len(content), 0))
+            run = ((1 << (last - first + 1)) - 1) << (first % 8)
+            run |= int.from_bytes(content[start:end], "little")
+            content[start:end] = run.to_bytes(end - start, "little")
+        object.__setattr__(self, "bits", bits | int.from_bytes(content, "little"))
 
     @classmethod
     def from_ranges(cls, ranges: Iterable[Range]) -> Chunks:
         """Build a set from inclusive ranges, which may overlap and be in any order."""
-        return cls(tuple(_merged(sorted(ranges))))
+        return cls(ranges)
 
     @classmethod
     def from_bits(cls, bits: bytes, count: int) -> Chunks:
         """Build a set from the first `count` bits of a bitmap. Bit 0 is the lowest bit of the first byte."""
-        used_bytes = bits[: -(-count // 8)]
-        return cls.from_ranges(
-            (first, min(last, count - 1)) for first, last in _runs(used_bytes) if first < count
-        )
+        return cls(bits=int.from_bytes(bits, "little") & ((1 << count) - 1))
+
+    @property
+    def ranges(self) -> tuple[Range, ...]:
+        """Return the sorted ranges, which neither overlap nor adjoin. This is slow for a scattered set."""
+        return tuple(self._iterate_ranges())
+
+    @property
+    def first(self) -> int:
+        """Return the lowest chunk of a set that is not empty."""
+        return (self.bits & -self.bits).bit_length() - 1
 
     def __or__(self, other: Chunks) -> Chunks:
-        return Chunks.from_ranges(self.ranges + other.ranges)
+        return Chunks(bits=self.bits | other.bits)
 
     def __sub__(self, other: Chunks) -> Chunks:
-        return Chunks(tuple(_subtract(self.ranges, other.ranges)))
+        return Chunks(bits=self.bits & ~other.bits)
 
     def __len__(self) -> int:
-        return sum(last - first + 1 for first, last in self.ranges)
+        return self.bits.bit_count()
+
+    def __repr__(self) -> str:
+        return f"Chunks({self.ranges})"
 
     def format_ranges(self, limit: int) -> Iterator[str]:
         """Yield the ranges in md's syntax, such as "3 7-9", in strings of at most `limit` characters."""
         piece = ""
-        for first, last in self.ranges:
+        for first, last in self._iterate_ranges():
             token = str(first) if first == last else f"{first}-{last}"
             if piece and len(piece) + 1 + len(token) > limit:
                 yield piece
@@ -57,6 +75,9 @@ class Chunks:
                 piece = f"{piece} {token}" if piece else token
         if piece:
             yield piece
+
+    def _iterate_ranges(self) -> Iterator[Range]:
+        return _merged(_runs(self.bits.to_bytes(-(-self.bits.bit_length() // 8), "little")))
 
 
 def _runs(bits: bytes) -> Iterator[Range]:
@@ -81,20 +102,3 @@ def _merged(ascending: Iterable[Range]) -> Iterator[Range]:
             current = first, last
     if current is not None:
         yield current
-
-
-def _subtract(ranges: Iterable[Range], holes: tuple[Range, ...]) -> Iterator[Range]:
-    """Yield the parts of `ranges` that `holes` do not cover. Both must be sorted; one pass is then enough."""
-    first_hole = 0
-    for first, last in ranges:
-        start = first
-        while first_hole < len(holes) and holes[first_hole][1] < start:
-            first_hole += 1
-        index = first_hole
-        while index < len(holes) and holes[index][0] <= last:
-            if start < holes[index][0]:
-                yield start, holes[index][0] - 1
-            start = max(start, holes[index][1] + 1)
-            index += 1
-        if start <= last:
-            yield start, last

@@ -59,8 +59,7 @@ def mark_resumable(device: Path, leg: Leg) -> None:
     start, skip = split_offset(start)
     length = -(-(skip + HEADER_BYTES + leg.bitmap.header.bits_bytes) // _BLOCK) * _BLOCK
     bitmap = int.from_bytes(read_direct(device, start, length), "little")
-    for first, last in uncopied_chunks(leg).ranges:
-        bitmap |= ((1 << (last - first + 1)) - 1) << ((skip + HEADER_BYTES) * 8 + first)
+    bitmap |= uncopied_chunks(leg).bits << (skip + HEADER_BYTES) * 8
     _write_durably(device, start, bitmap.to_bytes(length, "little"))
     block = read_direct(device, SUPERBLOCK_AT, SUPERBLOCK_BYTES)  # It may contain some of the new bits.
     _write_durably(device, SUPERBLOCK_AT, with_feature(block, Feature.RECOVERY_BITMAP))

@@ -9,9 +9,7 @@ Source: md_do_sync and sync_completed_show in the kernel's drivers/md/md.c.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import Any
 
 from agent.core.ids import Instant
@@ -36,19 +34,18 @@ class Extents:
 
     def __init__(self, array_bytes: int, chunks: Chunks | None = None, chunk_bytes: int = 0) -> None:
         """Cover the given bitmap `chunks`, or the whole array if `chunks` is None."""
-        ranges, unit = (((0, 0),), array_bytes) if chunks is None else (chunks.ranges, chunk_bytes)
+        self._bits, self._unit = (1, array_bytes or 1) if chunks is None else (chunks.bits, chunk_bytes)
         self.array_bytes = array_bytes
-        self._starts = [min(first * unit, array_bytes) for first, _ in ranges]
-        self._ends = [min((last + 1) * unit, array_bytes) for _, last in ranges]
-        lengths = (end - start for start, end in zip(self._starts, self._ends, strict=True))
-        self._sums = list(accumulate(lengths, initial=0))
+        self._beyond_end = self._count_from(array_bytes)
 
     def bytes_after(self, fraction: float) -> int:
         """Return the number of bytes to copy beyond the position `fraction` of the array, from 0 to 1."""
-        position = round(fraction * self.array_bytes)
-        started = bisect_right(self._starts, position)
-        rest_of_current = max(self._ends[started - 1] - position, 0) if started else 0
-        return self._sums[-1] - self._sums[started] + rest_of_current
+        return max(self._count_from(round(fraction * self.array_bytes)) - self._beyond_end, 0)
+
+    def _count_from(self, position: int) -> int:
+        chunk, inside = divmod(position, self._unit)
+        rest = self._bits >> chunk
+        return rest.bit_count() * self._unit - (rest & 1) * inside
 
 
 class Progress:
