@@ -40,7 +40,7 @@ _RESTART_ALL_ADVICE = (
 )
 _PRESET_SETTINGS = ("cluster.heartbeat_interval", "cluster.dead_after")
 # For each replicated kit, the optional parameters that may change while the resource is in service.
-_CHANGEABLE_IN_SERVICE = {"mirror": ("comm_path", "bitmap_chunk_kib", "fast_resync")}
+_CHANGEABLE_IN_SERVICE = {"mirror": ("comm_path", "bitmap_chunk_kib", "fast_resync", "max_hot_pages")}
 
 
 @dataclass(frozen=True)

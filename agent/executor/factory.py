@@ -18,6 +18,7 @@ from agent.core.effects import MOMENTARY, Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Limits
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.executor.kit_conditions import ResourceConditions
 from agent.executor.labelled_processes import LabelledRun
 from agent.executor.preflight import dependencies_of
@@ -105,6 +106,7 @@ class KitFactory:
         self._kit_classes = kits()
         self.flows = FlowExchange()
         self.share_timer: Callable[[Tag], Awaitable[bool]] = lambda _tag: asyncio.sleep(0, result=False)
+        self.protocol_version: Callable[[], int] = lambda: CURRENT_VERSION
         self.kits: Mapping[Tag, Kit[Any]] = {}
         self._kits_changed = (
             asyncio.Event()
@@ -203,6 +205,7 @@ class KitFactory:
             conditions=ResourceConditions(self._conditions, hierarchy.name, tag),
             flows=self.flows,
             share_timer=lambda: self.share_timer(tag),
+            protocol_version=lambda: self.protocol_version(),  # noqa: PLW0108 (the agent sets it later)
         )
         parameters, previous = setup.parameters[self._me], self.kits.get(tag)
         if (

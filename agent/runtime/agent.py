@@ -235,6 +235,7 @@ class Agent:
         )
         self.context = self._make_context()
         self._kits.share_timer = TimerStamps(self.context).share
+        self._kits.protocol_version = lambda: self.context.protocol_version
         self.client_paths = ClientPathMonitor(
             self.context,
             self.node,

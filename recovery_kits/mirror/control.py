@@ -21,7 +21,7 @@ from agent.core import enums
 from recovery_kits.contract import KitError, Tools
 from recovery_kits.linux.disks import DiskIdentityRecord
 from recovery_kits.mirror import creation
-from recovery_kits.mirror.bitmap_rebuild import BitmapRebuild
+from recovery_kits.mirror.bitmap_rebuild import KINDS, BitmapRebuild
 from recovery_kits.mirror.chunk_check import chunk_findings
 from recovery_kits.mirror.convert.conversion import Conversion, Plan, Request
 from recovery_kits.mirror.convert.layout import Layout
@@ -29,9 +29,9 @@ from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.creation import FILESYSTEMS, require_blank, require_unused
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
+from recovery_kits.mirror.fine.array import FineArray
 from recovery_kits.mirror.job import Jobs, ProgressCallback
 from recovery_kits.mirror.local_replica import LocalReplica
-from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.sysfs import FROZEN
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.parameters import MirrorParameters
@@ -60,7 +60,7 @@ class Controls:
         self,
         parameters: MirrorParameters,
         spec: MirrorSpec,
-        array: Array,
+        array: FineArray,
         *,
         tools: Tools,
         target: Target,
@@ -425,8 +425,9 @@ class Controls:
             return measuring.result().whole_disk_message
         return started
 
-    async def _rebuild_bitmap(self, _arguments: Arguments) -> str:
-        rebuild = BitmapRebuild(self._tools.tag, self._array, self._require_source("rebuild-bitmap"))
+    async def _rebuild_bitmap(self, arguments: Arguments) -> str:
+        source, fine = self._require_source("rebuild-bitmap"), KINDS.get(arguments.get("kind", ""))
+        rebuild = BitmapRebuild(self._tools.tag, self._array, source, fine=fine)
         rebuild.require_ready()
         return self._start_job(
             "rebuild-bitmap", rebuild.run, "started rebuilding the mirror's write-intent bitmap"

@@ -20,11 +20,16 @@ def users(device: str) -> list[str]:
     found = [f"mounted on {mount.mount_point}" for mount in read_mounts() if mount.device_number == number]
     if f"/dev/{device}" in _swaps():
         found.append("used as swap")
-    found += [f"{_describe_holder(holder)} is stacked on it" for holder in _names(directory / "holders")]
+    found += [f"{holder} is stacked on it" for holder in holders(device)]
     for partition in _names(directory):
         if (directory / partition / "partition").exists():
             found += [f"partition {partition}: {use}" for use in users(partition)]
     return found
+
+
+def holders(device: str) -> list[str]:
+    """Return a description of each device that is stacked on `device`."""
+    return [_describe_holder(holder) for holder in _names(_BLOCK / device / "holders")]
 
 
 def mapped_device(name: str, *, on: str | None = None) -> str | None:

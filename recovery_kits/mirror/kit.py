@@ -41,9 +41,10 @@ from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.creation import DiskOccupiedError
 from recovery_kits.mirror.disk import FoundDisk
 from recovery_kits.mirror.encryption import Encryption
+from recovery_kits.mirror.fine.array import FineArray
 from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.local_replica import LocalReplica
-from recovery_kits.mirror.md.array import STOP_REFUSED_WITHIN_S, Array, ArrayState
+from recovery_kits.mirror.md.array import STOP_REFUSED_WITHIN_S, ArrayState
 from recovery_kits.mirror.md.extra_slot import has_extra_slot, remove_extra_slot
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.portability import list_features
@@ -90,7 +91,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         # Disk reads have their own worker threads, so that a hung read cannot block changes to the array.
         self._disk_reader = BlockingRunner(f"the disk of {tools.tag}", timeout_s=_IO_TIMEOUT_S)
         array_blocking = BlockingRunner(f"mirror {tools.tag}", timeout_s=_IO_TIMEOUT_S)
-        self._array = Array(spec.device, spec.uuid, spec.leg, run=tools.run, blocking=array_blocking)
+        self._array = FineArray(spec, tools, array_blocking)
+        self._wrappers = self._array.wrappers
         self._mapping = LegMapping(spec, self._array, tools.run)
         self._settings = OperatorSettings(tools.site.state_dir / "mirror" / f"{tools.tag}.json")
         self._replica = LocalReplica(
@@ -292,6 +294,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     async def _create_source(self) -> Source:
         # The previous kit instance may have created a mapping for the disk.
         self._array.disk = self._spec.leg
+        await self._wrappers.resume_abandoned()
         await self._settings.load(self.tools.log)
         await self._replica.load()
         await self._encryption.refresh()
@@ -311,6 +314,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             read_local=self._local_leg,
             resync_limit=self.parameters.resync_limit,
             chunk_kib=self.parameters.bitmap_chunk_kib,
+            max_hot_pages=self.parameters.max_hot_pages,
             relays=self._relays,
             unsent=self._unsent,
             recording=self._recording,
@@ -326,6 +330,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         await self._mapping.update_guard(self.tools.log)
         with suppress(OSError, CommandFailed):  # This only saves time in `restore`, which reports a failure.
             await self._load_modules()
+            await self._wrappers.load_module("dm-mod")
         await self._target.stand_by()
 
     async def withdraw(self) -> None:
@@ -343,6 +348,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     def details(self) -> Mapping[str, Any]:
         """Return the mirror's status on this node, as described by `agent.api.reports.mirrors`."""
         source, found = self._controls.source, self._found
+        state = source.state if source is not None else None
         return {
             "role": "source" if source is not None else "target" if self._target.serving else "none",
             "mode": self.parameters.mode,
@@ -351,7 +357,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             "resync_limit_bytes_per_s": source.resync_limit if source is not None else None,
             "bitmap": source.bitmap_details() if source is not None else None,
             "fast_resync": self.parameters.fast_resync,
-            "can_record": self._recording.is_supported(source.state) if source and source.state else None,
+            "can_record": self._recording.is_supported(state) if state and not state.is_fine else None,
             "legs": source.details() if source is not None else [],
             "equalized_percent": source.equalizer.percent if source is not None else None,
             "attach_ms": self._attach_ms if source is not None else None,
@@ -591,8 +597,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             return None
 
     async def _read(self, offset: int, length: int) -> bytes:
-        """Read from the local leg, through its device-mapper device if the disk was converted."""
-        return await DeviceReader(Path(self._spec.leg), self._disk_reader)(offset, length)
+        """Read from the local leg, as md sees it, through its mapping if the disk was converted."""
+        return await self._wrappers.reader(self._spec.leg, self._disk_reader)(offset, length)
 
     async def _classify_disk(self) -> FoundDisk:
         """Inspect the local disk, report its content to the agent, and return the result."""

@@ -87,9 +87,22 @@ class MirrorParameters:
         Meta(
             description="The chunk size of the write-intent bitmap in KiB, a power of two from 4 to 1048576. "
             "Larger chunks make scattered writes faster, but a resync copies entire chunks. The default "
-            "depends on the size of the disk. To apply a new value to an existing mirror, run "
+            "depends on the size of the disk and the kind of bitmap. A mirror that is created with this "
+            "parameter gets a coarse bitmap. To apply a new value to an existing mirror, run "
             "`kage mirror rebuild-bitmap`.",
             examples=[65536],
+        ),
+    ] = None
+    max_hot_pages: Annotated[
+        int | None,
+        Meta(
+            description="The most pages of a fine bitmap that are kept in RAM under load. A page covers "
+            "32,768 chunks, and a default bitmap has up to 65 pages. Scattered writes to the other pages are "
+            "slower, but a crash of the source costs a resync of everything that the pages in RAM cover. "
+            "By default, there is no limit.",
+            ge=0,
+            examples=[4],
+            extra={"since": 5},
         ),
     ] = None
     tls: Annotated[
@@ -130,7 +143,7 @@ class MirrorParameters:
             description="Whether the source may pause writes briefly to avoid a resync of entire bitmap "
             "chunks. A target that reboots then receives only the blocks that it missed, and a planned "
             "reconnection keeps the replica in sync. This needs a recent kernel, and can be changed while "
-            "the service runs.",
+            "the service runs. A mirror with a fine bitmap does not need it.",
             extra={"since": 4},
         ),
     ] = False

@@ -21,9 +21,11 @@ from typing import Any
 from agent.core.ids import Instant
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.linux.write_stall import report_stall
+from recovery_kits.mirror.fine.array import FineArray
+from recovery_kits.mirror.fine.tender import PageTender
 from recovery_kits.mirror.local_replica import LocalReplica
-from recovery_kits.mirror.md.array import Array, ArrayState
-from recovery_kits.mirror.md.geometry import KIB, MIB, default_chunk_bytes
+from recovery_kits.mirror.md.array import ArrayState
+from recovery_kits.mirror.md.geometry import KIB, MIB, default_chunk_bytes, fine_chunk_bytes
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.nbd.devices import DeadLinkListener
 from recovery_kits.mirror.nbd.io_stats import LatencyMonitor, StallTimer, read_io_counters
@@ -64,7 +66,7 @@ class Source:
     def __init__(
         self,
         spec: MirrorSpec,
-        array: Array,
+        array: FineArray,
         tools: Tools,
         *,
         settings: OperatorSettings,
@@ -72,6 +74,7 @@ class Source:
         read_local: Callable[[], Awaitable[Leg]],
         resync_limit: int,
         chunk_kib: int | None = None,
+        max_hot_pages: int | None = None,
         relays: RelayLauncher,
         unsent: UnsentWrites,
         recording: Recording | None = None,
@@ -80,6 +83,7 @@ class Source:
         self._spec, self._array, self._tools, self._settings = spec, array, tools, settings
         self._resync_limit, self._relays = resync_limit, relays
         self._chunk_kib = chunk_kib
+        self._tender = PageTender(array, max_hot_pages, tools.log)
         self._pacer = ResyncPacer(array, lambda: self.resync_limit or self.equalizer.default_limit, tools.log)
         self.bitmap_lock = asyncio.Lock()  # held while a leg is added or the bitmap is replaced
         self._in_sync_set = InSyncSet(tools.replicas, tools.log, self._notify_change)
@@ -181,6 +185,7 @@ class Source:
                     sweep_after_resyncs(self._array, self.bitmap_lock, self._may_sweep, self._tools.log)
                 )
                 group.create_task(self.equalizer.run())
+                group.create_task(self._tender.run(lambda: self.state))
                 group.create_task(self._pacer.run(lambda: self.state is not None and self.state.is_resyncing))
                 if self._spec.uses_relays:
                     group.create_task(self._relays.keep_ready(self._spec.tag, self._tools.log))
@@ -304,9 +309,19 @@ class Source:
         """Apply the current resync rate limit to the md array. Raises OSError."""
         await self._pacer.apply()
 
-    def preferred_chunk_bytes(self, size_bytes: int) -> int:
-        """Return the configured bitmap chunk size in bytes, or the default for a mirror of `size_bytes`."""
-        return default_chunk_bytes(size_bytes) if self._chunk_kib is None else self._chunk_kib * KIB
+    def preferred_chunk_bytes(self, size_bytes: int, *, fine: bool | None = None) -> int:
+        """Return the configured bitmap chunk size in bytes, or the default for a mirror of `size_bytes`.
+
+        The default depends on the kind of bitmap, which is the current one unless `fine` is given.
+        """
+        if self._chunk_kib is not None:
+            return self._chunk_kib * KIB
+        is_fine = self._is_fine if fine is None else fine
+        return fine_chunk_bytes(size_bytes) if is_fine else default_chunk_bytes(size_bytes)
+
+    @property
+    def _is_fine(self) -> bool:
+        return self.state is not None and self.state.is_fine
 
     def bitmap_details(self) -> dict[str, Any] | None:
         """Return the `bitmap` entry of the kit's details, or None before the array's state is known."""
@@ -315,7 +330,14 @@ class Source:
         preferred = self.preferred_chunk_bytes(self.state.size_bytes)
         if self.equalizer.percent == 0:  # The equalizer replaces a new mirror's bitmap without an operator.
             preferred = min(preferred, self.state.chunk_bytes or preferred)
-        return {"chunk_bytes": self.state.chunk_bytes, "preferred_chunk_bytes": preferred}
+        return {
+            "chunk_bytes": self.state.chunk_bytes,
+            "preferred_chunk_bytes": preferred,
+            "fine": self.state.is_fine,
+            "wrapped": self.state.is_wrapped,
+            "hot_bytes": self._tender.hot_bytes,
+            "why": self._tender.problem,
+        }
 
     def details(self) -> list[dict[str, Any]]:
         """Return the status of each target, for the `legs` entry of the kit's details."""
@@ -351,7 +373,8 @@ class Source:
         async with self.bitmap_lock:
             state = await self._array.state()
             if state is not None and not state.chunk_bytes:
-                await self._array.renew_bitmap(self.preferred_chunk_bytes(state.size_bytes))
+                fine = await self._array.has_fine_layout()
+                await self._array.renew_bitmap(self.preferred_chunk_bytes(state.size_bytes, fine=fine))
                 self._tools.log("created a new write-intent bitmap, because the mirror had none")
 
     async def _probe_disk(self) -> None:

@@ -20,9 +20,10 @@ from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
-from recovery_kits.mirror.holders import users
+from recovery_kits.mirror.holders import holders, users
 from recovery_kits.mirror.local_replica import LocalReplica
-from recovery_kits.mirror.md.array import Array, ArrayState
+from recovery_kits.mirror.md.array import Array
+from recovery_kits.mirror.md.sysfs import WRAPPER_PREFIX
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import DiskServer, has_client, stop
@@ -157,8 +158,7 @@ class Target:
 
         Raise CannotServeError if the disk must not be served.
         """
-        if (state := await self._array.state()) is not None:
-            await self._stop_stray_array(state)
+        await self._stop_stray_array()
         if not self._spec.peers:
             await self.stop_server()
             raise CannotServeError("the hierarchy has no other node to replicate with")
@@ -215,11 +215,15 @@ class Target:
             await server.stop()
             await server.start()
 
-    async def _stop_stray_array(self, state: ArrayState) -> None:
+    async def _stop_stray_array(self) -> None:
         """Stop an array that another program assembled while the mirror is out of service on this node.
 
         If the array is in use, stop the disk server instead and raise CannotServeError.
         """
+        if (state := await self._array.state()) is None:
+            if any(WRAPPER_PREFIX in use for use in holders(self._spec.disk_name)):
+                await self._array.stop()  # This removes the wrapper of an interrupted start.
+            return
         if uses := users(state.name):
             await self.stop_server()
             raise CannotServeError(

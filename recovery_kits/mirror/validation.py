@@ -20,8 +20,9 @@ from recovery_kits.mirror.chunk_check import chunk_findings
 from recovery_kits.mirror.convert.filesystems import Filesystem
 from recovery_kits.mirror.convert.mapping import DMSETUP_PACKAGE
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
+from recovery_kits.mirror.fine import wrappers
 from recovery_kits.mirror.holders import users
-from recovery_kits.mirror.md.sysfs import device_size_bytes
+from recovery_kits.mirror.md.sysfs import WRAPPER_PREFIX, device_size_bytes
 from recovery_kits.mirror.server.processes import listening_addresses
 from recovery_kits.mirror.spec import MirrorSpec
 
@@ -69,16 +70,19 @@ async def _module_findings(tools: Tools) -> list[Finding]:
     if await asyncio.to_thread(lacks_option, "CONFIG_MD_BITMAP"):
         problem = "the kernel was built without CONFIG_MD_BITMAP, so md has no write-intent bitmap"
         found.append(Finding(problem, "boot a kernel that has this option"))
-    for module, option in _MODULES.items():
+    for module, option in (_MODULES | wrappers.MODULES).items():
         if (Path("/sys/module") / module.replace("-", "_")).exists():
             continue
         try:
             await tools.run("modprobe", "--dry-run", "--quiet", module)
         except (CommandFailed, OSError):
+            is_optional = module in wrappers.MODULES
+            effect = ", so scattered writes to a mirror with a fine bitmap are slower" if is_optional else ""
             found.append(
                 Finding(
-                    f"the kernel module {module} is not available",
+                    f"the kernel module {module} is not available{effect}",
                     f"install the running kernel's modules, or boot a kernel that has {option}",
+                    note=is_optional,
                 )
             )
     return found
@@ -94,8 +98,8 @@ async def _disk_findings(
     path = spec.disk
     if not _is_block_device(path):
         return [Finding(f"{path} is not a block device on this node", "run lsblk to list the block devices")]
-    # Ignore md holders, because the holder may be this mirror's own array.
-    uses = [use for use in users(spec.disk_name) if not use.startswith("md")]
+    # Ignore md holders and wrappers, because they may belong to this mirror's own array.
+    uses = [use for use in users(spec.disk_name) if not use.startswith("md") and WRAPPER_PREFIX not in use]
     if uses:
         remedy = "configure a disk that nothing else uses"
         if any(use.startswith("mounted") for use in uses):

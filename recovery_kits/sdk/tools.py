@@ -13,6 +13,7 @@ from typing import Any, Literal, Protocol
 from agent.core.ids import FOREVER
 from agent.core.model import Limits
 from agent.core.phrases import Text
+from agent.core.protocol_version import CURRENT_VERSION
 from recovery_kits.sdk.flows import FlowExchange
 from recovery_kits.sdk.replicas import NOT_REPLICATED, Replicas
 
@@ -274,6 +275,8 @@ class Tools:
     share_timer: Callable[[], Awaitable[bool]] = field(
         default=lambda: asyncio.sleep(0, result=False), compare=False
     )
+    # Returns the lowest protocol version among the voters. Only the `mirror` kit uses it.
+    protocol_version: Callable[[], int] = field(default=lambda: CURRENT_VERSION, compare=False)
 
     @property
     def start(self) -> Run:

@@ -47,6 +47,7 @@ class Workload:
     unit: str = "1/s"
     per_write: float = 1.0  # The amount of `unit` that one write per second equals.
     ramp_s: int = RAMP_S
+    heats: bool = False  # Whether the load would move all pages of the mirror's bitmap to RAM.
 
 
 # These are measured in order, and the order matters: the full resync leaves the target out of sync.
@@ -63,6 +64,13 @@ WORKLOADS = {
         "cold 1 TiB, one submitter, QD32", f"{_RANDOM} {_QD32}", None, LARGE_GIB, ramp_s=15
     ),
     "cold-writers": Workload("cold 1 TiB, 32 writers", f"{_RANDOM} {_QD1} --numjobs=32", 0.4, LARGE_GIB),
+    "scattered-qd1": Workload("scattered over 1 TiB, QD1", f"{_RANDOM} {_QD1}", 0.7, LARGE_GIB),
+    "scattered-qd32": Workload(
+        "scattered over 1 TiB, one submitter, QD32", f"{_RANDOM} {_QD32}", None, LARGE_GIB, heats=True
+    ),
+    "scattered-writers": Workload(
+        "scattered over 1 TiB, 32 writers", f"{_RANDOM} {_QD1} --numjobs=32", 1.0, LARGE_GIB, heats=True
+    ),
 }
 ROWS = (*WORKLOADS, *LOADS, "absence", "async", "rejoin")
 
@@ -89,7 +97,7 @@ def figures(rows: Sequence[str], seconds: int) -> Iterator[Figure]:
         yield from modes[0].figures()
     if "rejoin" in rows:
         yield from _rejoin_cost()
-        yield from _rejoin_cost(bitmap_chunk_kib=64)
+        yield from _rejoin_cost(bitmap_chunk_kib=64 << 10)
     for table in filter(None, (devices, resyncs, modes)):
         print(f"\n{markdown(table)}")
 
@@ -118,6 +126,8 @@ def _compare_devices(workloads: Sequence[Workload], disk_gib: int, seconds: int)
             if disk_gib == SMALL_GIB:
                 _warm_up(device)
             for workload in workloads:
+                if workload.heats and isinstance(device, Mirror):
+                    device.heat(f"{_RANDOM} {_QD32}", (LARGE_GIB - 1) << 30)
                 if workload.fio is not None:
                     rate, observation = _measure_writes(device, workload.fio, workload.ramp_s, seconds)
                     cells[workload][device.name] = Cell(rate * workload.per_write, observation.cpu)
@@ -133,7 +143,9 @@ def _warm_up(device: Device) -> None:
     """Write once to each region of the working set that `device` tracks, to activate it as a steady load
     would.
     """
-    if device.region_bytes:
+    if isinstance(device, Mirror):
+        device.heat(f"{_RANDOM} {_QD32} {_WORKING_SET}", WORKING_SET_GIB << 30)
+    elif device.region_bytes:
         regions = -(-(WORKING_SET_GIB << 30) // device.region_bytes)
         stride = f"--rw=write:{device.region_bytes - BLOCK_BYTES} --io_size={regions * BLOCK_BYTES}"
         device.pair.write(device.device, f"{stride} --bs=4k {_QD32} {_WORKING_SET}")

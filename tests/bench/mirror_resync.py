@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from tests.bench.ebs_pair import EBS, EbsPair, Observation, ebs_pair
 from tests.bench.mirror_table import Cell, Comparison
-from tests.bench.replicators import Drbd, Mirror
+from tests.bench.replicators import CoarseMirror, Drbd, Mirror
 from tests.bench.volume import Performance
 from tests.machines.machine import wait_until
 
@@ -48,7 +48,7 @@ def resync_under_load(load: Load, scale: int, seconds: int) -> Iterator[Comparis
     """Measure the rates of a resync of contiguous data and of the application beside it."""
     scale = scale // _LIGHT_SPEED_UP if load.volume is SMALL_VOLUME else scale
     resync, writes = dict[str, Cell](), dict[str, Cell]()
-    for kind in (Drbd, Mirror):
+    for kind in (Drbd, CoarseMirror):
         with ebs_pair(DISK_GIB, scale) as pair:
             pair.volume, device = load.volume, kind(pair)
             _warm_up(pair, device.device)
@@ -63,7 +63,7 @@ def resync_under_load(load: Load, scale: int, seconds: int) -> Iterator[Comparis
 def absence(scale: int) -> Iterator[Comparison]:
     """Measure the return of a target that has missed scattered writes, while the application continues."""
     copied, duration, writes = dict[str, Cell](), dict[str, Cell](), dict[str, Cell]()
-    for kind in (Drbd, Mirror):
+    for kind in (Drbd, CoarseMirror):
         with ebs_pair(DISK_GIB, scale // _LIGHT_SPEED_UP) as pair:
             copied_bytes, seen = _miss_and_catch_up(kind(pair))
         copied[kind.name] = Cell(copied_bytes / (1 << 20), seen.cpu)

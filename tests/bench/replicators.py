@@ -17,6 +17,7 @@ from tests.lab.mirror_lab import MirrorLab, live_pids
 
 _DEAD_AFTER_MS = 2_000  # The value of the default preset.
 _MIN_SPEED_KIB = 1_000  # md's default minimum resync speed.
+_CLEAR_DELAY_S = 5  # The delay after which md clears a bit.
 _SAFE_MODE_DELAY_S = 0.2  # The idle time after which md marks the array as clean.
 _DRBD_IN_SYNC = "cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C"
 # Use the largest activity log, no resync rate limit, and timeouts long enough for the slowed-down model.
@@ -116,6 +117,18 @@ class Mirror:
         self.region_bytes = int(self._in_sysfs("cat bitmap/chunksize"))
         self._scale_timers()
 
+    def heat(self, options: str, span_bytes: int) -> None:
+        """Run fio at real speed until the bitmap's pages for `span_bytes` are hot, as a steady load would."""
+        self._in_sysfs(f"echo {_CLEAR_DELAY_S} >bitmap/time_base")
+        self.kit.restart_source_task(SOURCE)  # The running task waits for its next slowed-down poll.
+        with self.pair.loaded(self.device, options):
+            poll_until(lambda: self.hot_bytes() >= span_bytes, TIMEOUT_S, "the pages are hot")
+        self._in_sysfs(f"echo {_CLEAR_DELAY_S * self.pair.scale} >bitmap/time_base")
+
+    def hot_bytes(self) -> int:
+        """Return the amount of data whose bitmap pages are in RAM."""
+        return int((self.kit.call(SOURCE, "details")["bitmap"] or {}).get("hot_bytes", 0))
+
     def require_in_sync(self) -> None:
         """Fail unless the target has been in sync since the start."""
         leg, agreements = self.kit.leg(SOURCE), self.kit.requested_sets(SOURCE)[self._agreements :]
@@ -183,10 +196,17 @@ class Mirror:
         return len(leg.bitmap.dirty) * leg.bitmap.header.chunk_bytes
 
     def _scale_timers(self) -> None:
-        bitmap = read_image(self.pair.source.data.image).bitmap
-        assert bitmap is not None
-        self._in_sysfs(f"echo {bitmap.header.daemon_sleep_s * self.pair.scale} >bitmap/time_base")
+        self._in_sysfs(f"echo {_CLEAR_DELAY_S * self.pair.scale} >bitmap/time_base")
         self._in_sysfs(f"echo {_SAFE_MODE_DELAY_S * self.pair.scale:.3f} >safe_mode_delay")
 
     def _in_sysfs(self, command: str) -> str:
-        return self.pair.source.shell(f"cd /sys/block/vda/holders/md*/md; {command}", TIMEOUT_S)
+        return self.pair.source.shell(
+            f"cd /sys/block/$(basename $(readlink -f {self.device}))/md; {command}", TIMEOUT_S
+        )
+
+
+class CoarseMirror(Mirror):
+    """A mirror of 1 TiB with a coarse bitmap, whose missed blocks a recorder notes."""
+
+    def __init__(self, pair: EbsPair) -> None:
+        super().__init__(pair, bitmap_chunk_kib=256 << 10)

@@ -79,6 +79,9 @@ def test_power_cut_during_rebuild_loses_no_write(
     calm: MirrorLab, option: str, kib: int, survivor: str
 ) -> None:
     """Cut the power after the mdadm call with `option`. The last case leaves the mirror on the target."""
+    configure(calm, 256)
+    calm.control(SOURCE, "rebuild-bitmap", kind="coarse")  # mdadm creates only this kind.
+    assert calm.wait_job(SOURCE)["state"] == "done"
     configure(calm, kib)
     source, guest = calm.lab.guests[SOURCE], calm.lab.guests[survivor]
     source.shell(STALLING_MDADM.format(option=option))

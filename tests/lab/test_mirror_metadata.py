@@ -28,7 +28,11 @@ from tests.support.logs import LOGS, tails
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
-DEVICE, DISK, IN_SYSFS = "/dev/md/dir1", "/dev/vda", "cd /sys/block/vda/holders/md*/md"
+DEVICE, DISK, IN_SYSFS = (
+    "/dev/md/dir1",
+    "/dev/vda",
+    "cd /sys/block/$(basename $(readlink -f /dev/md/dir1))/md",
+)
 # Each file is modified during its writeback and then deleted, so its pages are not written again.
 SCRATCH_FILES = f"""
 import concurrent.futures, os, random, time

@@ -164,11 +164,7 @@ def test_terabyte_under_scattered_writes_copies_little_at_creation_and_switchove
             time.sleep(1)
         print(f"{mkfs}: {leg['last_resync']}, {written_bytes(TARGET) / GIB:.2f} GiB written to the target")
         assert leg["last_resync"]["bytes"] < 2 * GIB
-        poll_until(
-            lambda: mirror.call(SOURCE, "details")["bitmap"]["chunk_bytes"] == 256 * MIB,
-            TIMEOUT_S,
-            "the bitmap has its usual chunks",
-        )
+        assert mirror.call(SOURCE, "details")["bitmap"]["chunk_bytes"] == MIB // 2
         time.sleep(15)
         stop(load)
         switch_over(mirror, SOURCE, TARGET)

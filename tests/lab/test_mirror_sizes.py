@@ -78,10 +78,16 @@ def details(mirror: MirrorLab) -> dict[str, Any]:
     return found
 
 
+def assert_fine_bitmap(mirror: MirrorLab, chunk_bytes: int) -> None:
+    poll_until(lambda: details(mirror)["bitmap"]["fine"], TIMEOUT_S, "the source reports a fine bitmap")
+    bitmap = details(mirror)["bitmap"]
+    assert (bitmap["chunk_bytes"], bitmap["preferred_chunk_bytes"]) == (chunk_bytes, chunk_bytes)
+
+
 def assert_last_block_is_replicated(mirror: MirrorLab) -> None:
     source, target = (mirror.lab.guests[node] for node in NODES)
     last = details(mirror)["size_bytes"] - 4096
-    offset = int(source.shell("cat /sys/block/md*/md/dev-loop1/offset")) * 512
+    offset = int(source.shell("cat /sys/block/md*/md/rd0/offset")) * 512
     write = f"dd of={ARRAY} bs=4k seek={last // 4096} conv=sync,fsync oflag=direct status=none"
     source.shell(f"echo the end | {write}")
     read = f"dd if={FILE} bs=8 skip={(offset + last) // 8} count=1 status=none"
@@ -90,7 +96,7 @@ def assert_last_block_is_replicated(mirror: MirrorLab) -> None:
 
 @pytest.mark.parametrize(
     ("size_bytes", "chunk_bytes"),
-    [(GIB, 4 * MIB), (4 * GIB, 16 * MIB), (100 * GIB, 64 * MIB), (2 * TIB, 512 * MIB), (16 * TIB, GIB)],
+    [(GIB, MIB // 8), (4 * GIB, MIB // 8), (100 * GIB, MIB // 8), (2 * TIB, MIB), (16 * TIB, 8 * MIB)],
     ids=["1 GiB", "4 GiB", "100 GiB", "2 TiB", "16 TiB"],
 )
 def test_default_mirror_is_created_and_replicates(
@@ -98,7 +104,7 @@ def test_default_mirror_is_created_and_replicates(
 ) -> None:
     create(blank, size_bytes)
     blank.wait_leg(SOURCE, "copying")
-    assert details(blank)["bitmap"] == {"chunk_bytes": chunk_bytes, "preferred_chunk_bytes": chunk_bytes}
+    assert_fine_bitmap(blank, chunk_bytes)
     assert details(blank)["size_bytes"] > size_bytes * 0.99
     assert_last_block_is_replicated(blank)
 
@@ -119,7 +125,7 @@ def test_small_mirror_grows_to_16_tib_and_its_target_rejoins_by_the_bitmap(blank
     poll_until(new_part_is_copied, TIMEOUT_S, "the new part is being copied")
     blank.control(SOURCE, "throttle", bytes_per_s=SLOW)
     assert details(blank)["size_bytes"] > 16 * TIB * 0.99
-    assert details(blank)["bitmap"] == {"chunk_bytes": GIB, "preferred_chunk_bytes": GIB}
+    assert_fine_bitmap(blank, 8 * MIB)
     assert_last_block_is_replicated(blank)
 
     blank.control(SOURCE, "pause", node=TARGET)

@@ -29,7 +29,7 @@ def mirror_warnings(mirror: MirrorReport) -> Iterator[str]:
             )
         yield from _connection_warnings(mirror)
         yield from _bitmap_warnings(mirror.tag, owner)
-        yield from _resync_warnings(owner)
+        yield from _resync_warnings(mirror.tag, owner)
     else:
         yield from _staleness_warnings(mirror)
     for node, node_status in mirror.nodes.items():
@@ -49,7 +49,7 @@ def _connection_warnings(mirror: MirrorReport) -> Iterator[str]:
         if leg.address and leg.preferred_address not in {"", leg.address}:
             yield (
                 f"replication to {node} uses {leg.address} instead of {leg.preferred_address} on the "
-                "configured comm path. With fast_resync, a recent kernel returns to that path when it works. "
+                "configured comm path. With a fine bitmap or fast_resync, it returns when that path works. "
                 f"To force that, at the cost of a resync: kage mirror resync {arguments}"
             )
         if node_status.details is not None and node_status.details.outdated_server:
@@ -68,17 +68,25 @@ def _bitmap_warnings(tag: str, source: MirrorOnNode) -> Iterator[str]:
             f"writes. To change them to {bitmap.preferred_chunk_bytes >> 10} KiB while the service runs: "
             f"kage mirror rebuild-bitmap {tag}"
         )
+    if bitmap is not None and bitmap.fine and (bitmap.why or not bitmap.wrapped):
+        reason = bitmap.why or "that needs a switchover after a conversion, and the kernel module dm-mod"
+        yield f"scattered writes are slow, because the bitmap's busy pages cannot move to RAM: {reason}"
 
 
-def _resync_warnings(source: MirrorOnNode) -> Iterator[str]:
-    """Point to `fast_resync` during a large resync, and after a large bitmap resync."""
+def _resync_warnings(tag: str, source: MirrorOnNode) -> Iterator[str]:
+    """Point to a fine bitmap or `fast_resync` during a large resync, and after a large bitmap resync."""
     if (details := source.details) is None:
         return
     sizes = [leg.bytes_left or 0 for leg in details.legs]
     sizes += [last.bytes for leg in details.legs if (last := leg.last_resync) and last.kind == "union"]
     if max(sizes, default=0) < LARGE_RESYNC_BYTES:
         return
-    if details.can_record and not details.fast_resync:
+    if details.bitmap is not None and details.bitmap.fine is False:
+        yield (
+            "a replica that returns can need a long resync. To shorten it, convert the bitmap: "
+            f"kage mirror rebuild-bitmap {tag} --kind fine; see docs/how-to/operate-a-mirror.md"
+        )
+    elif details.can_record and not details.fast_resync:
         yield (
             "a target that reboots can need a long resync. To send it only the blocks that it missed, set "
             "fast_resync = true; see docs/how-to/operate-a-mirror.md"

@@ -75,6 +75,10 @@ class BitmapDetails(msgspec.Struct, frozen=True, kw_only=True):
 
     chunk_bytes: int = 0  # 0 if the mirror currently has no bitmap.
     preferred_chunk_bytes: int = 0  # The chunk size that `rebuild-bitmap` would set.
+    fine: bool | None = None  # Whether the bitmap is a fine one. None if the kit is too old to have one.
+    wrapped: bool = False  # The array runs on the devices that can keep pages of a fine bitmap in RAM.
+    hot_bytes: int = 0  # The data that the pages in RAM cover, which a crash of the source would resync.
+    why: str = ""  # The reason why the last attempt to move pages has failed.
 
 
 class JobDetails(msgspec.Struct, frozen=True, kw_only=True):

@@ -50,6 +50,10 @@ class _Throttle(msgspec.Struct, forbid_unknown_fields=True):
     bytes_per_s: Annotated[int, Meta(ge=0, le=2**53)]  # 0 means unlimited.
 
 
+class _RebuildBitmap(msgspec.Struct, forbid_unknown_fields=True):
+    kind: Literal["fine", "coarse"] | None = None  # None keeps the current kind.
+
+
 class _Create(msgspec.Struct, forbid_unknown_fields=True):
     node: str
     mkfs: Literal["xfs", "ext4"] | None = None
@@ -282,6 +286,11 @@ def _mirror_command(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejecti
     return _source_command(mirror, verb)
 
 
+def _rebuild_bitmap(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
+    kind = decode(body, _RebuildBitmap, 'send an empty body, or {"kind": "fine"}').kind
+    return _source_command(mirror, verb, **({"kind": kind} if kind else {}))
+
+
 def _throttle(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
     limit = decode(body, _Throttle, 'send {"bytes_per_s": 50000000}; 0 means unlimited').bytes_per_s
     return _source_command(mirror, verb, bytes_per_s=str(limit))
@@ -333,7 +342,8 @@ def _force(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
 
 BODIES: dict[str, type[msgspec.Struct]] = {
     **dict.fromkeys(("pause", "resume", "resync", "full-resync"), _OneNode),
-    **dict.fromkeys(("verify", "grow", "rebuild-bitmap", "encrypt"), _Nothing),
+    **dict.fromkeys(("verify", "grow", "encrypt"), _Nothing),
+    "rebuild-bitmap": _RebuildBitmap,
     "throttle": _Throttle,
     "wipe": _Wipe,
     "create": _Create,
@@ -357,7 +367,7 @@ _COMMAND_BUILDERS: dict[str, Callable[[_Mirror, str, bytes], CommandOrRejection]
     "full-resync": _target_command,
     "verify": _mirror_command,
     "grow": _mirror_command,
-    "rebuild-bitmap": _mirror_command,
+    "rebuild-bitmap": _rebuild_bitmap,
     "throttle": _throttle,
     "create": _create,
     "unconvert": _unconvert,

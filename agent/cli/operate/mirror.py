@@ -36,7 +36,8 @@ def send_target_command(options: Namespace) -> int:
 
 def send_mirror_command(options: Namespace) -> int:
     """Send `verify`, `grow`, `rebuild-bitmap` or `encrypt`, which apply to all replicas of a mirror."""
-    return _send_command(options, options.verb)
+    kind = getattr(options, "kind", None)
+    return _send_command(options, options.verb, {"kind": kind} if kind else None)
 
 
 def throttle(options: Namespace) -> int:

@@ -46,6 +46,13 @@ def _mirror(commands: CommandGroup) -> None:
         action = actions.add(name, "operate.mirror:send_mirror_command", summary)
         action.set_defaults(verb=name)
         _add_tag(action)
+        if name == "rebuild-bitmap":
+            action.add_argument(
+                "--kind",
+                choices=("fine", "coarse"),
+                metavar="KIND",
+                help="convert the bitmap: fine shortens resyncs, and coarse prepares a downgrade to 0.4.0",
+            )
     throttle = actions.add(
         "throttle", "operate.mirror:throttle", "limit the rate at which a mirror is resynced or verified"
     )

@@ -29,6 +29,7 @@ def show_plan(options: Namespace) -> int:
     client = AgentClient(options.socket)
     status, active = client.status(), client.config()
     warnings = _downgrade_warnings(active, str(options.package))
+    warnings += _bitmap_warnings(client, status, str(options.package))
     warnings += _upgrade_warnings(status, active, str(options.package), options.socket)
     steps = list(upgrade_steps(status, str(options.package)))
     if options.json:
@@ -56,6 +57,27 @@ def _downgrade_warnings(active: ConfigReport, package: str) -> list[str]:
     ]
     advice = "These settings can stop the agent or the service. See docs/how-to/upgrade.md."
     return [*warnings, advice] if warnings else []
+
+
+def _bitmap_warnings(client: AgentClient, status: StatusReport, package: str) -> list[str]:
+    """Return the steps for each mirror whose bitmap a release before 0.5.0 does not support."""
+    has_mirror = any(resource.replicated for view in status.hierarchies for resource in view.resources)
+    if not has_mirror or not () < package_release(package) < (0, 5):
+        return []
+    warnings = []
+    for mirror in client.mirrors():
+        details = mirror.nodes[mirror.owner].details if mirror.owner else None
+        bitmap, tag = details.bitmap if details else None, mirror.tag
+        convert = f"kage mirror rebuild-bitmap {tag} --kind coarse"
+        if bitmap is None:
+            warnings.append(f"If {tag} has a fine bitmap, start the mirror and run {convert}")
+        elif bitmap.fine or bitmap.wrapped:
+            steps = f"{convert}, and then " if bitmap.fine else ""
+            warnings.append(
+                f"Resolve before downgrading: the older release does not support the fine bitmap of {tag}, "
+                f"and would stop the service. Run {steps}kage switchover {mirror.hierarchy}"
+            )
+    return warnings
 
 
 def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str, socket: Path) -> list[str]:

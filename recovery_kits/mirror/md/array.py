@@ -22,7 +22,7 @@ import asyncio
 import errno
 import os
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -43,7 +43,7 @@ from recovery_kits.mirror.md.geometry import (
     min_chunk_bytes,
     min_creation_chunk_bytes,
 )
-from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg, split_offset
+from recovery_kits.mirror.md.leg import DeviceReader, Leg, Read, read_leg, split_offset
 from recovery_kits.mirror.md.portability import remove_block_size
 from recovery_kits.mirror.md.raw_disk import open_disk
 from recovery_kits.mirror.md.resume import mark_resumable, uncopied_chunks
@@ -201,7 +201,8 @@ class Array:
             await self._make_portable(self.disk)
             mode = ("--readonly",) if read_only else ()
             identity = (f"--uuid={self.uuid}", "--run", *mode)
-            await self._mdadm("--assemble", self.device, _NO_CONFIG, *identity, self.disk)
+            async with self._as_member(self.disk) as member:
+                await self._mdadm("--assemble", self.device, _NO_CONFIG, *identity, member)
         if not read_only:
             await self.make_writable()
 
@@ -212,7 +213,7 @@ class Array:
             await self.refuse_discards()
             await self.require_stable_writes()
             await self._mdadm("--readwrite", f"/dev/{state.name}")
-        await self._write(f"dev-{kernel_name(self.disk)}/state", "-writemostly")
+        await self._set_member_state(kernel_name(self.disk), "-writemostly")
 
     async def refuse_discards(self) -> None:
         """Disable discard (TRIM) requests on the array.
@@ -265,7 +266,8 @@ class Array:
             await self._mark_dirty(chunks | uncopied_chunks(leg))
             if leg.superblock.is_in_full_resync:
                 await self._blocking.run(lambda: mark_resumable(Path("/dev") / device, leg))
-            await self._manage("--re-add", "--write-mostly", f"/dev/{device}")
+            async with self._as_member(f"/dev/{device}") as member:
+                await self._manage("--re-add", "--write-mostly", member)
 
     async def add(self, device: str) -> None:
         """Add a leg to the array and start a full resync to it.
@@ -283,10 +285,11 @@ class Array:
             state = await self._sysfs_reader.run(self._running)
             if state.degraded == 1:
                 await self._mark_dirty(_chunks_from(0, state))
-            await self._manage("--add", f"/dev/{device}")
+            async with self._as_member(f"/dev/{device}") as member:
+                await self._manage("--add", member)
             # Set the flag through sysfs, because mdadm 4.2 marks a leg as faulty in its superblock when it
             # adds the leg with --write-mostly.
-            await self._write(f"dev-{device}/state", "writemostly")
+            await self._set_member_state(device, "writemostly")
 
     async def note_blank_space(self) -> None:
         """Record on the leg of a new array that only the chunks in its bitmap hold data."""
@@ -303,7 +306,7 @@ class Array:
         if not local.can_seed or note is None or local.bitmap is None or leg.bitmap_at_bytes is None:
             raise self._error("the write-intent bitmap has changed while a blank disk was being attached")
         end = leg.bitmap_at_bytes + HEADER_BYTES + local.bitmap.header.bits_bytes
-        head = await DeviceReader(Path(self.disk), self._blocking)(0, -(-end // (4 * KIB)) * 4 * KIB)
+        head = await self._reader(self.disk)(0, -(-end // (4 * KIB)) * 4 * KIB)
         block = as_new_leg(
             head[SUPERBLOCK_AT:][:SUPERBLOCK_BYTES], leg.raid_disks - note.unused_slots, disk_bytes
         )
@@ -327,7 +330,7 @@ class Array:
         if local.bitmap is None:
             raise self._error(f"{self.disk}: {local.problem}")
         if local.bitmap.dirty:
-            await self._write("bitmap_set_bits", str(local.bitmap.dirty.ranges[0][0]))
+            await self._write("bitmap_set_bits", str(local.bitmap.dirty.first))
         leg = await self._read_metadata(Path("/dev") / device)
         if leg.problem or not isinstance(leg, Leg) or leg.bitmap is None:
             raise self._error(f"{device}: {leg.problem}")
@@ -344,7 +347,7 @@ class Array:
         """
         member = await self._member(device)
         if member is not None and not member.faulty:
-            await self._write(f"dev-{device}/state", "faulty")
+            await self._set_member_state(device, "faulty")
 
     async def remove(self, device: str) -> None:
         """Remove a faulty leg from the array. Retry for a few seconds while it has requests in flight."""
@@ -352,7 +355,7 @@ class Array:
             if await self._member(device) is None:
                 return
             try:
-                await self._write(f"dev-{device}/state", "remove")
+                await self._set_member_state(device, "remove")
             except OSError as error:
                 if error.errno not in {errno.EBUSY, errno.ENOENT, errno.ENODEV}:
                     raise
@@ -520,6 +523,14 @@ class Array:
         return min(leg.superblock.bitmap_space_bytes for leg in legs)
 
     async def _replace_bitmap(self, chunk_bytes: int, size_bytes: int) -> None:
+        await self._recreate_bitmap(self._create_bitmap, chunk_bytes, size_bytes)
+
+    async def _create_bitmap(self, chunk_bytes: int, size_bytes: int) -> None:
+        await self._set_bitmap(chunk_bytes, *_bitmap_options(size_bytes, chunk_bytes))
+
+    async def _recreate_bitmap(
+        self, create: Callable[[int, int], Awaitable[None]], chunk_bytes: int, size_bytes: int
+    ) -> None:
         """Recreate the bitmap until rejoin.py can distinguish it from all earlier bitmaps.
 
         The new bitmap needs either a different chunk size or an `events_cleared` that is at least two events
@@ -532,7 +543,7 @@ class Array:
         )
         for _ in range(_MAX_BITMAP_RENEWALS):
             await self._set_bitmap(0, "--bitmap=none")
-            await self._set_bitmap(chunk_bytes, *_bitmap_options(size_bytes, chunk_bytes))
+            await create(chunk_bytes, size_bytes)
             cleared = (await self._written_bitmap()).header.events_cleared
             if state.chunk_bytes not in {0, chunk_bytes} or cleared >= events + 2:
                 return
@@ -657,7 +668,10 @@ class Array:
         return await self._sysfs_reader.run(lambda: (self._md_directory() / attribute).read_text().strip())
 
     async def _read_metadata(self, device: Path) -> Leg | NoLeg:
-        return await read_leg(DeviceReader(device, self._blocking))
+        return await read_leg(self._reader(str(device)))
+
+    def _reader(self, path: str) -> Read:
+        return DeviceReader(Path(path), self._blocking)
 
     async def _is_started(self) -> bool:
         state = await self.state()
@@ -674,6 +688,15 @@ class Array:
     async def _member(self, device: str) -> MemberState | None:
         state = await self.state()
         return state.member(device) if state else None
+
+    async def _set_member_state(self, device: str, value: str) -> None:
+        member = await self._member(device)
+        await self._write(f"dev-{(member and member.wrapper) or device}/state", value)
+
+    @asynccontextmanager
+    async def _as_member(self, path: str) -> AsyncIterator[str]:
+        """Provide the device that mdadm must add to the array for the leg at `path`."""
+        yield path
 
     @asynccontextmanager
     async def _frozen(self) -> AsyncIterator[None]:

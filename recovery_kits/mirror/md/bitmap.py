@@ -33,6 +33,7 @@ _HEADER = struct.Struct("<II16sQQQIIII")
 _EVENTS_AT = 24
 _STALE, _WRITE_ERROR = 1 << 1, 1 << 2
 _MIN_CHUNK_BYTES = 4096
+_DELAY_S = 5  # mdadm's default
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,6 +105,20 @@ def with_events(block: bytes, events: int) -> bytes:
     changed = bytearray(block)
     struct.pack_into("<Q", changed, _EVENTS_AT, events)
     return bytes(changed)
+
+
+def new_header(array: UUID, size_bytes: int, chunk_bytes: int, space_bytes: int) -> bytes:
+    """Return the header of a new bitmap that may grow to `space_bytes`. md finds it out of date."""
+    fields = (_MAGIC, _VERSION, array.bytes, 0, 0, size_bytes // SECTOR, _STALE, chunk_bytes, _DELAY_S, 0)
+    return (_HEADER.pack(*fields) + struct.pack("<I", space_bytes // SECTOR)).ljust(HEADER_BYTES, b"\0")
+
+
+def is_same_epoch(one: bytes, other: bytes) -> bool:
+    """Return whether two raw headers differ only as those of an idle and an active array do."""
+    if len(one) != len(other):
+        return False
+    (*_, cleared, size, state, chunk, _, _), theirs = _HEADER.unpack_from(one), _HEADER.unpack_from(other)
+    return abs(cleared - theirs[4]) <= 1 and (size, state, chunk) == theirs[5:8]
 
 
 def is_interrupted_rollback(events: int, leg: Superblock) -> bool:

@@ -19,6 +19,11 @@ GIB: Final = 1 << 30
 MIN_CHUNK_BYTES: Final = 4 * KIB
 MAX_CHUNK_BYTES: Final = GIB
 
+# A fine bitmap ends here on every leg, because mdadm puts a new leg's bad block log right after the bitmap.
+FINE_END: Final = MIB - 4 * KIB
+FINE_SPACE_BYTES: Final = 516 * KIB
+
+_MIN_FINE_CHUNK_BYTES, _MAX_FINE_CHUNKS = 128 * KIB, 1 << 21
 _SMALL_DISK_CHUNK_BYTES = 64 * KIB  # for disks below 1 GiB
 _USUAL_CHUNK_BYTES = 64 * MIB
 _MIN_CHUNKS, _MAX_CHUNKS = 256, 4_096
@@ -38,6 +43,28 @@ def default_chunk_bytes(size_bytes: int) -> int:
         return _SMALL_DISK_CHUNK_BYTES
     chunk = max(min(_USUAL_CHUNK_BYTES, nominal // _MIN_CHUNKS), nominal // _MAX_CHUNKS)
     return min(chunk, MAX_CHUNK_BYTES)
+
+
+def fine_chunk_bytes(size_bytes: int) -> int:
+    """Return the default chunk size of a fine bitmap for a mirror of `size_bytes`.
+
+    md visits every chunk when it loads the bitmap, and periodically with interrupts disabled.
+    """
+    chunk = min(_MIN_FINE_CHUNK_BYTES, default_chunk_bytes(size_bytes))
+    while size_bytes > chunk * _MAX_FINE_CHUNKS:
+        chunk *= 2
+    return chunk
+
+
+def fine_position(size_bytes: int, chunk_bytes: int) -> int:
+    """Return the offset on a leg at which the fine bitmap of a `size_bytes` array starts."""
+    length = HEADER_BYTES + -(-size_bytes // (8 * chunk_bytes))
+    return (FINE_END - length) // (4 * KIB) * (4 * KIB)
+
+
+def is_fine_position(offset: int) -> bool:
+    """Return whether a bitmap at `offset` is a fine one. mdadm puts its bitmaps next to the superblock."""
+    return FINE_END - FINE_SPACE_BYTES <= offset < FINE_END
 
 
 def clear_delay_s(size_bytes: int, chunk_bytes: int) -> int:

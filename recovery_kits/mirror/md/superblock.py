@@ -103,6 +103,12 @@ class Superblock:
     bitmap_space_bytes: int
     block_bytes: int = 0  # the array's logical block size; 0 if it is not recorded
     uses_padding: bool = False  # A newer kernel has stored a field that this parser does not know.
+    last_bitmap_at_bytes: int = 0  # like `bitmap_at_bytes`, but md keeps it when the bitmap is removed
+
+    @property
+    def bad_block_log_at_bytes(self) -> int:
+        """Return the offset on the leg of the 4 KiB in which md records bad blocks."""
+        return SUPERBLOCK_AT + SUPERBLOCK_BYTES + self.bitmap_space_bytes
 
     @property
     def end_bytes(self) -> int:
@@ -188,6 +194,7 @@ def _parse(block: bytes) -> Superblock | NoLeg:
         recovered_bytes=recovery_offset * SECTOR if Feature.RECOVERY_OFFSET in feature else None,
         bitmap_space_bytes=log_at - SUPERBLOCK_AT - SUPERBLOCK_BYTES,
         block_bytes=int.from_bytes(block[_BLOCK_SIZE], "little"),
+        last_bitmap_at_bytes=SUPERBLOCK_AT + bitmap_offset * SECTOR,
         uses_padding=any(any(block[padding]) for padding in _PADDING),
     )
 

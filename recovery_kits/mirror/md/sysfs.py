@@ -16,11 +16,13 @@ from pathlib import Path
 from uuid import UUID
 
 from recovery_kits.linux.exhaustion import is_resource_exhaustion, list_matching
-from recovery_kits.mirror.md.superblock import SECTOR
+from recovery_kits.mirror.md.geometry import is_fine_position
+from recovery_kits.mirror.md.superblock import SECTOR, SUPERBLOCK_AT
 
 SYS_BLOCK = Path("/sys/block")
 _SYS_DEV_BLOCK = Path("/sys/dev/block")  # includes partitions, unlike /sys/block
 WRITE_LIMIT = 4096  # A single write to a sysfs attribute must be shorter than this many bytes.
+WRAPPER_PREFIX = "kagemusha-hot-"  # The array's UUID, a hyphen and the leg's kernel name follow.
 CHECK, REPAIR = "check", "repair"
 FROZEN, IDLE = "frozen", "idle"  # values of `sync_action`
 SWEEP = "sweep"  # the `sync_action` that this module reports for a resync of `Array.start_sweep`
@@ -61,6 +63,7 @@ class MemberState:
     errors: int  # read errors that md corrected from another leg
     bad_blocks: bool  # Some writes failed, and md recorded the blocks as bad instead of failing the leg.
     in_flight: InFlight
+    wrapper: str = ""  # the kernel name of the device between md and the leg, if any (see the package fine)
 
     @property
     def is_recovering(self) -> bool:
@@ -88,6 +91,18 @@ class ArrayState:
     in_flight: InFlight
     members: tuple[MemberState, ...]
     chunk_bytes: int = 0  # the bitmap's chunk size; 0 if the array has no bitmap
+    bitmap_at_bytes: int = 0  # the bitmap's offset on each leg; 0 if the array has no bitmap
+    clear_delay_s: float = 0  # md's delay before it clears a bit
+
+    @property
+    def is_fine(self) -> bool:
+        """Return whether the array has a fine bitmap."""
+        return is_fine_position(self.bitmap_at_bytes)
+
+    @property
+    def is_wrapped(self) -> bool:
+        """Return whether md reaches its legs through wrappers."""
+        return any(member.wrapper for member in self.members)
 
     @property
     def is_started(self) -> bool:
@@ -131,6 +146,8 @@ def _state(block: Path) -> ArrayState:
     speed = _read_attribute(md / "sync_speed", "none")
     is_sweep = _read_attribute(md / "resync_start", "none") == SWEEP_START
     action = _read_attribute(md / "sync_action", IDLE)
+    location = _read_attribute(md / "bitmap/location", "none")
+    has_bitmap = location != "none"
     return ArrayState(
         name=block.name,
         uuid=UUID(_read_attribute(md / "uuid")),
@@ -147,7 +164,9 @@ def _state(block: Path) -> ArrayState:
         size_bytes=int(_read_attribute(block / "size")) * SECTOR,
         in_flight=_in_flight(block),
         members=_members(md),
-        chunk_bytes=_chunk_bytes(md),
+        chunk_bytes=int(_read_attribute(md / "bitmap/chunksize", "0")) if has_bitmap else 0,
+        bitmap_at_bytes=SUPERBLOCK_AT + int(location) * SECTOR if location.startswith("+") else 0,
+        clear_delay_s=float(_read_attribute(md / "bitmap/time_base", "0")),
     )
 
 
@@ -168,7 +187,9 @@ def find(uuid: UUID, leg: str, sys_block: Path = SYS_BLOCK) -> Path | None:
     for block in list_matching(sys_block, "md*"):
         try:
             found_uuid = UUID(_read_attribute(block / "md/uuid"))
-            if found_uuid == uuid or (found_uuid == _UNSET_UUID and (block / f"md/dev-{leg}").exists()):
+            if found_uuid == uuid:
+                return block
+            if found_uuid == _UNSET_UUID and leg in map(_leg_name, list_matching(block / "md", "dev-*")):
                 return block
         except (OSError, ValueError) as error:  # The device has disappeared, or has no array.
             if is_resource_exhaustion(error):
@@ -206,9 +227,12 @@ def _block_directory(device: Path) -> Path:
     return (_SYS_DEV_BLOCK / f"{os.major(number)}:{os.minor(number)}").resolve()
 
 
-def _chunk_bytes(md: Path) -> int:
-    has_bitmap = _read_attribute(md / "bitmap/location", "none") != "none"
-    return int(_read_attribute(md / "bitmap/chunksize", "0")) if has_bitmap else 0
+def _leg_name(folder: Path) -> str:
+    """Return the kernel name of the leg behind the member directory `folder`, even if it is wrapped."""
+    name = folder.name.removeprefix("dev-")
+    mapping = _read_attribute(folder / "block/dm/name", "") if name.startswith("dm-") else ""
+    is_wrapper = mapping.startswith(WRAPPER_PREFIX)
+    return mapping.removeprefix(WRAPPER_PREFIX).partition("-")[2] if is_wrapper else name
 
 
 def _members(md: Path) -> tuple[MemberState, ...]:
@@ -228,10 +252,13 @@ def _members(md: Path) -> tuple[MemberState, ...]:
 
 
 def _member(folder: Path) -> MemberState:
+    # The name comes first, because the attributes after it fail if md has removed the leg meanwhile.
+    name, device = _leg_name(folder), folder.name.removeprefix("dev-")
     flags = _read_attribute(folder / "state").split(",")
     slot = _read_attribute(folder / "slot")
     return MemberState(
-        name=folder.name.removeprefix("dev-"),
+        name=name,
+        wrapper="" if device == name else device,
         slot=None if slot == "none" else int(slot),
         in_sync="in_sync" in flags,
         faulty="faulty" in flags,

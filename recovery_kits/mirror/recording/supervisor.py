@@ -143,6 +143,7 @@ class Recording:
             kernels.can_record(kernels.read_version())
             and self._spec.dead_after_ms >= _MIN_DEAD_AFTER_MS
             and state.chunk_bytes >= _MIN_CHUNK_BYTES
+            and not (state.is_fine or state.is_wrapped)
             and not self._unstable_marker(state).exists()
         )
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 
 from agent.core.ids import Instant
 from recovery_kits.mirror.nbd.negotiation import Session
@@ -73,14 +73,19 @@ class Handover:
         """Prepare the replacement. `validate` raises unless a session leads to the unchanged leg."""
         self._link, self._lag, self._helpers, self._validate = link, lag, helpers, validate
 
-    async def run(self, array: str) -> None:
-        """Replace the connection. Raises OSError, NbdError, CommandFailed and the errors of `validate`."""
+    async def run(
+        self, array: str, hold_leg: Callable[[float], AbstractAsyncContextManager[None]] | None = None
+    ) -> None:
+        """Replace the connection. Raises OSError, NbdError, CommandFailed and the errors of `validate`.
+
+        `hold_leg` holds back the leg's requests for a given time. Without it, md holds the array's writes.
+        """
         link, limit_s = self._link, self._helpers.limit_s
         if self._lag.details().get("lag_s", 0) > limit_s / 4:
             raise OSError(errno.EBUSY, "the target lags too far behind to replace its connection")
-        async with self._helpers.writes_held(array):
+        async with hold_leg(limit_s) if hold_leg else self._helpers.writes_held(array):
             async with asyncio.timeout(limit_s):
-                await self._drain_relay(MdControls(array))
+                await self._drain_relay(None if hold_leg else MdControls(array))
             with link.replacing():
                 async with await self._open() as session, asyncio.timeout(limit_s):
                     await link.wait_until_dead()
@@ -89,10 +94,10 @@ class Handover:
                     await self._lag.after_attach()
                     await link.replace(session)
 
-    async def _drain_relay(self, md: MdControls) -> None:
-        """Wait until an async relay has delivered everything, including md's superblock of an idle array."""
+    async def _drain_relay(self, md: MdControls | None) -> None:
+        """Wait until an async relay has delivered everything, including the superblock of a held `md`."""
         while self._lag.may_have_unsent:
-            is_clean = md.read("array_state") == "clean"
+            is_clean = md is None or md.read("array_state") == "clean"
             await asyncio.sleep(_POLL_INTERVAL_S)
             if is_clean and not self._link.io_counters().in_flight and self._lag.is_delivered():
                 return

@@ -17,7 +17,8 @@ from typing import Any
 from agent.core.ids import Instant, later
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed
-from recovery_kits.mirror.md.array import Array, ArrayState
+from recovery_kits.mirror.fine.array import FineArray
+from recovery_kits.mirror.md.array import ArrayState
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.extra_slot import can_rejoin_without_extra_slot
 from recovery_kits.mirror.md.leg import Leg, read_leg
@@ -80,7 +81,7 @@ class LegContext:
     """The objects and callbacks that all leg controllers of one mirror share."""
 
     spec: MirrorSpec
-    array: Array
+    array: FineArray
     in_sync_set: InSyncSet
     read_local: Callable[[], Awaitable[Leg]]  # Reads this node's leg. Raises OSError or `LegRefusedError`.
     add_lock: asyncio.Lock  # md adds one leg at a time, and none while its bitmap is being replaced.
@@ -343,14 +344,20 @@ class LegController:
         has_same_mode = self._lag.may_have_unsent == (self._context.spec.mode == "async")
         recording, state = self._context.recording, self._array_state
         is_complete = state is not None and not state.degraded
-        return recording is not None and recording.helpers.can_hold and has_same_mode and is_complete
+        can_hold = recording is not None and (recording.helpers.can_hold or self._is_wrapped)
+        return can_hold and has_same_mode and is_complete
+
+    @property
+    def _is_wrapped(self) -> bool:
+        return self._array_state is not None and self._array_state.is_wrapped
 
     async def _hand_over(self) -> None:
         assert self._array_state is not None
         handover = Handover(self.link, self._lag, self._recording.helpers, self._require_same_leg)
         started_at = self._context.clock_ms()
+        hold = partial(self._context.array.wrappers.held, self.link.device) if self._is_wrapped else None
         try:
-            await handover.run(self._array_state.name)
+            await handover.run(self._array_state.name, hold)
         except _STEP_ERRORS:
             if self.link.dead:
                 self._health.record_outage(started_at)
@@ -535,6 +542,8 @@ class LegController:
                 remote = await read_leg(session.read)
             if is_seeded := await self._seed(session, local, remote):
                 remote = await read_leg(session.read)
+            if self._is_wrapped:
+                remote = self._context.array.without_hot_pages(local, remote)
             to_copy = plan_resync(local, remote, session.description)
             to_copy = to_copy if is_seeded else self._lag.add_unsent_chunks(local, to_copy)
             if self.full_resync_requested:

@@ -183,6 +183,7 @@ def test_status_shows_resync_progress_and_suggests_mirror_status(
         (("verify", TAG), "verify", {}),
         (("grow", TAG), "grow", {}),
         (("rebuild-bitmap", TAG), "rebuild-bitmap", {}),
+        (("rebuild-bitmap", TAG, "--kind", "fine"), "rebuild-bitmap", {"kind": "fine"}),
         (("throttle", TAG, "50MB"), "throttle", {"bytes_per_s": "50000000"}),
         (("throttle", TAG, "0"), "throttle", {"bytes_per_s": "0"}),
     ],
@@ -280,6 +281,10 @@ def test_status_suggests_rebuild_bitmap_only_for_much_too_small_chunks(chunk_kib
         (8, {"can_record": False}, ""),
         (8, {"can_record": True, "fast_resync": True}, ""),
         (8, {"can_record": False, "fast_resync": True}, "cannot record"),
+        (8, {"can_record": True, "bitmap": {"fine": False}}, "--kind fine"),
+        (8, {"fast_resync": True, "bitmap": {"fine": True, "wrapped": True}}, ""),
+        (0, {"bitmap": {"fine": True}}, "needs a switchover"),
+        (0, {"bitmap": {"fine": True, "wrapped": True, "why": "no brd"}}, "no brd"),
     ],
 )
 def test_status_mentions_fast_resync_after_large_resync(gib: int, fields: dict[str, bool], hint: str) -> None:
@@ -287,3 +292,24 @@ def test_status_mentions_fast_resync_after_large_resync(gib: int, fields: dict[s
     owner = kit_details(role="source", legs=[leg], **fields)
     found = mirror_report(BOTH, db_01=owner, db_02=target_details()).remarks
     assert [hint in text for text in found] == [True] * bool(hint)
+
+
+@pytest.mark.parametrize(
+    ("version", "bitmap", "steps"),
+    [
+        ("0.4.0", {"fine": True, "wrapped": True}, ["--kind coarse", "kage switchover"]),
+        ("0.4.0", {"fine": False, "wrapped": True}, ["kage switchover"]),
+        ("0.4.0", {"fine": False}, []),
+        ("0.4.0", None, ["--kind coarse"]),
+        ("0.5.1", {"fine": True, "wrapped": True}, []),
+    ],
+)
+def test_downgrade_plan_names_conversion_of_fine_bitmap(
+    kage, agent, capsys, monkeypatch, version, bitmap, steps
+):
+    report = mirror_report(BOTH, db_01=kit_details(role="source", bitmap=bitmap), db_02=target_details())
+    monkeypatch.setattr("agent.api.client.AgentClient.mirrors", lambda _client: [report])
+    agent.statuses = [BOTH]
+    assert kage("upgrade", "--plan", f"./kagemusha_{version}-1+py3.11_amd64.deb") == 0
+    plan = capsys.readouterr().out
+    assert [step for step in ("--kind coarse", "kage switchover") if step in plan] == steps

@@ -26,24 +26,28 @@ class FakeMirror:
         self.controllers = {"db-02": SimpleNamespace(node="db-02", in_sync=in_sync, link=link)}
         self.bitmap_lock = asyncio.Lock()
         self.equalizer = SimpleNamespace(paused=nullcontext)
+        self.may_be_fine, self.bitmap_at_bytes = True, 8 * KIB
         self.renewals: list[int] = []
         self._wanted_bytes, self._action = wanted_bytes, action
 
-    def rebuild(self) -> str:
-        return asyncio.run(BitmapRebuild("m", self, self).run(print))  # type: ignore[arg-type]
+    def rebuild(self, *, fine: bool | None = None) -> str:
+        return asyncio.run(BitmapRebuild("m", self, self, fine=fine).run(print))  # type: ignore[arg-type]
 
-    def preferred_chunk_bytes(self, _size_bytes: int) -> int:
+    def preferred_chunk_bytes(self, _size_bytes: int, *, fine: bool) -> int:
         return self._wanted_bytes
 
     async def state(self) -> ArrayState:
-        return replace(RUNNING, chunk_bytes=64 * KIB, sync_action=self._action)
+        return replace(
+            RUNNING, chunk_bytes=64 * KIB, sync_action=self._action, bitmap_at_bytes=self.bitmap_at_bytes
+        )
 
-    async def min_chunk_bytes(self, _size_bytes: int) -> int:
+    async def min_chunk_bytes(self, _size_bytes: int, *, fine: bool) -> int:
         return 32 * KIB
 
-    async def renew_bitmap(self, chunk_bytes: int) -> None:
+    async def change_bitmap(self, chunk_bytes: int, *, fine: bool) -> None:
         assert self.bitmap_lock.locked()
         self.renewals.append(chunk_bytes)
+        self.bitmap_at_bytes = 768 * KIB if fine else 8 * KIB
 
 
 def test_rebuild_replaces_bitmap_using_preferred_chunk_size() -> None:
@@ -55,6 +59,22 @@ def test_rebuild_replaces_bitmap_using_preferred_chunk_size() -> None:
 def test_rebuild_keeps_bitmap_that_has_preferred_chunk_size() -> None:
     mirror = FakeMirror(wanted_bytes=64 * KIB)
     assert "nothing was changed" in mirror.rebuild()
+    assert mirror.renewals == []
+
+
+def test_conversion_replaces_bitmap_of_same_chunk_size_and_names_the_switchover() -> None:
+    mirror = FakeMirror(wanted_bytes=64 * KIB)
+    assert "until the next switchover" in mirror.rebuild(fine=True)
+    assert "nothing was changed" in mirror.rebuild()
+    assert "until" not in mirror.rebuild(fine=False)
+    assert mirror.renewals == [64 * KIB] * 2
+
+
+def test_conversion_is_refused_while_a_node_runs_an_earlier_release() -> None:
+    mirror = FakeMirror()
+    mirror.may_be_fine = False
+    with pytest.raises(KitError, match="upgrade the other nodes first"):
+        mirror.rebuild(fine=True)
     assert mirror.renewals == []
 
 

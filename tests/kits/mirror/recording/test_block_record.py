@@ -116,7 +116,10 @@ def test_recording_and_write_holds_need_fast_resync(
     helpers = HelperLauncher(spec, Mock())
     recording = Recording(spec, Mock(), helpers=helpers, unsent=Mock(), create_link=Mock(), log=Mock())
     state = Mock(chunk_bytes=MIB, sync_action="idle", raid_disks=2, members=[Mock(bad_blocks=False)] * 2)
+    state.is_fine = state.is_wrapped = False
     assert (recording.can_start(state), helpers.can_hold) == (is_enabled, is_enabled)
+    for state.is_fine, state.is_wrapped in ((True, False), (False, True)):
+        assert not recording.can_start(state)
 
 
 class RacingDisks:

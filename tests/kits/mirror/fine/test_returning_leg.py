@@ -1,0 +1,41 @@
+"""Tests when the ones on a returning leg may be ignored, and that they otherwise enlarge its resync."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from recovery_kits.mirror.fine.array import FineArray
+from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.md.leg import read_leg
+from recovery_kits.mirror.md.rejoin import chunks_to_resync
+from tests.kits.mirror.controller_harness import SPEC
+from tests.kits.mirror.legs import DEVICES, FAULTY, DiskLeg, Image
+
+SOURCE = DiskLeg(device=DEVICES[0], number=0, roles=[0, FAULTY], events=44, bitmap_events=44, dirty=[1])
+TARGET = DiskLeg(device_flags=1, bitmap_events=1 << 62, dirty=range(1_024))
+
+
+@pytest.mark.parametrize(
+    ("changes", "was_member", "expected"),
+    [
+        ({}, True, (1, 1)),
+        ({}, False, (0, 1_023)),
+        ({"device_flags": 0}, True, (0, 1_023)),
+        ({"roles": [FAULTY, 1]}, True, (0, 1_023)),
+        ({"features": 1 | 2 | 128}, True, (0, 1_023)),
+    ],
+    ids=["target", "target of an earlier run", "former source", "used alone", "interrupted resync"],
+)
+def test_only_target_of_the_running_array_is_spared_its_hot_pages(tmp_path, changes, was_member, expected):
+    array = FineArray(replace(SPEC, runtime=tmp_path), Mock(), Mock())
+    members = array.wrappers.directory / "members"
+    members.mkdir(parents=True)
+    (members / str(DEVICES[1 if was_member else 0])).touch()
+    running, returning = (
+        asyncio.run(read_leg(Image(leg.image()))) for leg in (SOURCE, replace(TARGET, **changes))
+    )
+    assert chunks_to_resync(running, array.without_hot_pages(running, returning)) == Chunks([expected])

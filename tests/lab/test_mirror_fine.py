@@ -1,0 +1,265 @@
+"""Tests that no fault loses data or blocks writes while the pages of a fine bitmap move to RAM and back."""
+
+from __future__ import annotations
+
+import pytest
+
+from recovery_kits.mirror.fine.helper import PROCESS_NAME
+from tests.lab import fine_traps
+from tests.lab.block_writers import BLOCK_BYTES
+from tests.lab.fine_mirror import BLOCKS, fine_mirror
+from tests.lab.guest import poll_until
+from tests.lab.lab import ADDRESSES, NODES
+from tests.lab.mirror_lab import wait_settled
+from tests.lab.recorded_mirror import FEW_BLOCKS
+from tests.lab.writes import TIMEOUT_S
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500), pytest.mark.usefixtures("built")]
+
+RELEASE = "05dac57c"  # 0.4.0 knows nothing of wrappers.
+STEPS = ("_write_ones", "load", "write_back", "resume")
+HALF_BYTES = BLOCKS * BLOCK_BYTES // 2
+CGROUP = "/sys/fs/cgroup/agent"
+
+
+def stop_table_change(rig, step):
+    """Stop a helper before `step` of a table change under load."""
+    rig.churn()
+    rig.arm(step)
+    rig.wait_trapped()
+    assert rig.suspended() == 1
+
+
+def kill_agent_cgroup_during_table_change(rig):
+    rig.guest.shell(f"mountpoint /sys/fs/cgroup || mount -t cgroup2 none /sys/fs/cgroup; mkdir -p {CGROUP}")
+    rig.guest.shell(f"echo {rig.mirror.drivers[rig.source].pid} >{CGROUP}/cgroup.procs")
+    stop_table_change(rig, "load")
+    rig.guest.shell(f"kill -KILL $(cat {CGROUP}/cgroup.procs)")
+    rig.mirror.drivers[rig.source].wait(TIMEOUT_S)
+    rig.open_trap()
+    poll_until(lambda: not rig.suspended(), TIMEOUT_S, "the helper has resumed the leg without an agent")
+    rig.wait_for_writes()
+    rig.adopt()
+
+
+def rebuild(rig, kind):
+    rig.mirror.control(rig.source, "rebuild-bitmap", kind=kind)
+    job = rig.mirror.wait_job(rig.source)
+    assert job["state"] == "done", job
+    poll_until(lambda: rig.bitmap()["fine"] == (kind == "fine"), TIMEOUT_S, f"the bitmap is {kind}")
+    return job["text"]
+
+
+def test_hot_pages_survive_killed_agent_and_power_cut_of_source():
+    with fine_mirror() as rig:
+        kill_agent_cgroup_during_table_change(rig)
+        rig.heat()
+        rig.fail_over()
+        assert rig.check_rejoin()["kind"] == "union"
+
+
+@pytest.mark.long
+def test_power_cut_of_source_loses_writes_without_ones_on_disk():
+    with fine_mirror() as rig:
+        rig.guest.write(str(fine_traps.WITHOUT_ONES), "")
+        rig.choose("all")
+        rig.write(BLOCKS)
+        poll_until(lambda: rig.bitmap()["hot_bytes"] >= BLOCKS * BLOCK_BYTES, TIMEOUT_S, "all pages are hot")
+        rig.take_target_away()
+        rig.wait_for_writes()
+        rig.cut(rig.source)
+        rig.boot_source()
+        rig.mirror.start(rig.target)
+        assert rig.find_damage()
+
+
+@pytest.mark.long
+def test_load_heats_pages_and_neither_reboot_of_target_nor_switchover_copies_them():
+    with fine_mirror() as rig:
+        rig.write(BLOCKS)
+        poll_until(lambda: rig.bitmap()["hot_bytes"] > 0, TIMEOUT_S, "the policy has chosen pages")
+        rig.heat()
+        rig.take_target_away()
+        rig.write(FEW_BLOCKS)
+        rig.mirror.start(rig.target)
+        assert rig.check_rejoin()["bytes"] < HALF_BYTES
+        rig.heat()
+        rig.switch_over()
+        assert rig.mirror.wait_leg(rig.source, "in-sync")["last_resync"]["bytes"] == 0
+        assert rig.lab.guests[rig.target].shell("ls /sys/block/vda/holders") == ""
+        rig.heat()
+        rig.stop_writers()
+        rig.choose("none")
+        wait_settled([rig.lab.disk(node) for node in NODES], 0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_power_cuts_lose_no_write_while_hot_pages_change(mode):
+    with fine_mirror(mode=mode, tls=True) as rig:
+        for cuts_source in (False, True):
+            rig.churn()
+            rig.take_target_away()
+            rig.churn()
+            if cuts_source:
+                rig.cut(rig.source)
+                rig.boot_source()
+            rig.write(FEW_BLOCKS)
+            rig.mirror.start(rig.target)
+            rig.check_rejoin()
+        rig.churn()
+        rig.cut(rig.source)
+        rig.cut(rig.target)
+        if mode == "sync":  # An async target may lack the last writes.
+            rig.source, rig.target = rig.target, rig.source
+        rig.boot_source()
+        rig.mirror.start(rig.target)
+        rig.check_rejoin()
+        rig.heat()
+        rig.switch_over()
+        assert rig.check_rejoin()["bytes"] < HALF_BYTES
+
+
+@pytest.mark.long
+def test_fault_at_each_step_of_table_change_loses_no_write():
+    with fine_mirror() as rig:
+        for step in STEPS:
+            stop_table_change(rig, step)
+            rig.signal_helpers("KILL", PROCESS_NAME)
+            rig.open_trap()
+            rig.wait_for_writes()
+            stop_table_change(rig, step)
+            rig.mirror.kill_driver(rig.source)
+            rig.signal_helpers("KILL", PROCESS_NAME)
+            rig.open_trap()
+            rig.adopt()
+            rig.wait_for_writes()
+            stop_table_change(rig, step)
+            rig.fail_over()
+            rig.check_rejoin()
+
+
+@pytest.mark.long
+def test_three_nodes_lose_no_write():
+    with fine_mirror(tuple(ADDRESSES)) as rig:
+        third = rig.lab.nodes[2]
+        rig.heat()
+        rig.take_target_away()
+        rig.churn()
+        rig.cut(rig.source)
+        former, rig.source = rig.source, third
+        rig.mirror.promote(third, in_sync=(former, third))
+        rig.churn()
+        rig.write(FEW_BLOCKS)
+        for node in (rig.target, former):
+            rig.mirror.start(node)
+        rig.check_rejoin()
+        rig.heat()
+        rig.fail_over()
+        rig.check_rejoin()
+
+
+@pytest.mark.long
+def test_earlier_release_takes_over_and_replaces_agent_without_losing_writes():
+    with fine_mirror() as rig:
+        rig.mirror.kill_driver(rig.target)
+        rig.install_release(rig.target, RELEASE)
+        rig.mirror.start_driver(rig.target)
+        rig.mirror.call(rig.target, "stand_by")
+        rig.heat()
+        rig.fail_over()
+        assert rig.check_rejoin()["kind"] == "union"
+        rig.switch_over()
+        rig.heat()
+        rig.adopt(release=RELEASE)
+        assert "has failed" in rig.mirror.call(rig.source, "quick_check")["why"]
+        rig.switch_over()
+        rig.check_rejoin()
+
+
+@pytest.mark.long
+def test_conversion_survives_faults_at_each_step():
+    with fine_mirror() as rig:
+        rig.heat()
+        assert "do not downgrade" in rebuild(rig, "coarse")
+        rig.switch_over()
+        rig.check_rejoin()
+        assert not rig.bitmap()["wrapped"]
+        rig.write(BLOCKS)
+        assert "scattered writes are slower" in rebuild(rig, "fine")
+        rig.switch_over()
+        rig.check_rejoin()
+        for kind, step, cuts in (
+            ("coarse", "_create_bitmap", False),
+            ("coarse", "_written_bitmap", True),
+            ("fine", "_write_when_idle", False),
+            ("fine", "_create_fine_bitmap", True),
+            ("fine", "_written_bitmap", False),
+        ):
+            rig.write(BLOCKS)
+            rig.arm(step)
+            rig.mirror.control(rig.source, "rebuild-bitmap", kind=kind)
+            rig.wait_trapped()
+            rig.wait_for_writes()
+            if cuts:
+                rig.fail_over()
+            else:
+                rig.adopt()
+                rig.open_trap()
+            rig.check_rejoin()
+            poll_until(lambda: rig.bitmap()["chunk_bytes"], TIMEOUT_S, "the mirror has a bitmap")
+        assert rig.bitmap()["fine"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_grow_and_full_resync_keep_fine_bitmap(mode):
+    with fine_mirror(disk="/dev/dm-0", leg_mb=310, mode=mode, disk_mb=460) as rig:
+        rig.heat()
+        rig.mirror.control(rig.source, "full-resync", node=rig.target)
+        rig.mirror.wait_requested_set(rig.source, [rig.source])
+        rig.write(FEW_BLOCKS)
+        assert rig.check_rejoin()["kind"] == "full"
+        rig.heat()
+        rig.write(FEW_BLOCKS)
+        requests = len(rig.mirror.requested_sets(rig.source))
+        rig.mirror.enlarge(450)
+        rig.mirror.control(rig.source, "grow")
+        assert "the mirror grew" in rig.mirror.wait_job(rig.source)["text"]
+        assert rig.mirror.requested_sets(rig.source)[requests:] == []
+        rig.heat()
+        rig.take_target_away()
+        rig.write(FEW_BLOCKS)
+        rig.mirror.start(rig.target)
+        assert rig.check_rejoin()["kind"] == "union"
+        assert rig.bitmap()["fine"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("module", ["dm-mod", "brd"])
+def test_mirror_runs_without_module(module):
+    with fine_mirror() as rig:
+        standby = rig.lab.guests[rig.target]
+        rig.mirror.kill_driver(rig.target)
+        standby.shell(f"modprobe -r {module}; rm $(modinfo -n {module}); depmod")
+        rig.mirror.start_driver(rig.target)
+        rig.switch_over()
+        rig.choose("all")
+        rig.write(BLOCKS)
+        poll_until(lambda: f"{module} is not available" in rig.log, TIMEOUT_S, "the log names the module")
+        assert any(
+            module in found["problem"] and found["note"] for found in rig.mirror.call(rig.source, "validate")
+        )
+        rig.fail_over()
+        rig.check_rejoin()
+
+
+@pytest.mark.long
+def test_ram_disk_with_other_content_is_left_alone():
+    with fine_mirror() as rig:
+        rig.guest.shell(
+            "modprobe brd rd_nr=2 rd_size=2048; echo precious | dd of=/dev/ram1 bs=1k seek=64 conv=fsync"
+        )
+        before = rig.guest.shell("md5sum /dev/ram1")
+        rig.heat()
+        assert rig.guest.shell("md5sum /dev/ram1") == before
