@@ -75,7 +75,7 @@ class Leg:
     def __init__(self, node, **result):
         self.node, self.link, self._result = node, self, result
         self.member, self.last_error, self.paused, self.in_sync = MemberStatus.ABSENT, "", False, False
-        self.serves, self.probes, self.bytes_left = True, 0, 0
+        self.serves, self.probes, self.bytes_left, self.held_ms = True, 0, 0, 0
 
     async def is_reachable(self, *, timeout_s):
         self.probes += 1
