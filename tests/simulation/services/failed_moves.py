@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+from agent.core.context import NodeContext
+from agent.core.ids import Instant
 from agent.core.policy import handover, move_backoff
+from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import NodeState
 from tests.simulation.services.layouts import Layout
 from tests.simulation.services.registry import Patch, mutant, simulation
@@ -96,5 +99,11 @@ def failed_leave_is_not_revoked() -> list[Patch]:
 
 @mutant(failed_moves, "was repeated", first_seed=5)
 def aborted_maintenance_move_is_repeated() -> list[Patch]:
-    """Start a move for maintenance again as soon as it has failed."""
-    return [(move_backoff, "delays_maintenance_move", lambda _context, _machine, _at: False)]
+    """Start a move for maintenance again as soon as it has failed for the first time."""
+    delays = move_backoff.delays_maintenance_move
+
+    def delays_after_second_abort(context: NodeContext, machine: HierarchyMachine, at: Instant) -> bool:
+        aborted = machine.state.moves.aborted  # With endless repetitions, the run would not end.
+        return aborted is not None and aborted.count > 1 and delays(context, machine, at)
+
+    return [(move_backoff, "delays_maintenance_move", delays_after_second_abort)]
