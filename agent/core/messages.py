@@ -201,7 +201,7 @@ class HierarchyReport:
 
 @dataclass(frozen=True, kw_only=True)
 class ClientPathReport:
-    """The result of the reporting node's probes of a resource at a virtual address. No decision uses it."""
+    """The result of the reporting node's probes of a resource at a virtual address."""
 
     tag: Tag
     host: str

@@ -221,7 +221,7 @@ class Node:
         manual_fence.expire(context, name)
         effects = definitions.advance(context, name, at)
         effects += review_failures(context, name, at)
-        effects += handover.review(context, name)
+        effects += handover.review(context, name, at)
         effects += self._advance_restart(name)
         was_delayed = strays.prepare(context, name, at)
         effects += reconcile(context, name, at)

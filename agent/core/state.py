@@ -294,10 +294,12 @@ class PlannedArrival:
 
 @dataclass
 class Handover:
-    """A planned move from this node whose target does not run the hierarchy yet. See `policy.handover`."""
+    """A planned move from this node whose target has not answered yet. See `policy.handover`."""
 
     term: int  # the term in which this node last gave the hierarchy up
     tried: tuple[NodeId, ...] = ()  # the nodes to which it has been handed
+    is_probed: bool = False  # whether the hierarchy had a client path that has worked
+    running_since: dict[NodeId, Instant] = field(default_factory=dict)  # when each target first ran it
 
 
 @dataclass
@@ -325,6 +327,7 @@ class MoveHistory:
     trial_until: Instant = NEVER
     aborted: Setback | None = None  # for moves in which this node could not stop the hierarchy
     aborted_maintenance: int = 0  # the number of this node's maintenance record at the latest abort
+    awaits_operator: bool = False  # whether only a new request for that maintenance repeats the move
 
 
 @dataclass
@@ -522,7 +525,7 @@ class NodeState:
     stopped_at: Instant = NEVER  # when the agent was asked to exit, or has since finished a move
     said_goodbye: bool = False
     dismissed: tuple[NodeId, ...] = ()  # the stopping peers that this node no longer needs
-    client_paths: tuple[ClientPathReport, ...] = ()  # only published
+    client_paths: tuple[ClientPathReport, ...] = ()  # published, and read by `policy.handover`
 
     @property
     def is_shutting_down(self) -> bool:

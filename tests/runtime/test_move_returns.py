@@ -9,6 +9,7 @@ from ipaddress import ip_address
 import pytest
 
 from agent.config.toml.host_port import HostPort
+from agent.core.policy import handover
 from agent.runtime.client_paths import monitor, returns
 from agent.runtime.client_paths.targets import Target
 from recovery_kits.contract import Check
@@ -20,6 +21,7 @@ from tests.support.virtual_cluster.devices import VirtualKit
 pytestmark = pytest.mark.slow
 
 VIP = "10.9.9.9"
+SHORT_BACKOFF = '[hierarchy.app]\nfailure_timeout = "10s"\n'
 
 
 @pytest.fixture(autouse=True)
@@ -38,8 +40,12 @@ def probes(monkeypatch):
 
 async def start(cluster, *, has_reached_b=True):
     await cluster.start(cluster_toml("ab"))
+    await visit(cluster, "ba" if has_reached_b else "")
+
+
+async def visit(cluster, nodes):
     await asyncio.sleep(2)
-    for node in "ba" if has_reached_b else "":
+    for node in nodes:
         await succeed(cluster, "switchover", "--node", node)
     await asyncio.sleep(2)
     cluster.history.clear()
@@ -144,4 +150,76 @@ def test_stop_during_checks_is_not_reversed(probes, monkeypatch):
         await asyncio.sleep(10)
         assert (starts(cluster), cluster.hosts_running("app-db")) == ("b", [])
 
+    simulate(scenario, seed=1)
+
+
+EMPTYING = pytest.mark.parametrize("command", ["leave", "maintenance on a --move"])
+
+
+def is_way_back(cluster):
+    return cluster["a"].agent.node.state.published.hierarchies[0].eligible
+
+
+@EMPTYING
+def test_emptied_node_takes_hierarchy_back_until_command_is_repeated(probes, command):
+    async def scenario(cluster):
+        await cluster.start(cluster_toml("ab").replace("[hierarchy.app]\n", SHORT_BACKOFF))
+        await visit(cluster, "ba")
+        probes["a"] = Check.failed("timed out")
+        running = await launch(cluster, *command.split(), "--json")
+        await cluster.until(lambda: starts(cluster) == "ba" or running.done())
+        probes.clear()
+        result = await running
+        report = json.loads(result.stdout)
+        assert (result.code, report["rolled_back"]) == (1, True)
+        assert report["text"] == f"app has returned to a, because {VIP}:80 on b did not answer a: timed out"
+        assert len(cluster["a"].notices("leave-revoked")) == (command == "leave")
+        await asyncio.sleep(25)
+        assert starts(cluster) == "ba"
+        await succeed(cluster, *command.split())
+        assert (starts(cluster), is_way_back(cluster)) == ("bab", False)
+
+    simulate(scenario, seed=1)
+
+
+@EMPTYING
+def test_emptying_command_waits_for_slow_address(probes, command):
+    async def scenario(cluster):
+        await start(cluster)
+        probes["a"] = Check.failed("timed out")
+        running = await launch(cluster, *command.split(), for_s=10)
+        assert is_way_back(cluster)
+        probes.clear()
+        assert ((await running).code, starts(cluster), is_way_back(cluster)) == (0, "b", False)
+
+    simulate(scenario, seed=1)
+
+
+@EMPTYING
+def test_emptying_command_fails_without_return_and_handover_expires(probes, monkeypatch, command):
+    async def scenario(cluster):
+        await start(cluster, has_reached_b=False)
+        probes["a"] = Check.failed("timed out")
+        result = await cluster["a"].kage(*command.split())
+        assert (result.code, is_way_back(cluster)) == (1, True)
+        assert "kage switchover app --node a" in result.stderr
+        await asyncio.sleep(20)
+        assert (starts(cluster), is_way_back(cluster)) == ("b", False)
+
+    monkeypatch.setattr(handover, "FAILING_PATH_TIMEOUT_MS", 35_000)
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("case", ["no paths", "older target", "shutdown"])
+def test_handover_ends_with_start_if_no_return_is_possible(probes, monkeypatch, case):
+    async def scenario(cluster):
+        await start(cluster)
+        probes["a"] = Check.failed("timed out")
+        result = await cluster["a"].kage("leave", is_stop_command=case == "shutdown")
+        assert (result.code, starts(cluster), is_way_back(cluster)) == (0, "b", False)
+        assert cluster.now_s - cluster.happened("started")[0].at_s < 2
+
+    if case == "no paths":
+        monkeypatch.setattr(monitor, "find_targets", lambda *_, **__: [])
+    monkeypatch.setattr(handover, "TRIAL_VERSION", handover.TRIAL_VERSION + (case == "older target"))
     simulate(scenario, seed=1)

@@ -164,7 +164,7 @@ async def test_owners_own_probe_does_not_clear_failure_that_standby_found(tmp_pa
         blocked.add(ME)
         await move(a, PEER)
         await until_paths(b, a="failed", b="ok")
-        monkeypatch.setattr(b.agent.client_paths, "_is_prober", lambda _node: False)
+        monkeypatch.setattr(b.agent.client_paths, "_is_prober", lambda *_: False)
         b.agent.client_paths._record_service()
         assert b.agent.readiness.service.shortfalls(NAME)
 

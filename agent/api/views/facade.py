@@ -187,7 +187,10 @@ class Facade:
     async def unready_reason(self, name: str, node: str) -> str:
         """Return why the readiness check does not find the standby `node` of a hierarchy ready, or ""."""
         standbys = [standby for standby in standbys_of(await self.ready(), name) if standby.node == node]
-        if any(standby.ready for standby in standbys):
+        peer = self._agent.node.state.peers.get(NodeId(node))
+        # A leaving node always lacks quorum for a failover, because its vote does not count until it returns.
+        excused = {"quorum"} if peer and peer.report and peer.report.departing else set()
+        if any(view.compared_with and {gap.about for gap in view.shortfalls} <= excused for view in standbys):
             return ""
         hierarchy = find_hierarchy(self.status(), name)
         return describe_unready(hierarchy, standbys) if hierarchy else f"{name} is no longer configured"

@@ -148,7 +148,8 @@ def _observe_handover(
         return Observation(blocker=_describe_outcome(hierarchy))
     # A new owner may wait for other hierarchies indefinitely. Those that are moving have goals of their own.
     is_left_waiting = bool(hierarchy.awaited) and not is_pending
-    return Observation(reached=True) if is_left_waiting else observe(status, hierarchy.name, goal)
+    observation = Observation(reached=True) if is_left_waiting else observe(status, hierarchy.name, goal)
+    return replace(observation, reached=observation.reached and not is_pending)
 
 
 def _observe_stay(status: StatusReport, hierarchy: HierarchyView, goal: Goal | None) -> Observation:
@@ -156,7 +157,8 @@ def _observe_stay(status: StatusReport, hierarchy: HierarchyView, goal: Goal | N
     if goal is None or hierarchy.held:
         return Observation(reached=True)
     observation = observe(status, hierarchy.name, goal)
-    if observation.rolled_back or not in_service_on(status.node)(hierarchy).reached:
+    is_probing = any(path.state == "pending" for path in hierarchy.client_paths)
+    if observation.rolled_back or is_probing or not in_service_on(status.node)(hierarchy).reached:
         return observation
     return Observation(blocker=_describe_outcome(hierarchy))  # An alarm with the cause may still arrive.
 

@@ -117,7 +117,13 @@ class _Evacuation:
             return Observation(reached=not is_here, text=text)
         if is_here and name not in self._goals:
             self._goals[name] = moved_off(self._moves, self._node, view)
-        return observe(status, name, self._goals[name]) if name in self._goals else Observation(reached=True)
+        if name not in self._goals:
+            return Observation(reached=True)
+        # A node in maintenance remains eligible only for a hierarchy that it would take back.
+        is_in_maintenance = any(node.maintenance for node in status.nodes if node.name == self._node)
+        is_pending = is_in_maintenance and self._node in view.nodes and view.nodes[self._node].eligible
+        observation = observe(status, name, self._goals[name])
+        return replace(observation, reached=observation.reached and not is_pending)
 
 
 def _wait(

@@ -47,12 +47,15 @@ def review_trial(context: NodeContext, machine: HierarchyMachine, at: Instant) -
             moves.on_trial = tuple([other for other in moves.on_trial if other != node])
 
 
-def record_abort(context: NodeContext, machine: HierarchyMachine, at: Instant) -> None:
+def record_abort(
+    context: NodeContext, machine: HierarchyMachine, at: Instant, *, awaits_operator: bool = False
+) -> None:
     """Delay the next optional move to any node, because this node could not stop the hierarchy."""
     moves, record = machine.state.moves, maintenance.node_record(context.state, context.state.me)
     is_repeated = moves.aborted is not None and _is_recent(machine, moves.aborted, at)
     moves.aborted = _next_setback(machine, moves.aborted if is_repeated else None, at)
     moves.on_trial, moves.aborted_maintenance = (), record.number if record is not None else 0
+    moves.awaits_operator = awaits_operator
 
 
 def delays_optional_move(context: NodeContext, machine: HierarchyMachine, node: NodeId, at: Instant) -> bool:
@@ -65,7 +68,7 @@ def delays_maintenance_move(context: NodeContext, machine: HierarchyMachine, at:
     """Return whether a move was recently aborted, and no operator has requested the maintenance again."""
     moves, record = machine.state.moves, maintenance.node_record(context.state, context.state.me)
     is_same_request = record is not None and record.number == moves.aborted_maintenance
-    return is_same_request and _is_active(context, moves.aborted, at)
+    return is_same_request and (moves.awaits_operator or _is_active(context, moves.aborted, at))
 
 
 def delays_optional_failover(

@@ -259,7 +259,7 @@ def _take_back(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
         to = best_successor(context, name, at, excluded=pending.tried)
         if to is not None and not machine.state.hands_off:
             return start_move(context, name, at, message("previous-target-failed"), to=to)
-        move_backoff.record_abort(context, machine, at)
+        move_backoff.record_abort(context, machine, at, awaits_operator=bool(pending.running_since))
     handover.fail(context, name, at)
     return None if state.leave is None else []
 

@@ -300,7 +300,7 @@ class ClientPathMonitor:
     def _remote_prober(self, spec: Hierarchy, owner: NodeId) -> NodeId | None:
         """Return the standby that must probe a hierarchy, or None if there is none."""
         nodes = spec.nodes if self._probes_remotely(spec) else ()
-        return next((node for node in nodes if node != owner and self._is_prober(node)), None)
+        return next((node for node in nodes if node != owner and self._is_prober(node, spec.name)), None)
 
     def _find_obstacle(self, path: _Path) -> str:
         """Return a known fault that the owner's probe cannot see, as that probe never leaves the host."""
@@ -314,10 +314,14 @@ class ClientPathMonitor:
     def _probes_remotely(self, spec: Hierarchy) -> bool:
         return spec.name not in self._context.config.client_probes
 
-    def _is_prober(self, standby: NodeId) -> bool:
+    def _is_prober(self, standby: NodeId, name: HierarchyId) -> bool:
         """Return whether a standby can probe, and no planned work may be disturbing its network."""
-        report = self._report_of(standby)
-        return not (report is None or report.departing or maintenance.node_record(self._node.state, standby))
+        if (report := self._report_of(standby)) is None:
+            return False
+        if not (report.departing or maintenance.node_record(self._node.state, standby)):
+            return True
+        # Such a node is eligible only during its handover, and the planned work waits for that.
+        return any(part.eligible for part in report.hierarchies if part.register.hierarchy == name)
 
     def _serving(self, spec: Hierarchy) -> set[Tag]:
         """Return the resources of a hierarchy that should answer clients, according to the owner."""
