@@ -365,12 +365,12 @@ class HierarchyHealth:
         if policy.reaction is not Reaction.SWITCH_OVER:
             return None
         context = self._context
-        if context.cluster.switchover_target(subject.name, context.clock.boottime_ms()) is None:
+        if (target := context.cluster.switchover_target(subject.name, context.clock.boottime_ms())) is None:
             self._target_checks.pop(subject.name, None)  # A node that becomes eligible is checked at once.
             return None
         expires_s, problem = self._target_checks.get(subject.name, (0.0, ""))
         if context.clock.monotonic() >= expires_s:
-            problem = await context.check_target(subject.name, None)
+            problem = await context.check_target(subject.name, target)
             self._target_checks[subject.name] = context.clock.monotonic() + TARGET_CHECK_INTERVAL_S, problem
         return Rejection(problem) if problem else None
 

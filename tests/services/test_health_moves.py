@@ -72,8 +72,8 @@ class LeakingCluster:
             def check_ms(self, spec: Hierarchy) -> int:
                 return 900
 
-        async def check_target(*_: object) -> str:
-            return self.target_problem
+        async def check_target(_name: object, target: NodeId | None) -> str:
+            return self.target_problem if target else ""  # Without a target, any sound standby suffices.
 
         def feed(event: Event) -> None:
             machine = self.world.machines[me]
