@@ -15,6 +15,12 @@ from agent.api.analysis.lookup import RUNNING_STATES, is_left_running, is_restar
 from agent.api.reports import HierarchyView, ResourceView, StatusReport, WaitView
 
 SERVING, INTERRUPTED, UNKNOWN = "serving", "interrupted", "unknown"
+_UNPROBED_KITS = {
+    "elastic-ip",
+    "lb-health",
+    "route53",
+    "target-group",
+}  # No client probe passes through these.
 
 
 def interrupts_service(resources: Sequence[ResourceView], failed: Collection[str]) -> bool:
@@ -105,7 +111,8 @@ def health_during_restart(status: StatusReport, hierarchy: HierarchyView) -> str
         return "down"
     for resource in hierarchy.resources:  # Each resource precedes its dependencies.
         covered.update(resource.depends_on if resource.tag in covered else ())
-    covered.update(resource.tag for resource in hierarchy.resources if resource.is_address)
+    covered.update(item.tag for item in hierarchy.resources if item.is_address)
+    covered.difference_update(item.tag for item in hierarchy.resources if item.kit in _UNPROBED_KITS)
     unprobed = _restarting_tags(hierarchy) - covered
     if interrupts_service(hierarchy.resources, unprobed) or any(path.why for path in paths):
         return "down"

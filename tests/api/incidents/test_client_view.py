@@ -11,6 +11,7 @@ from ipaddress import ip_address
 import msgspec
 import pytest
 
+from agent.api.analysis.service_state import health_during_restart
 from agent.api.incidents import reporter
 from agent.api.reports import StatusReport
 from agent.config.toml.host_port import HostPort
@@ -185,6 +186,10 @@ def test_restart_is_critical_only_from_its_first_failed_probe(pager, answers, na
         await cluster.until(lambda: "vip" not in cluster["a"].running)
         await asyncio.sleep(0.8)
         assert await codes() == [1, 1]
+        status = json.loads((await cluster["b"].kage("status", "--json")).stdout)
+        status["hierarchies"][0]["resources"][0]["kit"] = "elastic-ip"  # No probe passes through this kit.
+        report = msgspec.convert(status, StatusReport)
+        assert health_during_restart(report, report.hierarchies[0]) == "down"
         answers.append(Check.failed("refused"))
         await asyncio.sleep(0.5)
         answers.append(Check.ok())
