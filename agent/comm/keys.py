@@ -224,8 +224,7 @@ def promote(path: Path) -> Keyring:
 def drop_old(path: Path) -> Keyring:
     """Remove the inactive key from the key file, so that traffic encrypted with it is no longer accepted.
 
-    Raise `KeyFileError` if that key is the newer one, or if the file has only one key or cannot be read or
-    written.
+    Raise `KeyFileError` if that key is the newer one or is missing, or if the file cannot be read or written.
     """
     first, second = _read_two(path)
     if Keyring([first, second]).newer_id == _key_id(second):
@@ -240,8 +239,7 @@ def drop_old(path: Path) -> Keyring:
 def drop_new(path: Path) -> Keyring:
     """Abandon a rotation by removing the inactive key from the key file.
 
-    Raise `KeyFileError` if that key is the older one, or if the file has only one key or cannot be read or
-    written.
+    Raise `KeyFileError` if that key is the older one or is missing, or if the file cannot be read or written.
     """
     first, second = _read_two(path)
     if Keyring([first, second]).newer_id == _key_id(first):

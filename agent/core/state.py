@@ -304,7 +304,7 @@ class Handover:
 
 @dataclass
 class PlannedLeave:
-    """A `kage leave` that no host shutdown has followed yet, so that it can still be revoked."""
+    """A `kage leave` that can still be revoked, because it is unfinished and no shutdown has followed."""
 
     served: tuple[HierarchyId, ...]  # the hierarchies that ran on this node when the leave began
     failed: HierarchyId | None = None  # a hierarchy whose move or stop has failed
@@ -529,5 +529,5 @@ class NodeState:
 
     @property
     def is_shutting_down(self) -> bool:
-        """Return whether the host is going down whatever becomes of its hierarchies."""
+        """Return whether the node's departure is final, whatever becomes of its hierarchies."""
         return self.departing and self.leave is None

@@ -159,20 +159,21 @@ class MoveTargets:
 
     async def _find_failures(self, request: _FailureRequest) -> list[str]:
         """Return the findings on this host that would certainly cause the rollback of a move to it."""
+        return await self._validate(request.hierarchy, calls_aws=request.calls_aws, only_fatal=True)
+
+    async def _validate(self, name: HierarchyId, *, calls_aws: bool, only_fatal: bool) -> list[str]:
+        """Return this host's definite problems with the resources of a hierarchy."""
         context, kits = self._node.context, self._kits()
-        if (machine := context.machines.get(request.hierarchy)) is None:
+        if (machine := context.machines.get(name)) is None:
             return []
-        tags = [
-            spec.tag
-            for spec in machine.spec.resources
-            if spec.tag in kits and (request.calls_aws or not kits[spec.tag].aws_services)
-            if spec.failover or machine.dependents(spec.tag)
-        ]
+        skipped = () if calls_aws else self._aws_tags(machine.spec)
+        specs = (spec for spec in machine.spec.resources if not only_fatal or machine.is_essential(spec))
+        tags = [spec.tag for spec in specs if spec.tag not in skipped]
         active = {tag for tag in kits if context.resource_is_active(tag)}
         return [
             self._redact(f"{tag}: {finding.problem}")
             for tag, finding in await blocking_findings(context.state.cluster, kits, tags, active)
-            if finding.access or finding.code in FATAL_CODES
+            if not only_fatal or finding.access or finding.code in FATAL_CODES
         ]
 
     async def _check(self, node: NodeId, name: HierarchyId) -> list[str]:
@@ -268,12 +269,12 @@ class MoveTargets:
             return message("move-postponed", why=reason) if reason else None
         if reason := reason or await self._start_obstacle(name, target):
             return message("switchback-obstructed", why=reason)
-        reason = await self.rejection(name, target)
+        reason = await self.rejection(name, target, TargetChecks.ACCESS)
         return message("switchback-postponed", why=reason) if reason else None
 
     async def _start_obstacle(self, name: HierarchyId, target: NodeId) -> str:
         """Return why the peer `target` would fail to start a hierarchy, or "" if it knows of no reason."""
-        if self._node.state.peers[target].vocabulary < START_CHECK_VERSION:
+        if not self._supports(target, START_CHECK_VERSION):
             return ""
         try:
             problems = await self._rpc.call(target, CHECK_START, name)
@@ -283,14 +284,7 @@ class MoveTargets:
 
     async def _find_start_problems(self, name: str) -> list[str]:
         """Return this host's definite problems with the resources of a hierarchy that do not call AWS."""
-        cluster, kits = self._node.state.cluster, self._kits()
-        tags = [
-            resource.tag for spec in cluster.hierarchies if spec.name == name for resource in spec.resources
-        ]
-        local = [tag for tag in tags if tag in kits and not kits[tag].aws_services]
-        active = {tag for tag in kits if self._node.context.resource_is_active(tag)}
-        found = await blocking_findings(cluster, kits, local, active)
-        problems = [self._redact(f"{tag}: {finding.problem}") for tag, finding in found]
+        problems = await self._validate(HierarchyId(name), calls_aws=False, only_fatal=False)
         return problems + [trial.problem for trial in self._failed_trials(HierarchyId(name))]
 
     def _may_call_aws(self, spec: Hierarchy) -> bool:

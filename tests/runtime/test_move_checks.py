@@ -98,3 +98,21 @@ def test_command_reports_cause_and_return(command, fault) -> None:
         assert ("is broken on b" if fault == "broken" else "cannot be stopped") in report["text"]
 
     simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_leave_waits_for_move_that_began_before_it(monkeypatch, fails) -> None:
+    async def restore_late(kit: VirtualKit, restore=VirtualKit.restore) -> None:
+        await asyncio.sleep(3 if kit.tools.node == "b" else 0)
+        await restore(kit)
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        monkeypatch.setattr(VirtualKit, "restore", restore_late)
+        cluster["b"].broken.update(["app-db"] if fails else [])
+        await cluster["a"].kage("switchover", "app", "--no-wait")
+        await asyncio.sleep(1)
+        result = await cluster["a"].kage("leave")
+        assert (result.code, cluster.hosts_running("app-db")) == ((1, ["a"]) if fails else (0, ["b"]))
+
+    simulate(scenario, seed=1)

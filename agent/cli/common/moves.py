@@ -28,12 +28,18 @@ class MoveWatcher:
             return self._verify(in_service_on(node))
         return self._verify(moved_to(node, before))
 
-    def departure(self, name: str, origin: str) -> Goal:
-        """Return the goal that the hierarchy `name` is in service on any node other than `origin`."""
+    def departure(self, name: str, origin: str, before: HierarchyView | None = None) -> Goal:
+        """Return the goal that the hierarchy `name` is in service on any node other than `origin`.
+
+        With `before`, its state when the move began, the goal also reports a rollback.
+        """
 
         def evaluate(hierarchy: HierarchyView) -> Observation:
             owner = hierarchy.owner
             if owner == origin:
+                failed = [node for node, state in hierarchy.nodes.items() if node != origin and state.failed]
+                if failed and before and before.owner == origin and hierarchy.term > before.term:
+                    return moved_to(failed[0], before)(hierarchy)
                 return Observation(
                     blocker=describe_stop_failure(hierarchy), text=_describe_stay(hierarchy, origin)
                 )

@@ -10,19 +10,13 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
-from collections.abc import Mapping
 from dataclasses import replace
 
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
-from agent.cli.common.evacuation import moved_off
-from agent.cli.common.goals import (
-    Goal,
-    in_service_on,
-    observe,
-)
+from agent.cli.common.goals import Goal, in_service_on, observe
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter, WaitResult, all_of
 from agent.cli.ui.status import describe_actions, is_making_progress
@@ -38,7 +32,7 @@ def leave(options: Namespace) -> int:
     before = client.status()
     moves = MoveWatcher(client, before)
     goals = {
-        view.name: moved_off(moves, before.node, view)
+        view.name: moves.departure(view.name, before.node, view)
         for view in before.hierarchies
         if view.owner == before.node
     }
@@ -55,7 +49,7 @@ def leave(options: Namespace) -> int:
             return _report_refusal(response.text, json=options.json)
         print_error(f"warning: {response.text}")
         client.depart(revocable=revocable)
-    result, after = _await_handover(client, options, goals)
+    result, after = _await_handover(client, options, moves, goals)
     text = "; ".join(map(_describe_outcome, after.hierarchies)) or "There are no hierarchies to hand over"
     if options.json:
         print_json((replace(result, text=text) if result.reached else result).to_report())
@@ -93,7 +87,7 @@ def _report_refusal(reason: str, *, json: bool) -> int:
 
 
 def _await_handover(
-    client: AgentClient, options: Namespace, goals: Mapping[str, Goal]
+    client: AgentClient, options: Namespace, moves: MoveWatcher, goals: dict[str, Goal]
 ) -> tuple[WaitResult, StatusReport]:
     """Wait until the handover is complete, and return the result and the last status.
 
@@ -106,6 +100,9 @@ def _await_handover(
         waiter = replace(waiter, timeout_s=None, idle_s=waiter.timeout_s, reconnects=False)
 
     def evaluate(status: StatusReport) -> Observation:
+        for view in status.hierarchies:
+            if view.name not in goals and _is_pending(status, view):  # An earlier command began this move.
+                goals[view.name] = moves.departure(view.name, status.node)
         observations = [
             _observe_stay(status, view, goals.get(view.name))
             if status.departing is False
@@ -138,8 +135,7 @@ def _observe_handover(
         return Observation(text=_describe_progress(hierarchy))
     if goal is None or hierarchy.held:
         return Observation(reached=True)
-    # The node remains eligible only for a hierarchy that it would take back.
-    is_pending = bool(status.departing) and hierarchy.nodes[status.node].eligible
+    is_pending = _is_pending(status, hierarchy)
     if is_pending and hierarchy.owner in {None, status.node}:
         return Observation(text=_describe_progress(hierarchy))
     if hierarchy.owner == status.node:
@@ -161,6 +157,11 @@ def _observe_stay(status: StatusReport, hierarchy: HierarchyView, goal: Goal | N
     if observation.rolled_back or is_probing or not in_service_on(status.node)(hierarchy).reached:
         return observation
     return Observation(blocker=_describe_outcome(hierarchy))  # An alarm with the cause may still arrive.
+
+
+def _is_pending(status: StatusReport, hierarchy: HierarchyView) -> bool:
+    """Return whether this node is leaving, but would still take the hierarchy back."""
+    return bool(status.departing) and status.node in hierarchy.nodes and hierarchy.nodes[status.node].eligible
 
 
 def _is_stopped_locally(status: StatusReport, hierarchy: HierarchyView) -> bool:

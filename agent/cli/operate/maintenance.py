@@ -14,7 +14,6 @@ from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
 from agent.cli.common.drain import describe_pending_instances
-from agent.cli.common.evacuation import moved_off
 from agent.cli.common.goals import (
     Goal,
     observe,
@@ -95,7 +94,7 @@ class _Evacuation:
         for view in before.hierarchies:
             is_starting = node in view.nodes and phase_on(view, view.owner or "") == "starting"
             if view.owner == node or (is_repeated and is_starting):
-                self._goals[view.name] = moved_off(self._moves, node, view)
+                self._goals[view.name] = self._moves.departure(view.name, node, view)
 
     def evaluate(self, status: StatusReport) -> Observation:
         """Evaluate the goal that every hierarchy that must leave the node is in service elsewhere."""
@@ -116,7 +115,7 @@ class _Evacuation:
             text = f"waiting for the coordinator to replace and drain {name}; see `kage pools`"
             return Observation(reached=not is_here, text=text)
         if is_here and name not in self._goals:
-            self._goals[name] = moved_off(self._moves, self._node, view)
+            self._goals[name] = self._moves.departure(name, self._node, view)
         if name not in self._goals:
             return Observation(reached=True)
         # A node in maintenance remains eligible only for a hierarchy that it would take back.

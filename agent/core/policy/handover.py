@@ -10,19 +10,20 @@ Invariants:
 - A node that is being emptied offers a returned hierarchy once to each other standby, and then starts it.
 - If a move or a stop of a `kage leave` fails, the whole leave is revoked. Hierarchies that have moved stay
   where they are, and those that the leave only stopped start again.
+- A leave that has succeeded is never revoked.
 """
 
 from __future__ import annotations
 
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
-from agent.core.enums import Phase
+from agent.core.enums import RUNS, Phase, ResourceState
 from agent.core.ids import HierarchyId, Instant, NodeId, later
 from agent.core.phrases import message
 from agent.core.policy import maintenance, ordering
 from agent.core.policy.eligibility import ineligibility
 from agent.core.protocol_version import TRIAL_VERSION
-from agent.core.state import Handover
+from agent.core.state import Goal, Handover
 
 RESTART_WINDOW_MS = 60_000  # how long a revoked leave tries to take back a hierarchy in maintenance
 FIRST_RESULT_TIMEOUT_MS = 60_000  # how long a handover waits for probes, once the target runs the hierarchy
@@ -56,14 +57,21 @@ def review(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]
 
 
 def _has_arrived(context: NodeContext, name: HierarchyId, owner: NodeId | None, at: Instant) -> bool:
-    """Return whether a peer serves the hierarchy, or owns it and waits for one that is not being moved."""
+    """Return whether a peer serves the hierarchy, or owns it and waits for one that is not on its way."""
     if owner is None or owner not in context.state.peers:
         return False
-    report = context.peer_report(owner, name)
+    machine, report = context.machines[name], context.peer_report(owner, name)
+    if report is not None and report.phase is Phase.STARTING:
+        # The failure of an optional resource causes no rollback, but the phase does not advance.
+        optional = {spec.tag for spec in machine.spec.resources if not machine.is_essential(spec)}
+        missing = [resource for resource in report.resources if resource.state not in RUNS]
+        return bool(missing) and all(
+            resource.state is ResourceState.OSF and resource.tag in optional for resource in missing
+        )
     if report is not None and report.phase is Phase.RUNNING:
         return not _awaits_clients(context, name, owner, at, moves_to=report.moves_to)
     awaited = (context.machines[other].state for other in ordering.not_running(context, name))
-    return any(other.handover is None and other.leaving is None for other in awaited)
+    return any(not (other.handover or other.leaving or other.goal is Goal.UP) for other in awaited)
 
 
 def _awaits_clients(
@@ -100,7 +108,12 @@ def fail(context: NodeContext, name: HierarchyId, at: Instant) -> None:
 def revoke_failed_leave(context: NodeContext, at: Instant) -> list[Effect]:
     """Make this node an ordinary member again if a part of its `kage leave` has failed."""
     state, leave = context.state, context.state.leave
-    if leave is None or leave.failed is None or state.stopping:
+    if leave is None or state.stopping:
+        return []
+    if leave.failed is None:
+        machines = context.machines.values()
+        if all(item.is_down and not (item.state.leaving or item.state.handover) for item in machines):
+            state.leave = None
         return []
     state.departing, state.leave = False, None
     for name, machine in context.machines.items():

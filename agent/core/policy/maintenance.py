@@ -147,9 +147,7 @@ def tick(context: NodeContext, at: Instant) -> list[Effect]:
             _recheck_resources(machine, at)
             leaving = None if in_maintenance or state.departing else machine.state.leaving
             if leaving is not None and leaving.planned and not (leaving.successor or leaving.held):
-                leaving.successor = (
-                    state.me
-                )  # The unfinished stop for maintenance becomes a restart in place.
+                leaving.successor = state.me  # The unfinished stop becomes a restart in place.
     return effects
 
 

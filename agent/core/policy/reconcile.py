@@ -306,9 +306,8 @@ def _apply_maintenance(context: NodeContext, machine: HierarchyMachine, at: Inst
         return start_move(context, name, at, message("stopped-for-maintenance"), to=None)
     if not maintenance.must_move_away(state, name):
         return None
-    if (to := _automatic_successor(context, name, Cause.MAINTENANCE, at)) is None or not is_cleared(
-        machine, to
-    ):
+    to = _automatic_successor(context, name, Cause.MAINTENANCE, at)
+    if to is None or not is_cleared(machine, to):
         return None
     return start_move(context, name, at, message("in-maintenance", node=state.me), to=to)
 

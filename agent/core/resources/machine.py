@@ -427,6 +427,10 @@ class HierarchyMachine:
         """Return the resources that depend on a resource, directly or indirectly."""
         return [resource.tag for resource in self.spec.resources if tag in self.dependencies(resource.tag)]
 
+    def is_essential(self, spec: Resource) -> bool:
+        """Return whether a planned move is rolled back if the resource fails to start."""
+        return spec.failover or bool(self.dependents(spec.tag))
+
     def start_action(
         self, spec: Resource, action: Action, at: Instant, *, on_standby: bool = False
     ) -> StartAction:

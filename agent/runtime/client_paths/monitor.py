@@ -374,14 +374,9 @@ class ClientPathMonitor:
         return report.client_paths if (report := self._report_of(node)) else ()
 
     def _reported(self, path: _Path) -> ClientPathReport | None:
-        tag, endpoint, _ = path.target
+        wanted = (path.target.tag, path.target.endpoint.host, path.target.endpoint.port, path.owner)
         for report in self._reported_by(path.prober):
-            if (report.tag, report.host, report.port, report.owner) == (
-                tag,
-                endpoint.host,
-                endpoint.port,
-                path.owner,
-            ):
+            if (report.tag, report.host, report.port, report.owner) == wanted:
                 return report
         return None
 

@@ -12,7 +12,19 @@ from agent.core.ids import HierarchyId, Tag
 from agent.core.messages import Maintain, Maintenance
 from agent.core.model import Hierarchy
 from tests.core.queries import notices_of_kind
-from tests.core.reference import CYDE, GROUPWARE, IP, A, B, C, chain, groupware, running
+from tests.core.reference import (
+    CYDE,
+    GROUPWARE,
+    IP,
+    A,
+    B,
+    C,
+    bring_in_service,
+    chain,
+    groupware,
+    running,
+    with_resource,
+)
 from tests.core.replicated import running_mirror
 from tests.simulated.script import FAILS, ScriptedResult
 from tests.simulated.world import World
@@ -191,3 +203,31 @@ def test_handover_ends_if_target_waits_for_hierarchy_that_stays_down() -> None:
     world.run(10_000)
     assert world.node(B).context.authority.register(WEB).owner == B
     assert not is_eligible(world, WEB)
+
+
+def test_handover_ends_if_only_optional_resource_fails_on_target() -> None:
+    world = running(with_resource(groupware(), IP, failover=False))
+    world.script.always(B, IP, Action.RESTORE, FAILS)
+    evacuate(world)
+    world.run(10_000)
+    assert (world.occupied(GROUPWARE), is_eligible(world)) == ([B], False)
+
+
+@each_command
+def test_hierarchy_that_waits_for_returned_one_is_rolled_back_too(empty) -> None:
+    world = running(groupware(), web(waits_for=(GROUPWARE,)))
+    for tag in (IP, NGINX):
+        world.script.always(B, tag, Action.RESTORE, FAILS)
+    empty(world)
+    world.run(15_000)
+    assert (world.in_service(GROUPWARE), world.in_service(WEB)) == ([A], [A])
+
+
+def test_finished_leave_is_not_revoked_by_later_move() -> None:
+    world = running(groupware(on_shutdown=OnShutdown.STOP))
+    leave(world)
+    world.run(5_000)
+    world.script.always(B, IP, Action.RESTORE, FAILS)
+    world.command(B, bring_in_service(B))
+    world.run(10_000)
+    assert (world.occupied(GROUPWARE), world.node(A).state.departing) == ([B], True)
