@@ -43,7 +43,7 @@ from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.mirror.target import Target
 from recovery_kits.mirror.validation import assembly_findings
 
-_POLL_INTERVAL_S = 1.0
+_POLL_INTERVAL_S, _MAX_IDLE_POLLS = 1.0, 120
 _CHECK_WAIT_S = 2.0  # how long a subcommand waits for its disk checks before it responds
 Arguments = Mapping[str, str]
 T = TypeVar("T")
@@ -370,15 +370,17 @@ class Controls:
 
     async def _wait_until_equalized(self, source: Source) -> None:
         """Wait until a new mirror's unused space is identical, so that a difference indicates damage."""
-        source.equalizer.is_awaited = True
+        source.equalizer.is_awaited, idle_polls = True, 0
         try:
             while not source.equalizer.is_complete:
+                idle_polls = 0 if source.state and source.state.sync_total_bytes else idle_polls + 1
                 is_stale = not all(controller.in_sync for controller in source.controllers.values())
-                if source is not self.source or (is_stale and source.equalizer.percent is not None):
+                is_stuck = idle_polls > _MAX_IDLE_POLLS or (is_stale and source.equalizer.percent is not None)
+                if source is not self.source or is_stuck:
                     raise self._refusal(
                         "verify",
-                        "the unused space of the new mirror is not equalized yet; repeat the command when "
-                        "all replicas are in sync",
+                        "the unused space of the new mirror is not equalized yet, and that has stopped; "
+                        "repeat the command when all replicas are in sync, or see the agent's log",
                     )
                 await asyncio.sleep(_POLL_INTERVAL_S)
         finally:

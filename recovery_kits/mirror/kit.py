@@ -193,7 +193,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
                     await self._load_modules()
                     await self._target.stop_server()
                     await self._disconnect()
-                    in_sync = self.tools.replicas.in_sync()
+                    in_sync = () if self._resyncs_all_in_full else self.tools.replicas.in_sync()
                     await self._promote()
                     self._started_source = self._attach_ms = None
                     is_new = self._found and self._found.leg and self._found.leg.can_seed
@@ -438,17 +438,18 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
                 await self._disk_reader.run(lambda: remove_extra_slot(Path(self._spec.leg), legs))
             await self._array.assemble(read_only=True)
         await self.tools.replicas.agree({self.tools.node})
-        await self._mark_targets_for_full_resync()
+        if self._resyncs_all_in_full:
+            await self._unsent.load((await self._local_leg()).superblock.device_uuid)
+            await self._unsent.require_full_resync(*self._spec.peers)
         await self._array.make_writable()
 
-    async def _mark_targets_for_full_resync(self) -> None:
-        """In async mode with more than one target, record that every target needs a full resync.
+    @property
+    def _resyncs_all_in_full(self) -> bool:
+        """Return whether each start costs every target a full resync, as in async mode with several targets.
 
         The previous source may have sent different writes to each of its targets, and no bitmap records that.
         """
-        if self._spec.mode == "async" and len(self._spec.peers) > 1:
-            await self._unsent.load((await self._local_leg()).superblock.device_uuid)
-            await self._unsent.require_full_resync(*self._spec.peers)
+        return self._spec.mode == "async" and len(self._spec.peers) > 1
 
     async def _load_modules(self) -> None:
         for name, *parameters in _MODULES:

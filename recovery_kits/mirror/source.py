@@ -108,7 +108,11 @@ class Source:
             node: LegController(node, hands) for node in spec.peers
         }
         self.equalizer = Equalizer(
-            hands, self.controllers.values(), self.preferred_chunk_bytes, self._pacer.apply
+            hands,
+            self.controllers.values(),
+            self._may_sweep,
+            self.preferred_chunk_bytes,
+            apply_limit=self._pacer.apply,
         )
         self._former_controllers = [LegController(node, hands) for node in former_peers(spec)]
         self._disk_stall = StallTimer(MAX_POLL_GAP_MS)

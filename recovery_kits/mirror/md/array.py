@@ -433,6 +433,7 @@ class Array:
             minimum, maximum = "1", min(max(1, limit_bytes_per_s // KIB), _MAX_SPEED_KIB)
         await self._write("sync_speed_min", str(maximum) if burst else minimum)
         await self._write("sync_speed_max", str(maximum))
+        await self._write("sync_force_parallel", "1")  # Never wait for another array's pass on the same disk.
 
     async def max_size_bytes(self) -> int:
         """Return the largest size that the array can grow to, which its smallest leg determines."""

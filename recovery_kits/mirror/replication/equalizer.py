@@ -36,12 +36,14 @@ class Equalizer:
         self,
         context: LegContext,
         legs: Collection[LegController],
+        may_run: Callable[[], bool],
         chunk_bytes: Callable[[int], int],
+        *,
         apply_limit: Callable[[], Awaitable[None]],
     ) -> None:
         """Create the equalizer. `chunk_bytes` returns the preferred chunk size for an array's size."""
         self._context, self._legs, self._array = context, legs, context.array
-        self._chunk_bytes, self._apply_limit = chunk_bytes, apply_limit
+        self._may_run, self._chunk_bytes, self._apply_limit = may_run, chunk_bytes, apply_limit
         self._writer = BlockingRunner(f"the legs of {context.spec.tag}", timeout_s=_WRITE_TIMEOUT_S)
         self.is_complete = False  # False also until the local leg's note has been read.
         self.percent: float | None = None  # None unless the legs are known to need the pass
@@ -87,7 +89,8 @@ class Equalizer:
             return
         self.percent = round(100 * note.equal_bytes / state.size_bytes, 1)
         was_running, self._is_running = self._is_running, state.sync_action == REPAIR
-        if not self._may_run(state):
+        is_damaged = state.degraded or any(member.bad_blocks for member in state.members)
+        if self._is_paused or is_damaged or not (self._may_run() and self._context.are_all_responsive()):
             # md interrupts the pass itself when a leg fails, and the request would wait for a stalled leg.
             if self._is_running and all(leg.is_responsive for leg in self._legs if leg.link.device):
                 self._is_running = False
@@ -102,15 +105,6 @@ class Equalizer:
             await self._start(state, BlankSpace(note.created, note.equal_bytes))
         if was_running or self._is_running:
             await self._apply_limit()
-
-    def _may_run(self, state: ArrayState) -> bool:
-        """Return whether all replicas are in sync, and no recording or new connection is about to start."""
-        is_going_down = self._context.in_sync_set.is_going_down
-        return (
-            not (self._is_paused or state.degraded or any(member.bad_blocks for member in state.members))
-            and all(leg.is_responsive and not leg.needs_new_connection for leg in self._legs)
-            and not any(is_going_down(leg.node) for leg in self._legs)
-        )
 
     async def _start(self, state: ArrayState, note: BlankSpace) -> None:
         await self._record(state, note)  # A leg that has joined since may lack the note.

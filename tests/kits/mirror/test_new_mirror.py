@@ -59,20 +59,20 @@ class Mirror:
         self.notes = {"/dev/sdx": note}
         monkeypatch.setattr(equalizer, "write_note", self.notes.__setitem__)
         self.array = AsyncMock(needs_sweep=False)
-        self.leg = SimpleNamespace(
-            node="db-02", is_responsive=True, needs_new_connection=False, link=SimpleNamespace(device="nbd0")
-        )
-        self.going_down = set()
+        self.leg = SimpleNamespace(is_responsive=True, link=SimpleNamespace(device="nbd0"))
+        self.may_run = True
         context = SimpleNamespace(
             spec=SPEC,
             array=self.array,
             read_local=AsyncMock(side_effect=lambda: SimpleNamespace(blank_space=self.notes["/dev/sdx"])),
-            in_sync_set=SimpleNamespace(is_going_down=self.going_down.__contains__),
+            are_all_responsive=lambda: self.leg.is_responsive,
             add_lock=asyncio.Lock(),
             recording=None,
             log=lambda _line: None,
         )
-        self.equalizer = equalizer.Equalizer(context, [self.leg], lambda _size: 64 * MIB, AsyncMock())
+        self.equalizer = equalizer.Equalizer(
+            context, [self.leg], lambda: self.may_run, lambda _size: 64 * MIB, apply_limit=AsyncMock()
+        )
 
     async def poll(self, **state):
         members = (member("sdx"), member("nbd0", slot=1, write_mostly=True))
@@ -118,7 +118,7 @@ async def test_pass_that_lost_a_leg_does_not_count(monkeypatch):
 @on_loop
 async def test_pass_yields_to_shutdown_of_target_unless_that_would_block(monkeypatch, is_responsive):
     mirror = Mirror(monkeypatch)
-    mirror.going_down.add("db-02")
+    mirror.may_run = False
     mirror.leg.is_responsive = is_responsive
     await mirror.poll(sync_action="repair")
     assert mirror.array.interrupt_repair.called is is_responsive

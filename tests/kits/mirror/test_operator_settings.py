@@ -249,12 +249,22 @@ async def test_verify_waits_until_unused_space_is_equalized(
     await run_verify(world, monkeypatch)
     source: Any = world.kit._controls.source
     source.equalizer = equalizer = SimpleNamespace(is_complete=False, percent=3.0, is_awaited=False)
+    source.state = replace(RUNNING, sync_action="repair", sync_total_bytes=1 << 30)
     verifying = asyncio.ensure_future(run_verify(world, monkeypatch))
     await until(lambda: equalizer.is_awaited)
     assert world.running is not None
     assert world.running.last_sync_action != "check"
     source.controllers["db-02"].in_sync = equalizer.is_complete = not loses_replica
     assert ("not equalized yet" if loses_replica else "identical") in await verifying
+
+
+@on_loop
+async def test_verify_fails_if_equalizing_does_not_start(world, monkeypatch):
+    monkeypatch.setattr("recovery_kits.mirror.control._POLL_INTERVAL_S", 0)
+    await run_verify(world, monkeypatch)
+    source = world.kit._controls.source
+    source.state, source.equalizer = RUNNING, SimpleNamespace(is_complete=False, percent=3.0)
+    assert "not equalized yet" in await run_verify(world, monkeypatch)
 
 
 @on_loop

@@ -52,6 +52,18 @@ async def test_restore_attaches_only_awaited_targets_that_were_in_sync(
     assert world.kit._relays.keep_ready.called is bool(awaited)
 
 
+@on_loop
+async def test_restore_does_not_wait_for_async_targets_that_need_a_full_resync(monkeypatch, tmp_path):
+    world = world_with_source(monkeypatch, tmp_path, lambda nodes: nodes)
+    world.kit._spec = replace(world.kit._spec, mode="async", peers={"db-02": (), "db-03": ()})
+    monkeypatch.setattr(world.kit, "_unsent", AsyncMock())
+    monkeypatch.setattr(world.kit, "_local_leg", AsyncMock())
+    world.awaited = ("db-02",)
+    await world.kit.restore()
+    world.kit._unsent.require_full_resync.assert_awaited_once_with("db-02", "db-03")
+    world.source.attach.assert_not_called()
+
+
 @pytest.mark.parametrize("fails", [False, True])
 @on_loop
 async def test_restore_succeeds_if_attachment_hangs_or_fails(monkeypatch, tmp_path, fails):

@@ -214,10 +214,12 @@ def test_set_raid_disks_writes_only_changed_value(tmp_path: Path) -> None:
 def test_speed_limit_also_lowers_minimum_sync_speed(
     tmp_path: Path, limit_bytes_per_s: int | None, least: str, most: str
 ) -> None:
-    block = add_array(tmp_path, "md127", ARRAY_UUID, {**STARTED, "sync_speed_min": "", "sync_speed_max": ""})
+    blank = dict.fromkeys(("sync_speed_min", "sync_speed_max", "sync_force_parallel"), "")
+    block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED | blank)
     asyncio.run(array_in(tmp_path, ScriptedRunner()).set_speed_limit(limit_bytes_per_s))
     written = [(block / f"md/sync_speed_{end}").read_text().strip() for end in ("min", "max")]
     assert written == [least, most]
+    assert (block / "md/sync_force_parallel").read_text().strip() == "1"
 
 
 def test_traffic_separates_the_reads_of_a_resync_from_those_of_the_application(tmp_path: Path) -> None:
