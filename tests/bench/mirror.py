@@ -127,7 +127,7 @@ def _compare_devices(workloads: Sequence[Workload], disk_gib: int, seconds: int)
                 _warm_up(device)
             for workload in workloads:
                 if workload.heats and isinstance(device, Mirror):
-                    device.heat(f"{_RANDOM} {_QD32}", (LARGE_GIB - 1) << 30)
+                    device.heat(f"{_RANDOM} {_QD1} --numjobs=32", (LARGE_GIB - 1) << 30)
                 if workload.fio is not None:
                     rate, observation = _measure_writes(device, workload.fio, workload.ramp_s, seconds)
                     cells[workload][device.name] = Cell(rate * workload.per_write, observation.cpu)
