@@ -129,6 +129,8 @@ class Wrappers:
         """Make `hot` the hot pages of a leg. With `refresh`, also rewrite the disk's copy of the header."""
 
         def place(name: str, lock: BinaryIO) -> None:
+            if mapper.is_suspended(name):  # A killed helper may have loaded a table, which must apply first.
+                mapper.resume(name)
             before = table.read_placement(name)
             if hot != before.hot or (refresh and header.page in hot):
                 request = {
