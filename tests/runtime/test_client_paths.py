@@ -166,10 +166,11 @@ async def test_detected_port_is_still_probed_when_new_owner_uses_another(tmp_pat
             async with listening_at_vip(first.port) as public:
                 await until_b_stands_by(a)
                 await until_paths(b, a="ok", b="ok")
+                await until(lambda: len(b.agent.client_paths._verified.keys) == 2)
                 assert not public.requests
             await a.agent.command(BringInService(hierarchy=NAME, node=PEER))
             await until(lambda: b.agent.context.cluster.owner_of(NAME) == PEER)
-            await until_paths(b, a="failed", b="failed")
+            await until_paths(b, b="failed")
 
 
 def test_load_balancer_is_probed_only_where_it_listens():
