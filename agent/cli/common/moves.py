@@ -49,6 +49,7 @@ class MoveWatcher:
             if phase_on(hierarchy, owner or "") == "stopping":
                 return Observation()  # The target has failed, and hands the hierarchy to the next node.
             advice = _recovery(hierarchy, owner) if owner in hierarchy.nodes else ""
+            advice = _describe_late_rollback(hierarchy, origin) + advice
             return Observation(
                 blocker=f"{name} has left {origin}, but is not in service: {observation.blocker}{advice}"
             )
@@ -126,9 +127,19 @@ def moved_to(node: str, before: HierarchyView) -> Goal:
             text = f"{failed}, and so did the rollback to {origin}; {hierarchy.name} is down"
             causes = f"{cause}; {observation.blocker}"
             return Observation(blocker=f"{text}. Causes: {causes}{_recovery(hierarchy, origin)}")
-        return Observation(blocker=f"{failed}: {observation.blocker}")
+        return Observation(
+            blocker=f"{failed}: {observation.blocker}{_describe_late_rollback(hierarchy, origin)}"
+        )
 
     return evaluate
+
+
+def _describe_late_rollback(hierarchy: HierarchyView, origin: str) -> str:
+    """Return a sentence to append if `origin` has a replica and cannot take the hierarchy back yet, or ""."""
+    state = hierarchy.nodes.get(origin)
+    if state is None or state.eligible or not state.copies:
+        return ""
+    return f". A rollback to {origin} waits until that node is eligible again ({state.why_not})"
 
 
 def _describe_stay(hierarchy: HierarchyView, origin: str) -> str:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
+from agent.api.reports.status import CopyView
+from agent.cli.common.moves import moved_to
 from recovery_kits.contract import KitError
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
@@ -43,6 +46,23 @@ def test_move_fails_with_cause_if_start_fails(command: tuple[str, ...]) -> None:
         if command == EVACUATE:  # A repeated command waits for an eligible standby.
             result = await cluster["a"].kage(*command, "--timeout", "2s")
             assert (result.code, "no licence" in result.stderr) == (4, True), result
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.usefixtures("fails_on_b")
+def test_failed_move_names_rollback_that_waits_for_replica() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(CONFIG)
+        (before,) = cluster["a"].status().hierarchies
+        await cluster["a"].kage("switchover", "app")
+        (view,) = cluster["b"].status().hierarchies
+        stale = replace(
+            view.nodes["a"], eligible=False, why_not="stale", copies={"m": CopyView(holds="whole")}
+        )
+        view = replace(view, owner="b", nodes=view.nodes | {"a": stale})
+        blocker = moved_to("b", before)(view).blocker
+        assert "A rollback to a waits until that node is eligible again (stale)" in blocker
 
     simulate(scenario, seed=1)
 
