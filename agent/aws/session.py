@@ -233,7 +233,7 @@ class AwsSession:
         failure.
         """
         self._start_refresher()
-        region = self._region or (await self.identity()).region
+        region = await self.region()
         key = (service, role)
         if client := self._clients.get(key):
             return client
@@ -249,6 +249,10 @@ class AwsSession:
         except TimeoutError as error:
             text = f"the AWS client did not load within {LOAD_TIMEOUT_S:g} s"
             raise AwsError(AwsFault.NETWORK, "load", "TimedOut", text=text, role=role) from error
+
+    async def region(self) -> str:
+        """Return the session's region. Raise AwsError if it must be read from IMDS, and that fails."""
+        return self._region or (await self.identity()).region
 
     async def identity(self) -> Machine:
         """Return the cached instance identity, reading it from IMDS on first use. Raise AwsError if that

@@ -18,7 +18,6 @@ import time
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 
 import msgspec
 
@@ -26,7 +25,7 @@ from agent.api.analysis.replicas import REACHABLE
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports.mirrors import MirrorReport, ResyncDetails
-from agent.aws import AwsError, AwsSession
+from agent.aws import AwsError
 from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.operate.snapshot_retention import (
@@ -40,13 +39,12 @@ from agent.cli.operate.snapshot_retention import (
     SkippedSnapshot,
     plan_retention,
 )
-from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, configured_volumes
+from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, configured_volumes, open_session
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.model import Config
 from agent.core.enums import Holds
 
-READ_TIMEOUT_MS = 30_000
 MAX_TAGGED_VOLUMES = 11  # An EC2 tag value is limited to 256 characters.
 MAX_LISTED = 5  # Skipped snapshots per line of text output; --json lists all of them.
 HOLDS_REPLICA = frozenset({Holds.WHOLE.value, Holds.PARTIAL.value})
@@ -89,9 +87,9 @@ def make_snapshot(options: Namespace) -> int:
     try:
         config = load_file(options.config, options.socket)
         mirrors = (
-            _mirrors_of(client, options.hierarchy) if options.tag is None else [client.mirror(options.tag)]
+            mirrors_of(client, options.hierarchy) if options.tag is None else [client.mirror(options.tag)]
         )
-        report = asyncio.run(_back_up(client, config, mirrors, options.keep))
+        report = asyncio.run(back_up(client, config, mirrors, options.keep, allow_lag=True))
     except ConfigError as error:
         print_error(str(error), load_error_hint(options.config, "kage --config FILE mirror snapshot TAG"))
         return exits.USAGE
@@ -110,7 +108,8 @@ def make_snapshot(options: Namespace) -> int:
     return exits.OK
 
 
-def _mirrors_of(client: AgentClient, hierarchy: str) -> list[MirrorReport]:
+def mirrors_of(client: AgentClient, hierarchy: str) -> list[MirrorReport]:
+    """Return the reports of a hierarchy's mirrors. Raise SnapshotError if it has none."""
     all_mirrors = client.mirrors()
     if mirrors := [mirror for mirror in all_mirrors if mirror.hierarchy == hierarchy]:
         return mirrors
@@ -120,17 +119,28 @@ def _mirrors_of(client: AgentClient, hierarchy: str) -> list[MirrorReport]:
     )
 
 
-async def _back_up(
-    client: AgentClient, config: Config, mirrors: Sequence[MirrorReport], keep: int | None
+async def back_up(
+    client: AgentClient,
+    config: Config,
+    mirrors: Sequence[MirrorReport],
+    keep: int | None = None,
+    *,
+    extra_tags: Mapping[str, str] | None = None,
+    allow_lag: bool = False,
 ) -> SnapshotSetReport:
-    node, cluster = _choose_node(mirrors), config.cluster.name
+    """Start a backup of `mirrors`, which EBS completes later. Raise SnapshotError or AwsError.
+
+    The backup has every acknowledged write, unless `allow_lag` admits the standby of one asynchronous mirror.
+    """
+    node, cluster = _choose_node(mirrors, allow_lag=allow_lag), config.cluster.name
     volume_of = {mirror.tag: _volume_on(config, mirror.tag, node) for mirror in mirrors}
     in_use = {mirror.tag: _volumes_in_use(config, mirror) for mirror in mirrors}
     own_tags = {volume: _volume_tags(volume, volume_of, in_use) for volume in volume_of.values()}
     set_id = _new_set_id(mirrors[0].hierarchy) if len(own_tags) > 1 else None
     # CreateSnapshots applies the same tags to all snapshots, so per-volume tags of a set are added later.
     tags = {CLUSTER: cluster, NODE: node} | ({SET: set_id} if set_id else next(iter(own_tags.values())))
-    with closing(AwsSession(config.aws.region, read_timeout_ms=READ_TIMEOUT_MS)) as aws:
+    tags |= extra_tags or {}
+    with open_session(config.aws.region) as aws:
         ec2 = Ec2Snapshots(aws)
         created = await ec2.create(own_tags, f"{cluster}: {', '.join(volume_of)}, replica on {node}", tags)
         if not await asyncio.to_thread(_stayed_in_sync, client, mirrors, node):
@@ -204,14 +214,14 @@ def _new_set_id(hierarchy: str) -> str:
     return f"{hierarchy}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(4)}"
 
 
-def _choose_node(mirrors: Sequence[MirrorReport]) -> str:
+def _choose_node(mirrors: Sequence[MirrorReport], *, allow_lag: bool) -> str:
     """Choose the node to snapshot: a standby whose replicas are mutually consistent, or otherwise the owner.
 
     Asynchronous mirrors lag independently, so a standby's replicas of several mirrors are not from the same
     instant. Raises SnapshotError if no node is in sync.
     """
     owner = mirrors[0].owner
-    standby_allowed = len(mirrors) == 1 or all(map(_is_synchronous, mirrors))
+    standby_allowed = (allow_lag and len(mirrors) == 1) or all(map(_is_synchronous, mirrors))
     for node in sorted(mirrors[0].nodes, key=lambda name: name == owner):
         if (standby_allowed or node == owner) and all(_sync_state(mirror, node) for mirror in mirrors):
             return node

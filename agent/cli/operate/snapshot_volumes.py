@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import closing
 from typing import Any
 
 from agent.aws import AwsError, AwsFault, AwsSession
@@ -17,6 +18,7 @@ from agent.core.ids import Tag
 from recovery_kits.contract import ALWAYS
 from recovery_kits.linux.disks import ebs_volume_id
 
+READ_TIMEOUT_MS = 30_000
 RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # A new snapshot is not visible at once (eventual consistency).
 
 
@@ -26,6 +28,11 @@ class SnapshotError(Exception):
     def __init__(self, message: str, hint: str) -> None:
         super().__init__(message)
         self.hint = hint
+
+
+def open_session(region: str | None) -> closing[AwsSession]:
+    """Return a session for `region`, or for this instance's region, that closes after a `with` block."""
+    return closing(AwsSession(region, read_timeout_ms=READ_TIMEOUT_MS))
 
 
 def configured_volumes(config: Config, tag: str) -> dict[str, str]:

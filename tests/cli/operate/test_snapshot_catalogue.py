@@ -1,0 +1,126 @@
+"""Tests for the catalogue of backups: whose they are, which are complete, and which one a restore gets."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from agent.cli.operate import snapshot_catalogue
+from agent.cli.operate.snapshot_retention import (
+    COPY_OF,
+    HELD,
+    HOLD,
+    MIRROR,
+    SCHEDULED,
+    SET,
+    TESTED,
+    VOLUMES,
+    WHOLE,
+    Snapshot,
+    plan_retention,
+)
+from agent.cli.operate.snapshot_volumes import SnapshotError
+from agent.config.load import parse
+from recovery_kits.registry import kits
+from tests.cli.operate.snapshot_config import CONFIG, LINK
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+A, B, C, D = (f"vol-{digit * 17}" for digit in "abcd")
+LOG = f"""[hierarchy.groupware.resource.log]
+kit = "mirror"
+port = 7411
+node.db-01.disk = "{LINK}{C.replace("-", "")}"
+node.db-02.disk = "{LINK}{D.replace("-", "")}"
+"""
+
+
+def described(day, tags=(), **fields):
+    tags = {MIRROR: "mirror-dir1", VOLUMES: f"{A} {B}", WHOLE: "yes", **dict(tags)}
+    return {
+        "SnapshotId": f"snap-{day}",
+        "VolumeId": A,
+        "StartTime": START + timedelta(days=day),
+        "State": "completed",
+        "Tags": [{"Key": key, "Value": value} for key, value in tags.items()],
+        **fields,
+    }
+
+
+def copied(day, volumes="vol-x vol-y", **fields):
+    """Describe a copy, which EC2 made much later than its original."""
+    tags = {COPY_OF: f"snap-original {(START + timedelta(days=day)).isoformat()}", VOLUMES: volumes}
+    return described(day, tags, VolumeId="vol-ffffffff", StartTime=START + timedelta(days=99 - day), **fields)
+
+
+def catalogue_of(*snapshots, extra="", from_cluster=None):
+    class Session:
+        async def ec2(self, _operation, **_parameters):
+            return {"Snapshots": snapshots}
+
+        async def region(self):
+            return "us-west-2"
+
+    disks = {"first": LINK + A.replace("-", ""), "second": LINK + B.replace("-", "")}
+    config = parse(CONFIG.format(region="us-west-2", **disks) + extra, Path("cluster.toml"), kits())
+    return asyncio.run(
+        snapshot_catalogue.read_catalogue(Session(), config, "groupware", from_cluster=from_cluster)
+    )
+
+
+@pytest.mark.parametrize(
+    ("newest", "state"),
+    [
+        (described(2, State="pending"), "pending"),
+        (described(2, State="error"), "failed"),
+        (described(2, StorageTier="archive"), "archived"),
+        (described(2, {WHOLE: ""}), "incomplete"),
+    ],
+)
+def test_unusable_backup_is_listed_but_never_chosen(newest, state):
+    catalogue = catalogue_of(described(1), newest)
+    assert [backup.state for backup in catalogue.backups] == [state, "complete"]
+    assert catalogue.choose().snapshots == {"mirror-dir1": "snap-1"}
+    with pytest.raises(SnapshotError, match=f"it is {state}"):
+        catalogue.choose("snap-2")
+
+
+def test_set_is_complete_only_with_every_mirror():
+    log = described(1, {SET: "one", MIRROR: "log", VOLUMES: C}, SnapshotId="snap-log", VolumeId=C)
+    catalogue = catalogue_of(described(1, {SET: "one"}), log, described(2, {SET: "two"}), extra=LOG)
+    assert catalogue.choose() == catalogue.choose("snap-log") == catalogue.choose("one")
+    assert catalogue.choose().snapshots == {"mirror-dir1": "snap-1", "log": "snap-log"}
+
+
+def test_copies_of_another_cluster_need_its_name_and_are_ordered_by_their_originals():
+    copies = copied(1), copied(2), copied(3, State="pending")
+    with pytest.raises(SnapshotError, match="has no complete backup"):
+        catalogue_of(*copies).choose()
+    chosen = catalogue_of(*copies, from_cluster="tokyo").choose()
+    assert (chosen.id, chosen.taken_time) == ("snap-2", (START + timedelta(days=2)).timestamp())
+
+
+def test_clusters_with_one_name_need_an_explicit_backup():
+    catalogue = catalogue_of(copied(1), copied(2, "vol-staging"), from_cluster="tokyo")
+    with pytest.raises(SnapshotError, match="several clusters"):
+        catalogue.choose()
+    assert catalogue.choose("snap-1").id == "snap-1"
+
+
+def test_result_of_a_test_is_read_back_and_a_malformed_one_is_ignored():
+    failed = described(2, snapshot_catalogue.tested_tag(passed=False))
+    catalogue = catalogue_of(failed, described(1, {TESTED: "by hand"}))
+    assert [backup.test_passed for backup in catalogue.backups] == [False, None]
+
+
+def test_keep_neither_counts_nor_deletes_held_or_scheduled_snapshots():
+    tags = [{}, {HOLD: ""}, {SCHEDULED: "yes"}, {}, {HOLD: "undo"}, {SCHEDULED: "yes"}]
+    snapshots = [Snapshot.from_ec2(described(day, own)) for day, own in enumerate(tags)]
+    retention = plan_retention(snapshots, ["mirror-dir1"], [A], 1)
+    assert retention.expired == ["snap-0"]
+    assert {(item.snapshot, item.reason) for item in retention.skipped} == {
+        ("snap-4", HELD),
+        ("snap-1", HELD),
+    }
