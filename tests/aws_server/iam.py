@@ -40,7 +40,10 @@ EC2_TYPES = {  # request parameter -> resource type
 }
 # Authorized on the route table only, not on the route's target.
 ROUTE_CHANGES = frozenset({"CreateRoute", "DeleteRoute", "ReplaceRoute"})
-TAGGED_TYPES = {"eni": "network-interface", "rtb": "route-table"}  # by ID prefix
+TAGGED_TYPES = {"eni": "network-interface", "rtb": "route-table", "vol": "volume"}  # by ID prefix
+# The type of the resource that an action creates. It has no ID yet, so it is authorized with an asterisk.
+CREATED_TYPES = dict.fromkeys(("CreateSnapshot", "CreateSnapshots", "CopySnapshot"), "snapshot")
+CREATED_TYPES["CreateVolume"] = "volume"
 # The other Describe actions have no resource-level permissions.
 READ_BY_RESOURCE = frozenset({"DescribeInstanceAttribute"})
 denied: list[str] = []  # The calls that were denied since `enforce` was last called.
@@ -88,6 +91,8 @@ def _evaluate_with_condition(
     """Evaluate a statement, which has no effect unless its condition holds. Leave trust policies to moto."""
     content, response = dict(statement._statement), _response.get()
     condition = content.pop("Condition", None)
+    if isinstance(patterns := content.get("Resource"), list):  # moto reads a pattern as a regular expression.
+        content["Resource"] = [pattern.replace("${*}", r"\x2a") for pattern in patterns]
     if not condition or response is None or "Principal" in content:
         return _evaluate(statement, action, resource, *trust)
     result = _evaluate(IAMPolicyStatement(content), action, resource)
@@ -105,12 +110,19 @@ def _check_all_resources(request: Any, resource: str) -> None:
     try:
         for arn in resource.split():
             _check(request, arn)
+        if request._action.removeprefix("ec2:") in CREATED_TYPES and _has_tags(_response.get()):
+            request._action = "ec2:CreateTags"  # Tags in the request need this permission as well.
+            _check(request, resource.rsplit(maxsplit=1)[-1])
     except (AccessDeniedError, S3ClientError) as error:
         denied.append(f"{request._action} on {resource}")
         has_other_error_format = request._service == "route53"
         if has_other_error_format and isinstance(error, AccessDeniedError):
             error.description = re.sub("</?Errors>", "", error.description or "")
         raise
+
+
+def _has_tags(response: Any) -> bool:
+    return any(key.startswith("TagSpecification.") for key in response.querystring)
 
 
 def _check_signature_except_route53(request: Any) -> None:
@@ -139,7 +151,16 @@ def _ec2(response: Any) -> str:
     if attachment := response.querystring.get("AttachmentId"):
         named += _attachment_resources(response.ec2_backend, attachment[0])
     start = f"arn:aws:ec2:{response.region}:{response.current_account}:"
-    return " ".join(f"{start}{kind}/{name}" for kind, name in named) or ALL
+    arns = [f"{start}{kind}/{name}" for kind, name in named]
+    region = response.querystring.get("SourceRegion", [response.region])[0]
+    arns += [
+        f"arn:aws:ec2:{region}::snapshot/{values[0]}"
+        for key, values in response.querystring.items()
+        if key.endswith("SnapshotId") or (key.startswith("ResourceId.") and values[0].startswith("snap-"))
+    ]
+    if kind := CREATED_TYPES.get(action):
+        arns.append(f"{start}volume/*" if kind == "volume" else f"arn:aws:ec2:{response.region}::snapshot/*")
+    return " ".join(arns) or ALL
 
 
 def _attachment_resources(backend: Any, attachment: str) -> Iterator[tuple[str, str]]:

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+from moto.ec2.models import ec2_backends
+
 Context = Mapping[str, Sequence[str]]  # The keys are in lower case, because IAM ignores their case.
 
 
@@ -39,6 +41,8 @@ def is_satisfied(condition: Mapping[str, Mapping[str, Any]], context: Context) -
 
 
 def _holds(name: str, values: Sequence[str], expected: Sequence[object]) -> bool:
+    if name == "Null":
+        return str(not values).lower() in expected
     qualifier, _, name = name.rpartition(":")
     compare = _OPERATORS[name.removesuffix("IfExists")]
     matches = [any(compare(value, str(option)) for option in expected) for value in values]
@@ -76,18 +80,26 @@ def _service_keys(response: Any, action: str, arn: str) -> Iterator[tuple[str, s
 def _ec2_keys(response: Any, action: str, arn: str) -> Iterator[tuple[str, str]]:
     backend, (prefix, _, resource) = response.ec2_backend, arn.rpartition(":")
     name = resource.partition("/")[2]
+    if resource.startswith("snapshot/"):  # The source of a copy is in another region.
+        backend = ec2_backends[backend.account_id][arn.split(":")[3]]
+    if action == "CreateTags" and (requested := response.querystring["Action"][0]) != action:
+        yield "ec2:CreateAction", requested
     for key, value in backend.tags.get(name, {}).items():
         yield f"aws:ResourceTag/{key}", value
         yield f"ec2:ResourceTag/{key}", value
-    if action in {"CreateTags", "DeleteTags"}:
-        for parameter, (key, *_) in response.querystring.items():
-            if re.fullmatch(r"Tag\.\d+\.Key", parameter):
-                yield "aws:TagKeys", key
-                for value in response.querystring.get(parameter.replace("Key", "Value"), ()):
-                    yield f"aws:RequestTag/{key}", value
+    if action in {"CreateTags", "DeleteTags"} or name == "*":
+        yield from _request_tags(response.querystring)
     in_vpc = backend.enis[name].subnet if name in backend.enis else backend.route_tables.get(name)
     if in_vpc is not None and action != "DeleteTags":
         yield "ec2:Vpc", f"{prefix}:vpc/{in_vpc.vpc_id}"
     for address in backend.addresses:
         if address.allocation_id == name:
             yield "ec2:PublicIpAddress", address.public_ip
+
+
+def _request_tags(query: Mapping[str, Sequence[str]]) -> Iterator[tuple[str, str]]:
+    for parameter, (key, *_) in query.items():
+        if re.fullmatch(r"(TagSpecification\.\d+\.)?Tag\.\d+\.Key", parameter):
+            yield "aws:TagKeys", key
+            for value in query.get(parameter.replace("Key", "Value"), ()):
+                yield f"aws:RequestTag/{key}", value

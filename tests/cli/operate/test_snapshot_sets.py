@@ -98,7 +98,7 @@ class SnapshotEnvironment:
         return policy
 
     def restrict(self, actions: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-        """Allow only these actions. The test server does not evaluate snapshot ARNs or conditions."""
+        """Allow only these actions, on any resource."""
         policy = {
             "Version": "2012-10-17",
             "Statement": [{"Effect": "Allow", "Action": actions, "Resource": "*"}],
