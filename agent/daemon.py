@@ -169,6 +169,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.reconfig.drift import HierarchyConflicts
     from agent.reconfig.forced_quorum import ForcedQuorum
     from agent.services.approvals import Approvals
+    from agent.services.backups import BackupSchedule
     from agent.services.conditions import ClusterConditions
     from agent.services.config_files.service import ConfigFiles
     from agent.services.drill_store import DrillStore
@@ -212,6 +213,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         conditions=ClusterConditions(
             context, pools.worker_conditions if isinstance(pools, Coordinator) else list
         ),
+        backups=BackupSchedule(context, agent.run_program),
         explainer=Explainer(context),
         inspector=Inspector(context, agent.activity, lambda: agent.kits),
         config_files=ConfigFiles(context, agent.readiness),
@@ -449,6 +451,7 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
         jobs.append(restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run))
         jobs.append(restartable("store check", partial(agent.store_check.run, agent.readiness.check_soon)))
         jobs.append(restartable("unfinished commands", UnfinishedCommands(agent.context).run))
+        jobs.append(restartable("backups", partial(services.backups.run, socket_path)))
         jobs.append(restartable("certificates", CertificateMonitor(agent.context, agent.readiness.scope).run))
     async with asyncio.TaskGroup() as group:
         agent.supervisor.start(group, *jobs)

@@ -18,7 +18,7 @@ from agent.config.schema.health import HealthSetup
 from agent.config.schema.health_check import HealthCheckTable
 from agent.config.schema.notify import NotifySetup
 from agent.config.schema.watchdog import WatchdogSetup
-from agent.config.tables import Region
+from agent.config.tables import BackupTable, Region
 from agent.config.toml.host_port import HostPort
 from agent.core.enums import OnAuthorityLost
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
@@ -159,6 +159,7 @@ class Config:
     unverified_paths: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict, kw_only=True)
     # For each hierarchy that restricts the probes of its virtual addresses, "owner" or "off".
     client_probes: Mapping[HierarchyId, str] = field(default_factory=dict, kw_only=True)
+    backups: Mapping[HierarchyId, BackupTable] = field(default_factory=dict, kw_only=True)  # The schedules.
     # For each hierarchy, the hierarchies that start before it. See `agent.config.resolve.start_order`.
     after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()  # Warnings about settings that are valid but risky.

@@ -21,6 +21,7 @@ from agent.config.schema.rules import RuleTable
 from agent.config.schema.watchdog import WatchdogSetup
 from agent.config.tables import (
     PRESETS,
+    BackupTable,
     ClusterTable,
     ConfirmTable,
     HierarchyTable,
@@ -133,6 +134,7 @@ def reference() -> str:
         _section("[comm_path.NAME]", PathTable, _PATH_NOTE),
         _section("[hierarchy.NAME]", HierarchyTable),
         _section("[hierarchy.NAME.confirm_failover]", ConfirmTable),
+        _section("[hierarchy.NAME.backup]", BackupTable),
         _section("[hierarchy.NAME.resource.TAG]", ResourceTable, _RESOURCE_NOTE),
         _section("[hierarchy.NAME.resource.TAG.timeouts]", LimitsTable),
         _section("[hierarchy.NAME.resource.TAG.health-check]", HealthCheckTable, _HEALTH_CHECK_NOTE),

@@ -21,6 +21,7 @@ from agent.core.enums import OnAuthorityLost, OnShutdown, Quorum, Switchback
 from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits, Resource
 
 DAY_MS = 86_400_000
+MIN_BACKUP_INTERVAL_MS, MAX_BACKUP_INTERVAL_MS = 900_000, 31 * DAY_MS
 RECORDS_SINCE = 5  # The protocol version that introduced the keys of `agent.config.records`.
 
 Preset = Literal["fast", "balanced", "conservative"]
@@ -325,6 +326,45 @@ class ConfirmTable:
 
 
 @dataclass(frozen=True, kw_only=True)
+class BackupTable:
+    """The `backup` table of a hierarchy, which schedules EBS snapshots of its mirrors."""
+
+    every_ms: Annotated[
+        int,
+        Meta(
+            description="The interval between backups. They are taken at its multiples in UTC, so `24h` "
+            "means midnight. A missed backup is taken as soon as possible.",
+            ge=MIN_BACKUP_INTERVAL_MS,
+            le=MAX_BACKUP_INTERVAL_MS,
+        ),
+    ]
+    keep: Annotated[int, Meta(description="The number of complete backups to keep.", ge=1, le=500)] = 14
+    copy_to: Annotated[
+        Region | None,
+        Meta(description="A second region to which the backups are copied.", extra={"safe": True}),
+    ] = None
+    keep_copies: Annotated[
+        int, Meta(description="The number of complete copies to keep in the second region.", ge=1, le=500)
+    ] = 7
+    test_every_ms: Annotated[
+        int | None,
+        Meta(
+            description="The interval at which a standby tests a new backup. By default, none is tested.",
+            ge=MIN_BACKUP_INTERVAL_MS,
+            le=MAX_BACKUP_INTERVAL_MS,
+        ),
+    ] = None
+    test_command: Annotated[
+        str | None,
+        Meta(description="A shell command for each test, as in `kage mirror restore --test --command`."),
+    ] = None
+
+    def __post_init__(self) -> None:
+        if self.test_command and not self.test_every_ms:
+            raise BadParameter("test_command", 'no test is scheduled. Also set test_every, such as "168h".')
+
+
+@dataclass(frozen=True, kw_only=True)
 class HierarchyTable:
     """The keys of a [hierarchy.NAME] table, excluding its resources."""
 
@@ -375,6 +415,10 @@ class HierarchyTable:
             description="If set, an operator is asked for confirmation before the hierarchy fails over from "
             "a lost node."
         ),
+    ] = None
+    backup: Annotated[
+        BackupTable | None,
+        Meta(description="If set, the cluster backs up the hierarchy's mirrors.", extra={"since": 5}),
     ] = None
     probe_exclude: Annotated[
         tuple[str, ...],

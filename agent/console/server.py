@@ -176,6 +176,7 @@ class Console:
                 Route("/v1/history/timelines", as_guest),
                 Route("/v1/history/availability", as_guest),
                 Route("/v1/mirrors", as_guest),
+                Route("/v1/backups", as_guest),
                 Route("/v1/ready", as_guest),
                 Route("/v1/topology", as_guest),
                 Route("/v1/pools", as_guest),

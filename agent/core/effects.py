@@ -361,6 +361,7 @@ class Kind(DeclaredEnum):
     DRILL = "drill", 2, MOMENTARY
     COMMAND = "command", 1, MOMENTARY
     COMMAND_UNFINISHED = "command-unfinished", 5, Lasting(health="unknown")
+    BACKUP_MISSING = "backup-missing", 5, Lasting(daily=True)
     OTHER = "other", 2, MOMENTARY  # never emitted; replaces a kind that only a newer version knows
 
 

@@ -10,6 +10,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Collection, Coroutine, Generator, Mapping
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from msgspec.structs import asdict, replace
@@ -99,6 +100,7 @@ class FakeAgent:
         self.call_started = threading.Event()  # Set when an asynchronous call has started.
         # The successive results of a change, or errors to raise instead. The last one repeats.
         self.change_results = list[ChangeResult | Exception]()
+        self.backups = []
         self.peer_conditions = list[ConditionView]()
         self.unreported: list[str] = []  # The peers that do not answer the query for their conditions.
         self.reports = self.core = self
@@ -116,6 +118,7 @@ class FakeAgent:
             drills=_Drills(self),
             config_files=_ConfigFiles(),
             hosts=_Hosts(),
+            backups=SimpleNamespace(backups=lambda: self.backups),
             sign_outs=_SignOuts(),
             **dict.fromkeys(
                 ("announcements", "collision_detector", "health", "planner", "topology")

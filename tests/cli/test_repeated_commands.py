@@ -327,6 +327,7 @@ MIRROR = Elsewhere(
 )
 # These subcommands change neither the cluster nor a file that exists. A plan changes nothing either.
 READ_ONLY = {
+    "mirror backups",
     *(
         "status",
         "explain",

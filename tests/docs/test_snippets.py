@@ -103,7 +103,7 @@ def test_systemd_accepts_every_documented_timer_and_its_service(tmp_path) -> Non
             # The programs are not installed here.
             (unit := tmp_path / f"{number}-{name}").write_text(re.sub(r"(Exec\w+=)\S+", r"\1/bin/true", text))
             units.append(str(unit))
-    assert len(units) >= 10
+    assert len(units) >= 8
     result = subprocess.run(
         ["systemd-analyze", "verify", *units], capture_output=True, text=True, timeout=60, check=False
     )

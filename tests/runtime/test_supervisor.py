@@ -40,6 +40,7 @@ from agent.runtime.store_check import StoreCheck
 from agent.runtime.supervisor import Job, Supervisor, restartable
 from agent.services.account.monitor import AccountMonitor
 from agent.services.account.unused_routes import UnusedRoutes
+from agent.services.backups import BackupSchedule
 from agent.services.certificates import CertificateMonitor
 from agent.services.connections.flows import ReplicatedFlows
 from agent.services.connections.tracker import ConnectionTracker
@@ -75,6 +76,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "history": (NoticeReplicator, "run"),
     "readiness": (Readiness, "run"),
     "client paths": (ClientPathMonitor, "run"),
+    "backups": (BackupSchedule, "run"),
     "incidents": (IncidentReporter, "run"),
     "sequences": (Sequences, "run"),
     "returns": (MoveReturns, "run"),

@@ -7,7 +7,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from agent.api.reports.balancers import MEMBER_STATES, PoolReport
 from agent.api.reports.mirrors import LEG_STATES, LegDetails, MirrorReport
 from agent.pools.model import InstanceState
 from agent.pools.reports import MonitoringStatus, PoolShown
+from agent.system.backup_view import Backup
 
 PREFIX = "kagemusha_"
 PEER_STATUSES = ("alive", "lost", "left", "never-heard")
@@ -99,6 +100,9 @@ METRICS = {
     "worker_memory_free_bytes": Metric("gauge", "Free memory on the worker node."),
     "health_breached": Metric("gauge", "1 while a pool instance or hierarchy violates the health policy."),
     "health_restarts_total": Metric("counter", "Restarts triggered by the health policy."),
+    "backup_timestamp_seconds": Metric(
+        "gauge", "Time of the newest complete scheduled backup of the hierarchy in the region."
+    ),
     "mirror_in_sync": Metric("gauge", "1 if the node's replica holds every acknowledged write."),
     "mirror_size_bytes": Metric("gauge", "Size of the mirror. Exported by the source node."),
     "mirror_leg_state": Metric(
@@ -143,13 +147,21 @@ def render_metrics(
     mirrors: Iterable[MirrorReport],
     pools: Iterable[PoolReport] = (),
     watched: MonitoringStatus = NO_POOLS_OR_POLICIES,
+    *,
+    backups: Sequence[Backup] = (),
 ) -> str:
     """Render all metrics in the Prometheus text format, omitting families that have no samples."""
     by_family = dict[str, list[Sample]]()
+    complete = (backup for backup in reversed(backups) if backup.scheduled and backup.state == "complete")
+    newest = {(backup.hierarchy, backup.region): backup.taken_time for backup in complete}
     for sample in (
         *samples(status, mirrors),
         *chain.from_iterable(map(_balancer_samples, pools)),
         *_pool_and_policy_samples(watched),
+        *(
+            Sample("backup_timestamp_seconds", {"hierarchy": name, "region": region}, int(taken))
+            for (name, region), taken in newest.items()
+        ),
     ):
         by_family.setdefault(sample.name, []).append(sample)
     lines = []

@@ -450,7 +450,8 @@ class ClusterEndpoints:
         evidence = msgspec.structs.replace(
             cached, balancers=[*own_pools, *remote_pools], pools=watched.pools or cached.pools
         )
-        text = render_metrics(with_health(status, evidence), mirrors, own_pools, watched)
+        backups = self._backend.services.backups.backups()
+        text = render_metrics(with_health(status, evidence), mirrors, own_pools, watched, backups=backups)
         return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
     def with_timeout(self, endpoint: Endpoint) -> Endpoint:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from starlette.requests import Request
+from starlette.responses import Response
+
 from agent.api.routes.auth import AdminAuth
 from agent.api.routes.backend import Backend
 from agent.api.routes.balancers import BalancerEndpoints
@@ -14,10 +17,12 @@ from agent.api.routes.inspection import InspectionEndpoints
 from agent.api.routes.instances import InstanceEndpoints
 from agent.api.routes.maintenance import MaintenanceEndpoints
 from agent.api.routes.mirrors import MirrorEndpoints
-from agent.api.routes.openapi import Guard, Operation
+from agent.api.routes.openapi import Guard, Operation, console_get
 from agent.api.routes.plan import PlanEndpoints
 from agent.api.routes.quorum import QuorumEndpoints
 from agent.api.routes.tasks import TaskEndpoints
+from agent.api.transport.responses import to_json
+from agent.system.backup_view import Backup
 
 
 def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]:
@@ -28,6 +33,10 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
     reports, core, services = backend.reports, backend.core, backend.services
     with_timeout, admin_auth = api.with_timeout, AdminAuth(reports, services.sign_outs)
     guard: Guard = (lambda endpoint, _verbs=None: endpoint) if api.privileged else admin_auth.guard
+
+    async def list_backups(_request: Request) -> Response:
+        return to_json(services.backups.backups())
+
     return (
         *api.operations(),
         *admin_auth.operations(with_timeout),
@@ -39,6 +48,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         ),
         *PlanEndpoints(reports, services.drills).operations(with_timeout, guard, api.with_check_timeout),
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
+        console_get("/v1/backups", list_backups, "List the backups of scheduled hierarchies", list[Backup]),
         *BalancerEndpoints(reports, core).operations(with_timeout),
         *InstanceEndpoints(services.pools, privileged=api.privileged).operations(with_timeout),
         *backend.sequences.operations(with_timeout),

@@ -9,6 +9,7 @@ from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.forced_quorum import ForcedQuorum
 from agent.reconfig.reload import Reloader
 from agent.services.approvals import Approvals
+from agent.services.backups import BackupSchedule
 from agent.services.conditions import ClusterConditions
 from agent.services.config_files.service import ConfigFiles
 from agent.services.explain import Explainer
@@ -36,6 +37,7 @@ class Services:
     pools: Coordinator | PoolWorker
     health: HierarchyHealth
     tasks: Approvals
+    backups: BackupSchedule
     conditions: ClusterConditions
     config_files: ConfigFiles
     explainer: Explainer

@@ -47,9 +47,10 @@ def setup_command(config_text: str) -> str:
         *([("--port", port)] if port != conventions.CLUSTER_PORT else []),
         *(("--notify", address) for address in conventions.recorded_recipients(config_text)),
     ]
-    return shlex.join(
-        ["kage", "aws", "setup", cluster["name"], *(str(word) for pair in options for word in pair)]
-    )
+    schedules = [table["backup"] for table in values.get("hierarchy", {}).values() if "backup" in table]
+    options += [("--copy-backups-to", table["copy_to"]) for table in schedules if "copy_to" in table][:1]
+    words = [str(word) for pair in options for word in pair] + ["--with-backups"] * bool(schedules)
+    return shlex.join(["kage", "aws", "setup", cluster["name"], *words])
 
 
 def describe_new_host_step(config_text: str) -> str:

@@ -24,10 +24,11 @@ import msgspec
 from agent.api.analysis.replicas import REACHABLE
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.api.reports.mirrors import MirrorReport, ResyncDetails
+from agent.api.reports.mirrors import MirrorDetails, MirrorReport, ResyncDetails
 from agent.aws import AwsError
 from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint, load_file
+from agent.cli.operate.snapshot_copies import copy_and_wait
 from agent.cli.operate.snapshot_retention import (
     CLUSTER,
     MIRROR,
@@ -76,6 +77,7 @@ class SnapshotSetReport(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     deleted: list[str]
     skipped: list[SkippedSnapshot]
+    copy: str | None = None  # With `--copy-to`, the ID of the backup in that region.
 
 
 def make_snapshot(options: Namespace) -> int:
@@ -83,18 +85,26 @@ def make_snapshot(options: Namespace) -> int:
     if (options.tag is None) == (options.hierarchy is None):
         print_error("specify either one mirror or --hierarchy NAME", "`kage mirror status` lists the mirrors")
         return exits.USAGE
+    if options.copy_to and options.tag:
+        print_error("--copy-to copies the backup of a whole hierarchy", "use --hierarchy NAME")
+        return exits.USAGE
     client = AgentClient(options.socket)
     try:
         config = load_file(options.config, options.socket)
         mirrors = (
             mirrors_of(client, options.hierarchy) if options.tag is None else [client.mirror(options.tag)]
         )
-        report = asyncio.run(back_up(client, config, mirrors, options.keep, allow_lag=True))
+        report = asyncio.run(back_up(client, config, mirrors, options.keep, allow_lag=not options.copy_to))
+        if options.copy_to:
+            backup, name = report.set or report.snapshots[0].snapshot, options.hierarchy
+            copy = copy_and_wait(config, name, backup, options.copy_to, shows_progress=not options.json)
+            report = msgspec.structs.replace(report, copy=copy)
     except ConfigError as error:
         print_error(str(error), load_error_hint(options.config, "kage --config FILE mirror snapshot TAG"))
         return exits.USAGE
     except AwsError as error:
-        print_error(str(error), "`kage iam-policy --with-snapshots` prints the required IAM permissions")
+        option = f"--copy-backups-to {options.copy_to}" if options.copy_to else "--with-snapshots"
+        print_error(str(error), f"`kage iam-policy {option}` prints the required IAM permissions")
         return exits.REFUSED
     except SnapshotError as error:
         print_error(str(error), error.hint)
@@ -134,7 +144,7 @@ async def back_up(
     """
     node, cluster = _choose_node(mirrors, allow_lag=allow_lag), config.cluster.name
     volume_of = {mirror.tag: _volume_on(config, mirror.tag, node) for mirror in mirrors}
-    in_use = {mirror.tag: _volumes_in_use(config, mirror) for mirror in mirrors}
+    in_use = {mirror.tag: volumes_in_use(config, mirror) for mirror in mirrors}
     own_tags = {volume: _volume_tags(volume, volume_of, in_use) for volume in volume_of.values()}
     set_id = _new_set_id(mirrors[0].hierarchy) if len(own_tags) > 1 else None
     # CreateSnapshots applies the same tags to all snapshots, so per-volume tags of a set are added later.
@@ -188,7 +198,7 @@ def _volume_on(config: Config, tag: str, node: str) -> str:
     return volume
 
 
-def _volumes_in_use(config: Config, mirror: MirrorReport) -> list[str]:
+def volumes_in_use(config: Config, mirror: MirrorReport) -> list[str]:
     """Return the configured volumes of the nodes that are known to hold a replica of the mirror.
 
     The configuration alone is not proof: a staging copy of the file may still name a production volume for a
@@ -232,14 +242,21 @@ def _choose_node(mirrors: Sequence[MirrorReport], *, allow_lag: bool) -> str:
 
 
 def _is_synchronous(mirror: MirrorReport) -> bool:
+    details = _source_details(mirror)
+    return details.role == "source" and details.mode == "sync"
+
+
+def _source_details(mirror: MirrorReport) -> MirrorDetails:
     source = mirror.nodes.get(mirror.owner or "")
-    return source is not None and source.details is not None and source.details.mode == "sync"
+    return (source.details if source else None) or MirrorDetails()
 
 
 def _sync_state(mirror: MirrorReport, node: str) -> tuple[str | None, ResyncDetails | None] | None:
     """Return the mirror's source and the last resync of a node's replica, or None if it is not in sync."""
     replica, leg = mirror.nodes.get(node), mirror.leg(node)
-    if not mirror.in_service or replica is None or not replica.in_sync or replica.standing not in REACHABLE:
+    # The mirror also runs while the application above it is stopped.
+    is_running = mirror.in_service or _source_details(mirror).role == "source"
+    if not is_running or replica is None or not replica.in_sync or replica.standing not in REACHABLE:
         return None
     if node != mirror.owner and (leg is None or leg.state != "in-sync"):
         return None
@@ -268,6 +285,8 @@ def _print(report: SnapshotSetReport) -> None:
     lines = [f"{item.snapshot}: snapshot of {item.mirror} on {report.node}" for item in report.snapshots]
     if report.set:
         lines.append(f"set {report.set}")
+    if report.copy:
+        lines.append(f"copy {report.copy}")
     print_line("\n".join(lines) + (f"; deleted {', '.join(report.deleted)}" if report.deleted else ""))
     by_reason = defaultdict[str, list[str]](list)
     for skipped in report.skipped:

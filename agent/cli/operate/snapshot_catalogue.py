@@ -36,6 +36,11 @@ class Catalogue:
     snapshots: dict[str, Sequence[Snapshot]]  # By the ID of their backup.
     is_ambiguous: bool = False  # Whether the backups come from several clusters that have the same name.
 
+    @property
+    def members(self) -> list[Snapshot]:
+        """Return the snapshots of all backups."""
+        return [snapshot for group in self.snapshots.values() for snapshot in group]
+
     def choose(self, wanted: str | None = None) -> Backup:
         """Return the backup that a set ID or snapshot ID names, or the newest complete one.
 
@@ -73,11 +78,17 @@ def mirrored_hierarchies(config: Config) -> dict[str, list[str]]:
 
 
 async def read_catalogue(
-    aws: AwsSession, config: Config, hierarchy: str, *, from_cluster: str | None = None
+    aws: AwsSession,
+    config: Config,
+    hierarchy: str,
+    *,
+    from_cluster: str | None = None,
+    volumes: Collection[str] | None = None,
 ) -> Catalogue:
     """List this cluster's backups of a hierarchy in the session's region. Raise SnapshotError or AwsError.
 
     With `from_cluster`, list all backups of mirrors with the same tags that bear that cluster's name.
+    Otherwise, `volumes` identify this cluster. They default to those in the configuration.
     """
     mirrors, cluster = mirror_tags(config, hierarchy), from_cluster or config.cluster.name
     snapshots = await Ec2Snapshots(aws).list_for_cluster(cluster)
@@ -85,7 +96,7 @@ async def read_catalogue(
         named = (snapshot for snapshot in snapshots if not snapshot.mirrors.isdisjoint(mirrors))
         newest = {tag: item for item in sorted(named, key=lambda item: item.started) for tag in item.mirrors}
         volumes = {volume for snapshot in newest.values() for volume in snapshot.volumes}
-    else:
+    elif volumes is None:
         volumes = {volume for tag in mirrors for volume in configured_volumes(config, tag).values()}
     traced = list(trace_ownership(snapshots, mirrors, volumes))
     groups = {

@@ -18,7 +18,7 @@ from agent.core.ids import Tag
 from recovery_kits.contract import ALWAYS
 from recovery_kits.linux.disks import ebs_volume_id
 
-READ_TIMEOUT_MS = 30_000
+CONNECT_TIMEOUT_MS, READ_TIMEOUT_MS = 5_000, 30_000
 RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # A new snapshot is not visible at once (eventual consistency).
 
 
@@ -32,7 +32,7 @@ class SnapshotError(Exception):
 
 def open_session(region: str | None) -> closing[AwsSession]:
     """Return a session for `region`, or for this instance's region, that closes after a `with` block."""
-    return closing(AwsSession(region, read_timeout_ms=READ_TIMEOUT_MS))
+    return closing(AwsSession(region, connect_timeout_ms=CONNECT_TIMEOUT_MS, read_timeout_ms=READ_TIMEOUT_MS))
 
 
 def configured_volumes(config: Config, tag: str) -> dict[str, str]:
@@ -83,6 +83,17 @@ class Ec2Snapshots:
     async def tag(self, snapshots: Iterable[str], tags: Mapping[str, str]) -> None:
         """Add tags to snapshots that were just created."""
         await self._call_with_retries("create_tags", Resources=list(snapshots), Tags=_tag_list(tags))
+
+    async def copy(self, region: str, snapshot: str, tags: Mapping[str, str]) -> None:
+        """Start to copy a completed snapshot from `region`. An encrypted one gets the default EBS key."""
+        await self._aws.ec2(
+            "copy_snapshot",
+            authority=ALWAYS,
+            SourceRegion=region,
+            SourceSnapshotId=snapshot,
+            Description=f"{tags[CLUSTER]}: copy of {snapshot} in {region}",
+            TagSpecifications=[{"ResourceType": "snapshot", "Tags": _tag_list(tags)}],
+        )
 
     async def discard(self, snapshots: Iterable[str]) -> None:
         """Delete snapshots that were just created."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from agent.cli.parser import values
 from agent.cli.parser.builder import CommandGroup, add_dry_run, add_node, add_state_dir, add_timeout
 from agent.cli.parser.entry_points import add_entry_point_options
+from agent.cli.parser.snapshots import add_backup_permissions
 
 
 def add_plan_options(parser: ArgumentParser) -> None:
@@ -137,6 +138,7 @@ def _aws_setup(actions: CommandGroup) -> None:
         help="the port between the nodes, as in `kage init` (default: %(default)s)",
     )
     add_entry_point_options(parser, "allow the nodes to point")
+    add_backup_permissions(parser)
     parser.add_argument("--vpc", metavar="ID", help="the nodes' VPC, if several VPCs have their addresses")
     _add_notify(parser)
     parser.add_argument(

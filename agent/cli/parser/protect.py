@@ -9,6 +9,7 @@ from pathlib import Path
 from agent.cli.parser.builder import CommandGroup, add_state_dir, add_timeout
 from agent.cli.parser.entry_points import add_entry_point_options
 from agent.cli.parser.guided import add_plan_options
+from agent.cli.parser.snapshots import add_schedule_options
 from agent.cli.parser.values import absolute_path, virtual_address
 
 
@@ -55,6 +56,7 @@ def _protect(commands: CommandGroup) -> None:
     )
     _add_address_options(parser)
     add_entry_point_options(parser, "point")
+    add_schedule_options(parser)
     parser.add_argument(
         "--data",
         type=Path,

@@ -17,6 +17,7 @@ from agent.cli.parser.builder import (
     add_state_dir,
     add_timeout,
 )
+from agent.cli.parser.snapshots import add_backup_permissions
 from agent.cli.parser.values import account, duration_ms, node_override, path_address, region, vpc
 
 _OVERWRITE_HELP = "discard a configuration version or file edit that another node has and this node lacks"
@@ -103,6 +104,7 @@ def _iam_policy(commands: CommandGroup) -> None:
         action="store_true",
         help="also allow the AWS calls that `kage mirror snapshot` makes",
     )
+    add_backup_permissions(parser)
 
 
 def _add_change_options(parser: ArgumentParser) -> None:

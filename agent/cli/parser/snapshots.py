@@ -1,13 +1,15 @@
-"""Parser of `kage mirror snapshot`, which backs up mirrors as EBS snapshots."""
+"""Parsers of `kage mirror snapshot` and `kage mirror backups`, and the options that enable backups."""
 
 from __future__ import annotations
 
+from argparse import ArgumentParser, ArgumentTypeError
+
 from agent.cli.parser.builder import CommandGroup
-from agent.cli.parser.values import count
+from agent.cli.parser.values import cluster_name, count, long_duration_ms, region
 
 
 def add_snapshot(actions: CommandGroup) -> None:
-    """Add the action `snapshot` to the subcommand `kage mirror`."""
+    """Add the actions `snapshot` and `backups` to the subcommand `kage mirror`."""
     action = actions.add(
         "snapshot",
         "operate.mirror_snapshot:make_snapshot",
@@ -25,3 +27,61 @@ def add_snapshot(actions: CommandGroup) -> None:
         metavar="N",
         help="keep this cluster's newest N backups, and delete its older ones (default: keep all)",
     )
+    action.add_argument(
+        "--copy-to",
+        type=_one_region,
+        metavar="REGION",
+        help="with --hierarchy, also copy the backup to this region, and wait until the copy is complete",
+    )
+    action = actions.add(
+        "backups", "operate.snapshot_list:list_backups", "list the backups, with their age and last test"
+    )
+    action.add_argument("hierarchy", metavar="HIERARCHY", nargs="?", help="the hierarchy (default: all)")
+    action.add_argument(
+        "--from-cluster",
+        type=cluster_name,
+        metavar="NAME",
+        help="list the backups and copies that the cluster with this name has in this region",
+    )
+
+
+def add_backup_permissions(parser: ArgumentParser) -> None:
+    """Add the options with which `kage aws setup` and `kage iam-policy` grant what backups need."""
+    allow = "allow the nodes to take, test and restore backups"
+    parser.add_argument("--with-backups", action="store_true", help=f"{allow}, which AWS bills")
+    parser.add_argument(
+        "--copy-backups-to", type=_one_region, metavar="REGION", help=f"{allow}, and to copy them there"
+    )
+    parser.add_argument(
+        "--restore-from", type=cluster_name, metavar="CLUSTER", help=f"{allow}, also those of this cluster"
+    )
+
+
+def add_schedule_options(parser: ArgumentParser) -> None:
+    """Add the options with which `kage protect` turns the backup schedule on."""
+    parser.add_argument(
+        "--backup-every",
+        type=_interval,
+        metavar="TIME",
+        help="back up the mirror as EBS snapshots at this interval, such as 24h; AWS bills them",
+    )
+    parser.add_argument(
+        "--copy-backups-to",
+        type=_one_region,
+        metavar="REGION",
+        help="copy each backup to this second region; the interval defaults to 24h",
+    )
+
+
+def _one_region(text: str) -> str:
+    if text == "*":
+        raise ArgumentTypeError("expected one AWS region, such as ap-northeast-3")
+    return region(text)
+
+
+def _interval(text: str) -> int:
+    from agent.config.tables import MAX_BACKUP_INTERVAL_MS, MIN_BACKUP_INTERVAL_MS  # noqa: PLC0415
+
+    if not MIN_BACKUP_INTERVAL_MS <= (interval_ms := long_duration_ms(text)) <= MAX_BACKUP_INTERVAL_MS:
+        raise ArgumentTypeError(f'invalid interval "{text}": expected a value from 15min to 31d')
+    return interval_ms

@@ -11,7 +11,7 @@ from agent.aws.policy import MAX_INLINE_POLICY_SIZE, ArnScope, build_policy, pol
 from agent.aws.session import METADATA_TIMEOUT_S
 from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint
-from agent.cli.operate.snapshot_policy import snapshot_permissions
+from agent.cli.operate.snapshot_policy import backup_permissions, snapshot_permissions
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.load import load
@@ -33,8 +33,12 @@ def show_policy(options: Namespace) -> int:
     required = required_permissions(config, options.node)
     if options.with_doctor:
         required.append(PERMISSION)
-    if options.with_snapshots:
+    regions = {options.copy_backups_to, *(schedule.copy_to for schedule in config.backups.values())}
+    has_backups = options.with_backups or options.copy_backups_to or options.restore_from or config.backups
+    if options.with_snapshots or has_backups:
         required += snapshot_permissions(config)
+    if has_backups:
+        required += backup_permissions(config.cluster.name, [*filter(None, regions)], options.restore_from)
     if not required:
         print_error("this configuration does not use AWS, so no IAM policy is needed")
     scope = _resolve_account_and_region(options.account, options.region or config.aws.region)

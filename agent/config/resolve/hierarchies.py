@@ -11,7 +11,7 @@ from agent.config.model import ResourceSetup
 from agent.config.resolve.health_checks import check_virtual_addresses
 from agent.config.resolve.pool_references import Pools, read_pools
 from agent.config.resolve.resources import Kits, ResourceDraft, read_resource
-from agent.config.tables import HierarchyTable, Name
+from agent.config.tables import BackupTable, HierarchyTable, Name
 from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Table, parameters_of, read_key, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, convert, did_you_mean, show
@@ -56,6 +56,13 @@ def read_hierarchies(
     ]
     for draft in drafts:
         _check_node_roles(draft, witnesses, workers, problems)
+        if (
+            draft.settings
+            and draft.settings.backup
+            and not any(item.replicated for item in draft.resources.values())
+        ):
+            text = "only mirrors can be backed up, and this hierarchy has none. Delete the table."
+            problems.add(("hierarchy", draft.name, "backup"), text)
     check_resources(drafts, problems)
     return drafts
 
@@ -173,6 +180,15 @@ def client_probes(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, str]:
         HierarchyId(draft.name): draft.settings.client_probes
         for draft in drafts
         if draft.settings and draft.settings.client_probes != "all"
+    }
+
+
+def backup_schedules(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, BackupTable]:
+    """Return the `backup` table of each hierarchy that has one."""
+    return {
+        HierarchyId(draft.name): draft.settings.backup
+        for draft in drafts
+        if draft.settings and draft.settings.backup
     }
 
 

@@ -95,6 +95,7 @@ def config_for_node(me: NodeId, config: Config) -> Config:
         fencing_levels=(),
         watchdog=None,
         isolation_check=(),
+        backups={},
         compare={},
         uses={},
         may_differ={},

@@ -1,6 +1,7 @@
 // The dialog with the details of one resource: its last results and recent output on each node, and its parameters.
 // The server decides what a role may see. The page only avoids the requests that would be refused.
 import { html, useEffect, useRef, useState } from "./vendor/htm-preact-3.1.1.js";
+import { Backups } from "./backups.js";
 import { Charts } from "./charts.js";
 import { Dialog, noBreak } from "./dialog.js";
 import { Maintenance } from "./maintenance.js";
@@ -66,6 +67,7 @@ export function ResourceDetails({ model, tag }) {
     <${Maintenance} model=${model} of=${hierarchy} />
     ${(error || model.stale) ? html`<p class="said" role="status">${t(report ? "details-stale" : "no-details")} ${error}</p>` : !report && html`<p class="lead">${t("asking")}</p>`}
     ${nodes.map(([node, activity]) => html`<${OnNode} key=${node} model=${model} resource=${resource} node=${node} activity=${activity} />`)}
+    <${Backups} model=${model} hierarchy=${hierarchy} resource=${resource} />
     <${Charts} model=${model} tag=${tag} level=${3} />
     ${report && html`<${Parameters} model=${model} path=${path} masked=${report.parameters} />`}</div><//>`;
 }

@@ -18,6 +18,7 @@ from agent.api.reports import ArbiterView, Counters, StatusReport, TaskView
 from agent.api.reports.mirrors import LEG_STATES
 from agent.api.routes import evidence
 from agent.pools.reports import InstanceView, MonitoringStatus, PolicyStatus, PoolShown
+from agent.system.backup_view import Backup
 from agent.system.condition_view import ConditionView
 from tests.api import pool_reports
 from tests.api.example_reports import path, peer
@@ -76,12 +77,28 @@ def client(agent: FakeAgent, socket_path: Path) -> AgentClient:
     both["cache_mib"] = 64
     agent.details = {"db-01": response_from_kit(**both), "db-02": target_details()}
     agent.watched_state = WATCHED
+    backup = Backup(
+        id="s",
+        hierarchy="groupware",
+        region="r",
+        taken_time=1,
+        state="complete",
+        snapshots={},
+        scheduled=True,
+    )
+    changes = ({"state": "pending"}, {"scheduled": False}, {})
+    agent.backups = [structs.replace(backup, taken_time=9 - age, **own) for age, own in enumerate(changes)]
+    agent.backups.append(backup)
     return AgentClient(socket_path)
 
 
 def families(client: AgentClient) -> dict[str, Family]:
     """Return the agent's metric families by name, without the common prefix."""
     return {name.removeprefix(PREFIX): each for name, each in parse_exposition(client.metrics()).items()}
+
+
+def test_backup_time_is_that_of_the_newest_complete_scheduled_backup(client: AgentClient) -> None:
+    assert 'kagemusha_backup_timestamp_seconds{hierarchy="groupware",region="r"} 7\n' in client.metrics()
 
 
 def test_every_metric_is_exported_and_documented_with_type_and_labels(

@@ -353,3 +353,22 @@ def test_login_session_gets_its_credentials_from_the_aws_cli(
     program.write_text(f"#!/bin/sh\n[ \"$*\" = '{expected}' ] && echo '{keys}'\n")
     assert account.set_up(*NODES, "--dry-run") == 0, account.err
     assert account.server.control.journal()[-1].key == "ASIALOGIN"
+
+
+def test_backup_options_allow_snapshots_of_the_data_volumes_only(account: NewAccount) -> None:
+    options = (*NODES, "--copy-backups-to", "ap-northeast-3", "--restore-from", "osaka")
+    account.assert_refused(*options, words=("has no data volume",))
+    account.assert_refused(*NODES, "--copy-backups-to", REGION, code=2, words=("name another region",))
+    volumes = set()
+    for node in account.world.nodes:
+        volume = account.call("ec2", "create_volume", AvailabilityZone=f"{REGION}a", Size=8)["VolumeId"]
+        account.call("ec2", "attach_volume", VolumeId=volume, InstanceId=node.instance_id, Device="/dev/sdf")
+        volumes.add(volume)
+    assert account.set_up(*options, "--yes") == 0, account.err
+    assert "AWS bills" in account.err
+    statements = {statement["Sid"]: statement for statement in account.statements()}
+    assert {arn.rpartition("/")[2] for arn in statements["Backup"]["Resource"]} == {*volumes, "*"}
+    assert statements["CopyTo"]["Resource"] == ["arn:aws:ec2:ap-northeast-3::snapshot/${*}"]
+    assert "osaka" in str(statements["RestoreFrom"]["Condition"])
+    assert account.set_up(*options) == 0
+    assert "Nothing needs to be changed" in account.out

@@ -4,16 +4,20 @@ retention.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from agent.api.client import AgentClient
 from agent.api.reports import StatusReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli.main import main
+from agent.process.runner import Runner
+from agent.services.backups import BackupSchedule, PassReport
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import (
     IN_SYNC,
@@ -28,6 +32,7 @@ from tests.aws_server import REGION, AwsServer, Rule
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 from tests.cli.conftest import Kage
 from tests.cli.operate.snapshot_config import CONFIG, LINK
+from tests.support.services import make_context
 
 __all__ = ["aws_process", "aws_server", "only_loopback"]
 
@@ -231,3 +236,25 @@ def test_iam_policy_allows_snapshots_of_mirror_volumes_only(
     start = f"arn:aws:ec2:{REGION}"
     volumes_named = [f"{start}:111122223333:volume/{each}" for each in sorted(volumes.ids)]
     assert making["Resource"] == sorted([*volumes_named, f"{start}::snapshot/*"])
+
+
+@pytest.mark.slow
+def test_agent_runs_a_pass_of_the_schedule_as_a_child_process(
+    volumes: Volumes, agent: FakeAgent, socket_path: Path, tmp_path: Path
+) -> None:
+    agent.statuses = [BOTH]
+    text = volumes.file.read_text() + '[hierarchy.groupware.backup]\nevery = "24h"\n'
+    config = msgspec.structs.replace(agent.config(), text=text)
+    agent.config = lambda: config
+
+    async def run_pass() -> tuple[str, str]:
+        schedule = BackupSchedule(make_context("db-01"), Runner(tmp_path / "output"))
+        return await schedule._run(
+            100, "agent.cli.operate.snapshot_schedule", socket_path, "groupware", "lead"
+        )
+
+    output, error = asyncio.run(run_pass())
+    assert not error
+    report = msgspec.json.decode(output, type=PassReport)
+    assert report.errors == {}
+    assert [backup.id for backup in report.backups["backup"]] == list(volumes.complete_snapshots())

@@ -8,11 +8,13 @@ Invariants:
 from __future__ import annotations
 
 import json
+from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from agent.aws.policy import ArnScope, build_policy
+from agent.cli import exits
 from agent.cli.guided.aws.account import Account
 from agent.cli.guided.aws.change import Change, plan_item
 from agent.cli.guided.aws.discovery import Site
@@ -21,9 +23,12 @@ from agent.cli.guided.aws.items.base import Item
 from agent.cli.guided.aws.items.iam import Attachment, Policy, Role, Statement
 from agent.cli.guided.conventions import NewCluster, arbiter_table, render_config, route_parameters
 from agent.cli.guided.steps import StepError
+from agent.cli.operate.snapshot_policy import BILLING, backup_permissions, volume_permissions
+from agent.cli.ui.terminal import print_error
 from agent.config.load import parse
 from agent.doctor.collect import PERMISSION
 from agent.doctor.permissions import required_permissions
+from recovery_kits.contract import Permission
 from recovery_kits.registry import kits
 
 MAX_ROLE_NAME_LENGTH = 64
@@ -100,6 +105,26 @@ def plan_policies(account: Account, site: Site, cluster: NewCluster) -> Iterator
             pending=(Policy(policy.role, name, json.dumps(added)),) if added else (),
             existing=() if added else (policy,),
         )
+
+
+def plan_backups(account: Account, site: Site, cluster: str, options: Namespace) -> list[Permission]:
+    """Return the requested permissions for backups of the data volumes that the nodes have now."""
+    region = options.copy_backups_to
+    if not (options.with_backups or region or options.restore_from):
+        return []
+    if region == account.region:
+        raise StepError(f"the cluster itself is in {region}", "name another region", exits.USAGE)
+    volumes, in_sets = set[str](), set[str]()
+    for name, instance in account.instances({"instance-id": [node.instance for node in site.nodes]}).items():
+        disks = {item["DeviceName"]: item["Ebs"]["VolumeId"] for item in instance["BlockDeviceMappings"]}
+        disks.pop(instance["RootDeviceName"], None)
+        if not disks:
+            raise StepError(f"{name} has no data volume to back up", "attach the mirror's volume first")
+        volumes.update(disks.values())
+        in_sets.update(disks.values() if len(disks) > 1 else ())
+    print_error(f"note: {BILLING}")
+    restores = backup_permissions(cluster, [region] if region else [], options.restore_from)
+    return [*volume_permissions(cluster, volumes, in_sets), *restores]
 
 
 def find_lost_actions(account: Account, changes: Sequence[Change], recorded: Sequence[Item]) -> list[str]:

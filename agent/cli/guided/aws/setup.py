@@ -85,7 +85,10 @@ def _complete(account: Account, site: Site, cluster: NewCluster, options: Namesp
     # A cluster that has grown to an odd size keeps its arbiter until the operator removes that.
     if not cluster.has_arbiter and access.has_own_table(account, site, cluster.name):
         cluster = replace(cluster, keeps_arbiter=True)
-    return replace(cluster, permissions=outside_clients.plan_permissions(account, site, cluster, options))
+    permissions = outside_clients.plan_permissions(account, site, cluster, options)
+    return replace(
+        cluster, permissions=permissions + access.plan_backups(account, site, cluster.name, options)
+    )
 
 
 def _plan(account: Account, site: Site, cluster: NewCluster, options: Namespace) -> Iterator[Change]:

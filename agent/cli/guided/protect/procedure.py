@@ -24,7 +24,16 @@ from agent.api.errors import ApiError
 from agent.cli import exits
 from agent.cli.common.config_files import describe_unmatched
 from agent.cli.guided import host
-from agent.cli.guided.protect import compared, database, former_hold, preflight, storage, tables, trial
+from agent.cli.guided.protect import (
+    backups,
+    compared,
+    database,
+    former_hold,
+    preflight,
+    storage,
+    tables,
+    trial,
+)
 from agent.cli.guided.protect.address import plan_address
 from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.discovery import Discovery
@@ -109,6 +118,7 @@ class Procedure:
         if not self._storage:
             done = self._nodes == self._all_nodes
             steps.append(Step(f"standby {', '.join(standbys)}", self._add_standbys, done=done))
+        steps += backups.plan_steps(cluster, self._name, adds_mirror=self._storage is not None)
         check, self._result_notes = self._discovery.check, self._closing_notes()
         return Plan(
             hierarchy=self._name,

@@ -16,6 +16,7 @@ from agent.cli import exits
 from agent.cli.guided.entry_points.lookup import requested
 from agent.cli.guided.steps import StepError
 from agent.config.deletion import without_comments
+from agent.config.toml.durations import format_duration
 from agent.config.toml.editor import TomlEditor
 from agent.config.toml.positions import quoted, show_key
 
@@ -78,6 +79,8 @@ def command_line(options: Namespace) -> str:
     values += [("--mirror", options.mirror), ("--check", options.check), ("--vip", options.vip)]
     values += [("--accept", entry) for entry in options.accept]
     values += requested(options).items()
+    values += [("--backup-every", options.backup_every and format_duration(options.backup_every))]
+    values += [("--copy-backups-to", options.copy_backups_to)]
     words = [str(word) for pair in values if pair[1] for word in pair]
     words += ["--no-vip"] * options.no_vip + {None: [], True: ["--route"], False: ["--no-route"]}[
         options.route

@@ -1,0 +1,66 @@
+"""Plans the backup schedule for `--backup-every` and `--copy-backups-to`."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+from agent.aws import AwsError
+from agent.cli import exits
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.steps import Step, StepError
+from agent.cli.operate.snapshot_catalogue import mirror_tags, read_catalogue
+from agent.cli.operate.snapshot_policy import BILLING
+from agent.cli.operate.snapshot_volumes import configured_volumes, open_session
+from agent.config.load import parse
+from agent.config.model import Config
+from agent.config.tables import BackupTable
+from agent.config.toml.durations import format_duration
+from agent.config.toml.editor import TomlEditor
+from agent.core.ids import Tag
+from recovery_kits.registry import kits
+
+
+def plan_steps(cluster: Cluster, name: str, *, adds_mirror: bool) -> list[Step]:
+    """Return the step that sets the requested keys of the schedule. Raise StepError without a mirror."""
+    every_ms, region = cluster.options.backup_every, cluster.options.copy_backups_to
+    if not (every_ms or region):
+        return []
+    if not (adds_mirror or cluster.resources("mirror", of=name)):
+        raise StepError(f"{name} has no mirror, so it has nothing to back up", "add --mirror", exits.USAGE)
+    current = (cluster.hierarchy(name) or {}).get("backup", {})
+    every = format_duration(every_ms) if every_ms else current.get("every", "24h")
+    keys = {"every": every} | ({"copy_to": region} if region else {})
+    summary = f"a backup every {every}, keeping {current.get('keep', BackupTable.keep)}"
+    summary += f", copied to {region}" if region else ""
+    apply = partial(_apply, cluster, name, keys)
+    return [Step(summary, apply, detail=BILLING, done=keys.items() <= current.items())]
+
+
+def _apply(cluster: Cluster, name: str, keys: dict[str, str]) -> None:
+    def edit(text: str) -> str:
+        editor = TomlEditor(text)
+        for key, value in keys.items():
+            editor.set(("hierarchy", name, "backup", key), value)
+        return editor.text()
+
+    config, region = parse(cluster.text, Path("cluster.toml"), kits(), None), keys.get("copy_to")
+    for tag in mirror_tags(config, name):
+        if configured_volumes(config, tag).keys() != config.resources[Tag(tag)].parameters.keys():
+            hint = "name each disk by its link in /dev/disk/by-id, with `kage config edit`"
+            raise StepError(f"cannot back up {tag}: its disks are not known to be EBS volumes", hint)
+    try:
+        asyncio.run(_verify_access(config, name, region))
+    except AwsError as error:
+        option = f"--copy-backups-to {region}" if region else "--with-backups"
+        raise StepError(str(error), f"on your workstation, repeat `kage aws setup` with {option}") from error
+    cluster.change(edit)
+
+
+async def _verify_access(config: Config, name: str, second: str | None) -> None:
+    with open_session(config.aws.region) as home, open_session(second) as remote:
+        if (await read_catalogue(home, config, name)).region == second:
+            raise StepError(f"the cluster itself is in {second}", "name another region", exits.USAGE)
+        if second:
+            await read_catalogue(remote, config, name)
