@@ -6,6 +6,7 @@ import ast
 import base64
 import gzip
 import json
+import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -32,7 +33,10 @@ OTHER: dict[str, Any] = IMAGE | {
     "device": "enp39s0",
     "package": {"source": "s3://example-packages/kagemusha.deb", "sha256": "1" * 64},
 }
-BACKUPS = {"snapshots": True}
+BACKUPS = {
+    "backup": {"every": "6h", "keep": 8, "copy_to": "ap-northeast-3", "test_every": "168h"},
+    "restore_from": "osaka",
+}
 TIMING = {"timing": {"dead_after": "30s"}, "api_timeouts": {"read": "5s"}, "announcements": "move"}
 PENDING = 'resource "terraform_data" "pending" {}\n'
 
@@ -112,7 +116,7 @@ def test_programs_in_user_data_lack_only_docstrings_and_comments(account: Accoun
     assert code(shipped) == code(source)
 
 
-@pytest.mark.parametrize("purpose", ["snapshots", "doctor"])
+@pytest.mark.parametrize("purpose", ["snapshots", "backups", "doctor"])
 def test_optional_policy_equals_what_kage_prints(
     account: Account, tmp_path: Path, capsys: pytest.CaptureFixture[str], purpose: str
 ) -> None:
@@ -128,8 +132,14 @@ def test_optional_policy_equals_what_kage_prints(
     cluster, file = _state(account)["outputs"]["cluster"]["value"], tmp_path / "cluster.toml"
     file.write_text(cluster["cluster_toml"])
     place = ("--account", "123456789012", "--region", REGION)
-    assert main(["--config", str(file), "iam-policy", f"--with-{purpose}", *place]) == 0
-    assert grants(cluster["policy"], cluster["policies"][purpose]) == grants(capsys.readouterr().out)
+    options, purposes = [f"--with-{purpose}"], [purpose]
+    if purpose == "backups":
+        options, purposes = ["--restore-from", "osaka"], ["snapshots", "backups"]
+    else:
+        file.write_text(re.sub(r"(?m)^backup\..*\n", "", cluster["cluster_toml"]))
+    assert main(["--config", str(file), "iam-policy", *options, *place]) == 0
+    policies = (cluster["policies"][name] for name in purposes)
+    assert grants(cluster["policy"], *policies) == grants(capsys.readouterr().out)
 
 
 def test_first_boot_may_initialise_a_volume_only_with_its_first_instance(account: Account) -> None:

@@ -23,6 +23,7 @@ locals {
     resources          = var.resources == "" ? "" : "${trimspace(var.resources)}\n\n"
     route_depends_on   = local.address_waits_for_route ? local.top : tolist(["ip-vip"])
     data               = var.data
+    backup             = try({ for key, value in var.backup : key => jsonencode(value) if value != null }, {})
     addresses          = { for name, each in module.node : name => each.addresses }
     virtual_ip         = var.virtual_ip
     device             = var.device

@@ -191,7 +191,7 @@ resource "terraform_data" "protection" {
 
   depends_on = [
     module.node, module.arbiter, module.cluster_key, module.observability, aws_route.virtual_ip, aws_ssm_parameter.config,
-    aws_iam_role_policy.snapshots, aws_iam_role_policy.doctor,
+    aws_iam_role_policy.snapshots, aws_iam_role_policy.backups, aws_iam_role_policy.doctor,
   ]
 
   provisioner "local-exec" {

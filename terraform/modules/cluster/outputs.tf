@@ -10,7 +10,7 @@ output "policy" {
 
 output "policies" {
   description = "The IAM policies that a node's role needs, keyed by purpose. Attach them to your own role if you set iam_instance_profile."
-  value = merge(module.node[local.names[0]].policies, var.snapshots ? { snapshots = local.snapshot_policy } : {}, var.doctor ? { doctor = local.doctor_policy } : {}, {
+  value = merge(module.node[local.names[0]].policies, local.takes_snapshots ? { snapshots = local.snapshot_policy } : {}, local.restores ? { backups = local.backup_policy } : {}, var.doctor ? { doctor = local.doctor_policy } : {}, {
     # These policies differ between nodes in the package and in the expiry of the key access, so merge them.
     for purpose in ["first_boot", "first_key"] : purpose => jsonencode({
       Version = "2012-10-17"

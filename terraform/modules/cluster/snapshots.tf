@@ -3,6 +3,8 @@
 # cycle.
 
 locals {
+  takes_snapshots = var.snapshots || local.restores
+
   any_snapshot = "arn:${data.aws_partition.current.partition}:ec2:${data.aws_region.current.id}::snapshot/*"
   snapshot_policy = jsonencode({
     Version = "2012-10-17"
@@ -38,7 +40,7 @@ locals {
 }
 
 resource "aws_iam_role_policy" "snapshots" {
-  for_each = toset(var.snapshots && var.iam_instance_profile == null ? local.names : [])
+  for_each = toset(local.takes_snapshots && var.iam_instance_profile == null ? local.names : [])
 
   name   = "kagemusha-snapshots"
   role   = module.node[each.key].role_name

@@ -244,6 +244,54 @@ variable "snapshots" {
   }
 }
 
+variable "backup" {
+  description = "The schedule of backups for the mirror that `data` defines, with the keys of the hierarchy's `backup` table, or null for none. It also allows the nodes to restore. AWS bills the snapshots, their transfer to `copy_to` and the volume of each test."
+  type = object({
+    every        = string
+    keep         = optional(number)
+    copy_to      = optional(string)
+    keep_copies  = optional(number)
+    test_every   = optional(string)
+    test_command = optional(string)
+  })
+  default = null
+
+  validation {
+    condition     = var.backup == null || var.data != null
+    error_message = "backup needs a mirror, but data is null."
+  }
+  validation {
+    condition = alltrue([
+      for interval in compact([try(var.backup.every, null), try(var.backup.test_every, null)]) :
+      try(tonumber(regex("^([0-9]+)min$", interval)[0]) >= 15 && tonumber(trimsuffix(interval, "min")) <= 44640, tonumber(regex("^([1-9][0-9]*)h$", interval)[0]) <= 744, false)
+    ])
+    error_message = "every and test_every must be whole minutes or hours from 15min to 744h."
+  }
+  validation {
+    condition     = alltrue([for count in compact([try(var.backup.keep, null), try(var.backup.keep_copies, null)]) : can(regex("^([1-9][0-9]?|[1-4][0-9]{2}|500)$", count))])
+    error_message = "keep and keep_copies must be whole numbers from 1 to 500."
+  }
+  validation {
+    condition     = alltrue([for region in compact([try(var.backup.copy_to, null)]) : can(regex("^[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}$", region))])
+    error_message = "copy_to must be a region, such as ap-northeast-3."
+  }
+  validation {
+    condition     = try(var.backup.test_command == null || var.backup.test_every != null, true)
+    error_message = "test_command needs test_every."
+  }
+}
+
+variable "restore_from" {
+  description = "The name of a cluster whose backups in this region the nodes may restore, such as one that copies them here, or null for none."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = var.restore_from == null || var.data != null
+    error_message = "restore_from needs a mirror, but data is null."
+  }
+}
+
 variable "doctor" {
   description = "Whether the nodes may make the read-only EC2 calls that `kage doctor` needs."
   type        = bool
