@@ -370,5 +370,11 @@ def test_backup_options_allow_snapshots_of_the_data_volumes_only(account: NewAcc
     assert {arn.rpartition("/")[2] for arn in statements["Backup"]["Resource"]} == {*volumes, "*"}
     assert statements["CopyTo"]["Resource"] == ["arn:aws:ec2:ap-northeast-3::snapshot/${*}"]
     assert "osaka" in str(statements["RestoreFrom"]["Condition"])
+    recorded = account.call("ssm", "get_parameters_by_path", Path="/kagemusha-setup", Recursive=True)
+    values = [parameter["Value"] for parameter in recorded["Parameters"]]
+    assert max(map(len, values)) <= 4_096, "a larger parameter is billed, and one above 8 KB is refused"
+    assert all(sid in "".join(values) for sid in statements)
     assert account.set_up(*options) == 0
     assert "Nothing needs to be changed" in account.out
+    main(["aws", "teardown", "shop", "--vpc", account.world.vpc_id, "--assume-destroyed", "--dry-run"])
+    assert account.capsys.readouterr().out.count("removal of the policy") == 1

@@ -11,8 +11,10 @@ Invariants:
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import get_args
 
 import msgspec
@@ -99,12 +101,19 @@ class Record:
 
     def _pack(self, items: Iterable[Item]) -> Mapping[str, bytes]:
         batches: list[list[Item]] = []
-        for item in items:
+        for item in chain.from_iterable(map(_split, items)):
             if not batches or len(msgspec.json.encode([*batches[-1], item])) > MAX_PARAMETER_BYTES:
                 batches.append([])
             batches[-1].append(item)
         values = map(msgspec.json.encode, batches)
         return {f"{self.path}/{hashlib.sha256(value).hexdigest()[:16]}": value for value in values}
+
+
+def _split(item: Item) -> list[Item]:
+    """Return a policy that exceeds one parameter as its statements, which a teardown combines again."""
+    if not isinstance(item, Policy) or len(msgspec.json.encode([item])) <= MAX_PARAMETER_BYTES:
+        return [item]
+    return [Policy(item.role, item.name, json.dumps([entry])) for entry in json.loads(item.statements)]
 
 
 def read_records(account: Account) -> list[Record]:
