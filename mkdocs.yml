@@ -86,6 +86,7 @@ nav:
       - Convert a filesystem into a mirror: docs/how-to/convert-to-mirror.md
       - Operate a mirror: docs/how-to/operate-a-mirror.md
       - Back up mirrored data: docs/how-to/back-up-data.md
+      - Restore mirrored data: docs/how-to/restore-data.md
       - Monitor a cluster: docs/how-to/monitor.md
       - Use the web console: docs/how-to/console.md
       - Send notifications: docs/how-to/notifications.md

@@ -116,7 +116,9 @@ class ActionRunner:
         redact: Callable[[str], str] = str,
         activity: ActivityLog | None = None,
         interruptions: Interruptions | None = None,
+        before_start: Callable[[Tag], Awaitable[None]] = _no_wait,
     ) -> None:
+        self._before_start = before_start  # Raises KitError if a resource must not start.
         self._interruptions = interruptions or Interruptions()
         self._redact = redact  # Removes secrets from the detail of a result.
         self._activity = activity or ActivityLog()
@@ -262,6 +264,8 @@ class ActionRunner:
 
     async def _execute(self, kit: Kit[Any], request: StartAction, monitor: HealthMonitor | None) -> Check:
         """Execute an action. A check that fails while a dependency is interrupted on request is UNKNOWN."""
+        if request.action in {Action.RESTORE, Action.RECOVER}:
+            await self._before_start(request.tag)
         result = await _perform(kit, request, monitor, partial(self.record_progress, request.tag))
         is_failed_check = request.action is Action.CHECK and result.health is Health.FAILED
         if is_failed_check and (reason := await self._interruptions.of_dependencies(request.tag)):

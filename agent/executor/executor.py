@@ -20,6 +20,7 @@ from agent.executor.health_checks import HealthChecks
 from agent.executor.interruptions import Interruptions
 from agent.executor.probe import Probe
 from agent.executor.reachability import ReachabilityMonitor
+from agent.executor.restore_gate import RestoreGate
 from agent.executor.standby_records import StandbyRecords
 from agent.system.clock import boottime_ms
 from agent.system.conditions import Conditions
@@ -47,7 +48,7 @@ class KitExecutor:
     ) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
-        self._interruptions = Interruptions()
+        self._interruptions, self._restore_gate = Interruptions(), RestoreGate()
         self._health_checks = HealthChecks(
             group, feed, redact, interruptions=self._interruptions, longest_start_ms=longest_start_ms
         )
@@ -67,6 +68,7 @@ class KitExecutor:
             activity=activity,
             redact=redact,
             interruptions=self._interruptions,
+            before_start=self._restore_gate.require_open,
         )
         self.controls = KitControls(group, boottime_ms, feed)
         self._reachability = ReachabilityMonitor(group, feed)
@@ -78,6 +80,7 @@ class KitExecutor:
         self._drains.use(kits)
         self._exit_monitor.forget_deleted()
         self._interruptions.use(kits)
+        self._restore_gate.use(kits)
         self._health_checks.use(probes)
         for component in (self.actions, self.background_tasks, self.controls, self._reachability):
             component.use(kits)
@@ -88,6 +91,7 @@ class KitExecutor:
         self._drains.after_step(node_context)
         self._reachability.after_step(node_context)
         self._interruptions.after_step(node_context)
+        self._restore_gate.after_step(node_context)
         self._health_checks.after_step(node_context)
 
     def abandon(self) -> None:

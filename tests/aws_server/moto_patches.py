@@ -26,6 +26,7 @@ from tests.aws_server import (
     route53,
     snapshots,
     transit_gateway,
+    volumes,
 )
 
 _moto_create_route = RouteBackend.create_route
@@ -54,6 +55,7 @@ def install() -> None:
         route53,
         snapshots,
         transit_gateway,
+        volumes,
     ):
         for owner, name, replacement in module.patches():
             _patch(owner, name, replacement)

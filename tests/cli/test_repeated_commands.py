@@ -514,6 +514,11 @@ TABLE: dict[str, list[Twice | Meanwhile | InKit | Elsewhere]] = {
             "kits/mirror/convert/test_conversion.py::test_power_cut_at_any_write_of_a_reversal_loses_nothing"
         )
     ],
+    "mirror restore": [
+        Elsewhere(
+            "cli/guided/test_restore.py::test_kill_at_any_step_serves_no_mixed_data_and_a_repetition_finishes"
+        )
+    ],
     "mirror snapshot": [
         Elsewhere("cli/operate/test_mirror_snapshot.py::test_keep_deletes_snapshots_beyond_count")
     ],

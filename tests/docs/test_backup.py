@@ -1,4 +1,4 @@
-"""Test that the commands in docs/how-to/back-up-data.md restore a database and its rows from a snapshot.
+"""Test that the commands in docs/reference/mirrors.md read a database and its rows from a replica.
 
 A point-in-time copy of a disk image replaces the EBS snapshot. The EBS API calls are tested in
 tests/cli/operate/test_mirror_snapshot.py.
@@ -73,8 +73,8 @@ kit remove
 
 @needs(MOUNTS, installed("/usr/lib/postgresql/15"), NOT_A_NODE)
 def test_snapshot_restores_dropped_table_with_all_acknowledged_rows() -> None:
-    page = (PROJECT / "docs/how-to/back-up-data.md").read_text()
-    (mount,) = re.findall(r"^On that node:\n\n```sh\ndisk=.*?\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    page = (PROJECT / "docs/reference/mirrors.md").read_text()
+    (mount,) = re.findall(r"^```sh\n(sectors=.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert "ext4: without nouuid" in mount
     mount = mount.replace(",nouuid", "")
     done = subprocess.run(

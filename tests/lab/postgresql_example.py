@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
@@ -12,7 +11,6 @@ from itertools import count
 from agent.api.reports import HierarchyView
 from tests.lab.channel import GuestUnresponsiveError
 from tests.lab.cluster import GuestClient
-from tests.lab.disk import DiskFault
 from tests.lab.guest import Guest
 from tests.lab.instances import DISK, Instances
 from tests.lab.lab import NODES
@@ -39,10 +37,6 @@ REPLACEMENTS = {
 }
 # An agent in a guest has been seen to stall for ten seconds while it imported the AWS SDK.
 LONG_TIMEOUTS_DROP_IN = "[Service]\nWatchdogSec=60s\nTimeoutStartSec=600s\n"
-FETCH = """
-python3 -c 'import urllib.request; urllib.request.urlretrieve("{url}", "/root/fetched")'
-tar -C /root -xzf /root/fetched
-"""
 LOG_TAIL_COMMAND = "journalctl --no-pager --lines 150; tail -n 20 /var/log/postgresql/*.log"
 
 
@@ -72,7 +66,6 @@ class PostgresqlExample:
     def __init__(self, lab: Instances) -> None:
         self.lab, self._runner = lab, RetryingPageRunner(lab, WAIT_TIMEOUT_S)
         self._first_numbers = count(1, 1_000_000)  # Gives each writer its own range of row numbers.
-        self._snapshot = lab.directory / "snapshots/disk"
         lab.start(timeout_s=WAIT_TIMEOUT_S)
         for guest in lab.guests.values():
             guest.write("/etc/systemd/system/kagemusha.service.d/busy.conf", LONG_TIMEOUTS_DROP_IN)
@@ -155,40 +148,6 @@ class PostgresqlExample:
         acknowledged = rows.acknowledged()
         found = set(self.query(node, "SELECT number FROM kept").split())
         return [number for number in acknowledged if str(number) not in found]
-
-    def snapshot(self, node: str) -> None:
-        """Take a crash-consistent copy of a node's data disk, like an EBS snapshot."""
-        disk = self.lab.guests[node].state
-        self._snapshot.parent.mkdir(exist_ok=True)
-        disk.set_fault(DiskFault.HANG)
-        try:
-            subprocess.run(("cp", "--sparse=always", disk.image, self._snapshot), check=True, timeout=60)
-        finally:
-            disk.set_fault(DiskFault.NONE)
-
-    def attach_snapshot(self, node: str) -> str:
-        """Copy the disk snapshot into a node's guest, and return its path there."""
-        folder, name = self._snapshot.parent, self._snapshot.name
-        subprocess.run(("tar", "-czSf", f"{name}.tgz", name), cwd=folder, check=True, timeout=WAIT_TIMEOUT_S)
-        serve = (
-            sys.executable,
-            "-m",
-            "http.server",
-            "--bind",
-            CLIENTS[0],
-            "--directory",
-            str(folder),
-            "8000",
-        )
-        server, guest = self.lab.vpc.spawn(*serve, log="snapshot.log"), self.lab.guests[node]
-        try:
-            wait_until(
-                lambda: self.lab.vpc.run("ss", "-Hltn", "sport = 8000"), WAIT_TIMEOUT_S, "port 8000 is open"
-            )
-            guest.shell(FETCH.format(url=f"http://{CLIENTS[0]}:8000/{name}.tgz"), WAIT_TIMEOUT_S)
-        finally:
-            server.stop()
-        return f"/root/{name}"
 
     def log_tails(self) -> str:
         """Return the last lines of the lab's logs, and of each guest's journal and PostgreSQL log."""

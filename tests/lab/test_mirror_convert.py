@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 
 import pytest
 
@@ -33,6 +34,13 @@ MKFS = {
 }
 FSCK = {"ext4": "e2fsck -f -n", "xfs": "xfs_repair -n"}
 NO_UDEV = "export DM_DISABLE_UDEV=1"
+MOUNT_COPY = """
+import pathlib, subprocess, sys
+from agent.cli.guided.restore.copies import open_copies
+tag, cluster, point = sys.argv[1:]
+with open_copies({tag: pathlib.Path("/dev/loop0")}, cluster) as copies:
+    subprocess.run(copies[tag].mount_command(point, "ro"), check=True)
+"""
 
 
 class ConversionCluster(MirroredCluster):
@@ -157,13 +165,18 @@ def interrupt_conversion(cluster: ConversionCluster) -> None:
 
 
 def check_snapshot_recipe(cluster: ConversionCluster) -> None:
-    """Run the manual's commands on a copy of the converted disk."""
-    manual = (PROJECT / "docs/how-to/convert-to-mirror.md").read_text()
+    """Open a copy of the converted disk with the manual's commands, and then as a restore does."""
+    manual = (PROJECT / "docs/reference/mirrors.md").read_text()
     (recipe,) = re.findall(r"```sh\n(set -- .*?)```", manual, re.DOTALL)
     snapshot = f"modprobe loop; dd if={cluster.disk} of=/mnt/snapshot bs=1M conv=sparse status=none"
     cluster.shell(FIRST, f"{snapshot}; disk=$(losetup -f --show /mnt/snapshot)\n{recipe}")
     cluster.check_device("/dev/mapper/backup")
-    cluster.shell(FIRST, "dmsetup remove backup; losetup -D; rm /mnt/snapshot")
+    cluster.shell(FIRST, "dmsetup remove backup")
+    names = (TAG, cluster.status(FIRST).cluster, MANUAL_MOUNT)
+    cluster.machines[FIRST].run(sys.executable, "-c", MOUNT_COPY, *names, timeout_s=WAIT_TIMEOUT_S)
+    cluster.check_files(FIRST, MANUAL_MOUNT)
+    cluster.shell(FIRST, f"umount {MANUAL_MOUNT}; losetup -D; rm /mnt/snapshot")
+    cluster.wait_until(lambda: "backup" not in cluster.shell(FIRST, "dmsetup ls"), 30, "the mapping is gone")
 
 
 def check_round_trip(cluster: ConversionCluster) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import random
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -23,7 +22,6 @@ from tests.lab.page import Step, steps
 from tests.lab.postgresql_example import EXAMPLE, OTHER, WAIT_TIMEOUT_S, PostgresqlExample
 from tests.lab.rows import SETUP
 from tests.machines.client import now_s
-from tests.machines.machine import PROJECT
 from tests.packaging import build_cache
 from tests.support.logs import LOGS
 
@@ -35,7 +33,6 @@ pytestmark = [
 ]  # The tests need a third of this timeout on an idle host.
 
 PAGE = (EXAMPLE / "by-hand.md").read_text()
-BACKUPS = (PROJECT / "docs/how-to/back-up-data.md").read_text()
 NEW, MOVE_IN = "3. A new database", "Or move in"
 DISK_MB = 400  # xfs needs at least 300 MB.
 # Turns Debian's default database into an existing production database that accepts remote clients.
@@ -130,24 +127,6 @@ def test_repeated_owner_power_cuts_lose_no_acknowledged_row(
 
 def test_readme_builds_database_cluster_that_switches_over(shop: PostgresqlExample, way: str) -> None:
     build_and_switch_over(shop, way)
-
-
-def test_dropped_table_is_restored_from_standby_snapshot_taken_under_load(shop: PostgresqlExample) -> None:
-    shop.wait_in_sync("db-02")
-    rows = shop.start_rows()
-    rows.wait_more(100, WAIT_TIMEOUT_S)
-    before = rows.acknowledged()
-    shop.snapshot("db-01")
-    rows.wait_more(20, WAIT_TIMEOUT_S)
-    rows.stop()
-    shop.query("db-02", "DROP TABLE kept")
-    disk = shop.attach_snapshot("db-02")
-    (mount,) = re.findall(r"^On that node:\n\n```sh\ndisk=.*?\n(.*?)^```$", BACKUPS, re.MULTILINE | re.DOTALL)
-    shop.run_steps(Step(("db-02",), f"disk={disk}\n{mount}"), *section("6. Get a table back"))
-    missing = shop.missing(rows, "db-02")
-    assert set(missing).isdisjoint(before)
-    assert missing, "the last rows came after the snapshot"
-    shop.wait_in_service("db-02")
 
 
 def test_owner_power_cut_loses_no_acknowledged_row(shop: PostgresqlExample) -> None:

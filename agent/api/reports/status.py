@@ -339,6 +339,8 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     departing: bool | None = None
     removed_by: str = ""  # The peer that reported the removal of this node from the cluster, if any.
     may_be_clone: bool = False  # The host has none of the node's addresses, so it vouches for nothing else.
+    # The lowest protocol version of any node, including those that are down. 0 before 0.5.0.
+    protocol_version: int = 0
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 

@@ -90,6 +90,7 @@ class Facade:
             departing=node.state.departing and (node.state.leave is None or node.state.leave.failed is None),
             removed_by=node.state.quorum.removal.peer if node.state.quorum.removal is not None else "",
             may_be_clone=may_be_clone(node.context),
+            protocol_version=node.context.protocol_version,
             counters=Counters(
                 heartbeats_sent=counters.heartbeats_sent,
                 heartbeats_heard=counters.heartbeats_heard,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 
 from agent.cli.parser.builder import CommandGroup, add_dry_run, add_timeout, add_wait_options
+from agent.cli.parser.restore import add_restore
 from agent.cli.parser.snapshots import add_snapshot
 from agent.cli.parser.values import rate
 
@@ -64,6 +65,7 @@ def _mirror(commands: CommandGroup) -> None:
         help='the maximum amount of data per second, such as 50MB; "0" removes the limit',
     )
     add_snapshot(actions)
+    add_restore(actions)
     _create(actions)
     _convert(actions)
     _unconvert(actions)

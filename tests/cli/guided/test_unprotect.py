@@ -79,6 +79,7 @@ def contents(path: str) -> dict[str, str]:
 def test_inventory_covers_every_file_on_the_mirror(tmp_path: Path, *, has_other_files: bool) -> None:
     (tmp_path / "var/app").mkdir(parents=True)
     (tmp_path / ".kagemusha-partial").mkdir()  # `kage protect` leaves its staging directory.
+    (tmp_path / ".kagemusha-restore/before-1").mkdir(parents=True)  # A restore keeps the replaced data.
     if has_other_files:
         (tmp_path / "var/notes").touch()
     bind = {"kit": "filesystem", "type": "none", "options": "bind", "depends_on": ["disk"]}
@@ -336,6 +337,13 @@ def test_open_file_of_another_process_prevents_plan_unmount_and_last_pass(
             step()
     with Path(directory.source, "rows").open():
         assert "it is terminated" in data.require_no_writers([directory], [])[0]
+
+
+def test_half_restored_data_is_not_copied(directory: Directory) -> None:
+    (marker := Path(directory.source).parent / data.MARKER).parent.mkdir()
+    marker.touch()
+    with pytest.raises(StepError, match="is unfinished"):
+        stage(directory)
 
 
 def test_data_that_would_fill_the_disk_is_refused(

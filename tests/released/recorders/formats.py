@@ -16,6 +16,7 @@ from agent.arbiters.contract import Record
 from agent.cli.guided.aws.record import RecordedItem
 from agent.cli.guided.protect.engines import Server
 from agent.cli.guided.protect.migration import Journal
+from agent.cli.guided.restore import exchange
 from agent.cli.guided.unprotect.records import Handover
 from agent.comm import removal
 from agent.core.effects import DurableState
@@ -74,6 +75,7 @@ FORMATS: dict[str, Any] = {
     "routed-addresses.json": list[RoutedAddress],
     "service-records.json": dict[str, service_records.ServiceRecord],
     "readiness.json": dict[str, readiness_records.ReadinessRecord],
+    "restore journal": exchange.Journal,
     "pools.json": messages.DesiredState,
     "errand-POOL.json": HookRecord,
     "drills/NAME.json": DrillReport,

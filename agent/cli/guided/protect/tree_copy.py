@@ -135,6 +135,15 @@ def differs(original: Path, copy: Path) -> bool:
     return describe(original) != describe(copy)
 
 
+def copy_directory_attributes(source: Path, target: Path) -> None:
+    """Give a directory the owner, mode and extended attributes of another."""
+    with _pin(source, stat.S_IFDIR) as old, _pin(target, stat.S_IFDIR) as new:
+        info = old.stat()
+        os.chown(new, info.st_uid, info.st_gid)
+        _copy_attributes(old, new)
+        new.chmod(stat.S_IMODE(info.st_mode))
+
+
 class TreeCopy:
     """Makes `target` equal to `source`. `on_progress` receives the share of a pass that is complete."""
 

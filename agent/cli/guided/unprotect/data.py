@@ -27,6 +27,7 @@ from agent.cli.guided.protect.tree_copy import TreeCopy, measure
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect.moved_database import BACKUP_SUFFIX, restore_postgresql_config
 from agent.cli.guided.unprotect.records import Directory
+from agent.executor.restore_gate import MARKER
 from agent.services.hosts.directories import (
     make_mount_point,
     make_private_parents,
@@ -127,6 +128,9 @@ class StagedCopy:
     @host.step_errors()
     def __init__(self, directories: Sequence[Directory], on_progress: Callable[[str], None]) -> None:
         def prepare(directory: Directory) -> TreeCopy:
+            if any((root / MARKER).exists() for root in Path(directory.source, "-").parents):
+                hint = "finish it with `kage mirror restore HIERARCHY`, and run the same command again"
+                raise StepError(f"a restore of {directory.source} is unfinished", hint)
             if not directory.is_volume:
                 _delete(_staging_beside(directory))
             make_private_parents(staging_path(directory))

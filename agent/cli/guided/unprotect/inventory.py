@@ -15,6 +15,7 @@ from agent.cli.guided.unprotect.records import Directory, Handover, Receipt
 from agent.config.local_node import local_device
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.executor.restore_gate import WORK_DIRECTORY
 from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.systemd.guard import GUARDABLE
 
@@ -115,7 +116,7 @@ class Inventory:
         sources = [Path(directory.source) for directory in directories]
         for point in self.volumes.values():
             moved = [str(source.relative_to(point)) for source in sources if source.is_relative_to(point)]
-            skip = [Path(name) for name in (PROBE_FILE, STAGING_DIRECTORY, *moved)]
+            skip = [Path(name) for name in (PROBE_FILE, STAGING_DIRECTORY, WORK_DIRECTORY.name, *moved)]
             parents = {parent for path in skip for parent in path.parents}
             if not moved or ("." not in moved and not scan(point, skip).keys() <= parents):
                 yield Directory(source=str(point), target=str(point), skip=tuple(map(str, skip)))

@@ -1,0 +1,216 @@
+"""`kage mirror restore`: restore, mount, test or release a backup, and delete its temporary volumes."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import msgspec
+
+from agent.api.analysis.lookup import require_hierarchy
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from agent.aws import AwsError
+from agent.cli import exits
+from agent.cli.guided.restore import copies, sandbox
+from agent.cli.guided.restore.account import Account
+from agent.cli.guided.restore.exchange import KEPT_PREFIX, Exchange
+from agent.cli.guided.restore.layout import Layout, read_layout
+from agent.cli.guided.restore.procedure import Restore
+from agent.cli.guided.steps import StepError, interrupt_on_signals
+from agent.cli.operate.snapshot_catalogue import tested_tag
+from agent.cli.operate.snapshot_volumes import SnapshotError, open_session
+from agent.cli.ui.terminal import print_error, print_json, print_line
+from agent.config.errors import ConfigError
+from agent.config.load import parse
+from agent.executor.restore_gate import WORK_DIRECTORY, start_lock_path
+from recovery_kits.mirror.validation import assembly_findings
+from recovery_kits.registry import kits
+
+_IAM_HINT = "`kage iam-policy --with-backups` prints the required IAM permissions"
+
+
+class BackupTestReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The `--json` output of `--test`."""
+
+    backup: str
+    result: sandbox.Result
+    reason: str
+
+
+def restore(options: Namespace) -> int:
+    """Run `kage mirror restore`."""
+    if options.test_command is not None and not options.test:
+        print_error("--command applies only to a test", "add --test")
+        return exits.USAGE
+    client = AgentClient(options.socket)
+    try:
+        active = client.config()
+        config = parse(active.text, Path(active.source), kits(), None)
+        layout = read_layout(config, options.hierarchy, client.status().node)
+        with _lock(options, layout), asyncio.Runner() as runner, open_session(config.aws.region) as aws:
+            return _Command(options, client, layout, Account(runner, aws, config, layout)).run()
+    except (AwsError, ConfigError, SnapshotError, StepError) as error:
+        return _as_step_error(error).report()
+
+
+def _as_step_error(error: Exception) -> StepError:
+    hint = _IAM_HINT if isinstance(error, AwsError) else getattr(error, "hint", "")
+    return error if isinstance(error, StepError) else StepError(str(error), hint)
+
+
+@contextmanager
+def _lock(options: Namespace, layout: Layout) -> Iterator[None]:
+    path = start_lock_path(options.socket.parent, layout.name).with_suffix(".lock")
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    with path.open("wb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            text = f"another restore or test of {layout.name} is running on this node"
+            raise StepError(text, "wait for it to end, and run the same command again") from error
+        yield
+
+
+class _Command:
+    """One run of the command, which holds the hierarchy's lock on this node."""
+
+    def __init__(self, options: Namespace, client: AgentClient, layout: Layout, account: Account) -> None:
+        self._options, self._client, self._layout, self._account = options, client, layout, account
+        self._cluster = options.from_cluster or account.cluster
+
+    def run(self) -> int:
+        options = self._options
+        if options.release:
+            return self._release()
+        for finding in assembly_findings():  # udev would offer the temporary volume to mdadm.
+            raise StepError(finding.problem, finding.remedy)
+        copies.unmount_copies(self._layout, "restore")  # A killed command leaves its mounts.
+        try:
+            with interrupt_on_signals():
+                return self._test() if options.test else self._mount() if options.to else self._restore()
+        finally:
+            with _best_effort("a temporary volume remains, and is billed"):
+                self._clean_up()
+
+    def _clean_up(self) -> None:
+        copies.unmount_copies(self._layout, "restore")
+        owner = None
+        with suppress(ApiError):  # An agent that stops also ends its scheduled test.
+            owner = self._owner()
+        self._account.delete_abandoned(owner, ["files"] if copies.mounted_at(self._layout, "files") else [])
+
+    def _restore(self) -> int:
+        procedure, name = Restore(self._options, self._client, self._layout, self._account), self._layout.name
+        try:
+            report = procedure.run()
+        finally:
+            with _best_effort("a backup remains exempt from retention"):
+                for cluster in dict.fromkeys(procedure.held):
+                    self._account.release_holds(cluster)
+                if procedure.stale_undo:
+                    self._account.delete_undo_backup(procedure.stale_undo)
+        if report is not None:
+            self._print(
+                report,
+                f"{name} is in service with the data of {report.backup} ({report.downtime_s:.0f} s down).\n"
+                f"To undo the restore:         kage mirror restore {name} --backup {report.undo}\n"
+                f"To delete the former data:   kage mirror restore {name} --release --backup {report.undo}",
+            )
+        return exits.OK
+
+    def _mount(self) -> int:
+        layout, base = self._layout, self._options.to.resolve()
+        release = f"kage mirror restore {layout.name} --release"
+        if earlier := copies.mounted_at(layout, "files"):
+            raise StepError(f"a backup of {layout.name} is already mounted on {earlier}", f"run: {release}")
+        if any(map(base.is_relative_to, layout.managed)) or (base.exists() and any(base.iterdir())):
+            text = f"{base} is not empty, or is on a filesystem that the cluster manages"
+            raise StepError(text, "name a new directory, such as /mnt/backup", exits.USAGE)
+        backup = self._account.choose(self._options.backup, self._options.from_cluster)
+        try:
+            with copies.open_copies(self._account.attach(backup, "files"), self._cluster) as opened:
+                copies.mount_copies(layout, opened, base, "files")
+        except BaseException:
+            copies.unmount_copies(layout, "files")
+            raise
+        usual = (*layout.roots.values(), *(point for _, point in layout.binds))
+        paths = [str(path) for path in (copies.below(base, path) for path in usual) if path.exists()]
+        text = f"{backup.id} is mounted read-only on {', '.join(paths)}."
+        self._print({"backup": backup.id, "paths": paths}, f"{text}\nIt is billed until you run: {release}")
+        return exits.OK
+
+    def _test(self) -> int:
+        options, layout = self._options, self._layout
+        if self._owner() == layout.me:
+            raise StepError(f"{layout.name} is in service on this node", "run the test on a standby")
+        backup = self._account.choose(options.backup, options.from_cluster)
+        try:
+            with copies.open_copies(self._account.attach(backup, "test"), self._cluster) as opened:
+                result, reason = sandbox.run_test(
+                    layout,
+                    opened,
+                    options.test_command,
+                    timeout_s=options.timeout / 1_000,
+                    is_owner=lambda: self._owner() == layout.me,
+                )
+        except copies.DamagedBackupError as error:
+            result, reason = "failed", error.text
+        if result != "skipped":
+            self._account.tag(backup, tested_tag(passed=result == "passed"))
+        if result != "passed":
+            print_error(
+                f"the test of {backup.id} {'has failed' if result == 'failed' else 'was abandoned'}: {reason}"
+            )
+        if options.json or result == "passed":
+            report = BackupTestReport(backup=backup.id, result=result, reason=reason)
+            self._print(report, f"{backup.id} has passed the test.")
+        return exits.OK if result == "passed" else exits.REFUSED
+
+    def _release(self) -> int:
+        layout, name = self._layout, self._options.backup
+        if name is None:
+            released = copies.mounted_at(layout, "files")
+            copies.unmount_copies(layout, "files")
+            self._clean_up()
+        elif self._owner() != layout.me:
+            raise StepError(
+                f"{layout.name} is not in service on this node", "run this command on its active node"
+            )
+        else:
+            with Exchange(layout) as exchange:
+                exchange.open()
+                if exchange.journal is not None:
+                    raise StepError("a restore is unfinished", f"run: kage mirror restore {layout.name}")
+                if name.startswith(KEPT_PREFIX):
+                    released = name if name in exchange.kept() else None
+                    exchange.discard(
+                        WORK_DIRECTORY / Path(name).name
+                    )  # This also finishes an earlier attempt.
+                else:
+                    released = name if self._account.delete_undo_backup(name) else None
+        text = f"Released {released}." if released else "There was nothing to release."
+        self._print({"released": released}, text)
+        return exits.OK
+
+    def _owner(self) -> str | None:
+        return require_hierarchy(self._client.status(), self._layout.name).owner
+
+    def _print(self, report: object, text: str) -> None:
+        if self._options.json:
+            print_json(report)
+        else:
+            print_line(text)
+
+
+@contextmanager
+def _best_effort(consequence: str) -> Iterator[None]:
+    """Report the failure of a cleanup, which must not hide the command's own result."""
+    try:
+        yield
+    except (AwsError, SnapshotError, StepError) as error:
+        print_error(f"{consequence}: {error}", _as_step_error(error).hint)

@@ -1,0 +1,246 @@
+"""Exchanges the files on a hierarchy's mounted mirrors for those of a backup, under a journal.
+
+The journal and the markers are on the mirrors, so any node that mounts them can continue. Every step can be
+repeated, and the journal names a phase only when the work before it is durable on all mirrors.
+
+Invariants:
+- Every mirror has the marker that blocks the service before the first file moves, and keeps it until all
+  mirrors durably hold the restored data.
+- The replaced files are only renamed, unless the journal names a complete backup of them.
+- While it is open, an `Exchange` keeps the mirrors busy. An unmount therefore ends the process, which can
+  never write to a bare mount point.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, suppress
+from enum import IntEnum
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from agent.cli.guided import host
+from agent.cli.guided.protect.tree_copy import TreeCopy, copy_directory_attributes, measure
+from agent.cli.guided.restore.copies import DamagedBackupError, below
+from agent.cli.guided.restore.layout import Layout
+from agent.cli.guided.steps import StepError
+from agent.decoding import decode_json
+from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
+from agent.system import leftovers
+from agent.system.atomic_file import replace_file
+
+MIXED = WORK_DIRECTORY / "mixed"  # A backup that contains this file was taken during an exchange.
+JOURNAL, STAGED = WORK_DIRECTORY / "journal.json", WORK_DIRECTORY / "staged"
+KEPT_PREFIX = "before-"  # The ID of replaced files that are kept on the mirrors starts with this.
+RESERVE_SHARE = 0.05  # Staging leaves this share of a filesystem to the running service.
+
+
+class Phase(IntEnum):
+    """The work that an unfinished restore does next. The data is untouched before CLEARING."""
+
+    STAGING = 1  # The backup is copied beside the data.
+    STOPPING = 2
+    CLEARING = 3  # The old files are moved aside.
+    FILLING = 4  # A restore in place deletes the old files, and copies the backup.
+    PLACING = 5  # The new files are moved to their paths.
+    STARTING = 6
+
+
+class Journal(msgspec.Struct, frozen=True, kw_only=True):
+    """An unfinished restore."""
+
+    backup: str
+    from_cluster: str | None
+    kept: str  # The directory for the replaced files.
+    in_place: bool = False
+    phase: Phase = Phase.STAGING
+    undo: str = ""  # For a restore in place, the backup of the replaced files.
+    stopped: list[str] = []  # The resources that the restore has stopped.
+
+    @property
+    def needs_backup(self) -> bool:
+        """Return whether files remain to be copied from the backup."""
+        return self.phase <= (Phase.FILLING if self.in_place else Phase.STAGING)
+
+
+class Exchange(ExitStack):
+    """The mirrors of a hierarchy, which must be mounted on this node. The methods may raise OSError."""
+
+    def __init__(self, layout: Layout) -> None:
+        super().__init__()
+        self._layout, self.roots = layout, list(layout.roots.values())
+        self.journal: Journal | None = None
+
+    def open(self) -> None:
+        """Keep the mirrors mounted, and read the journal."""
+        for root in self.roots:
+            unnamed = self.enter_context(tempfile.TemporaryFile(dir=root))  # noqa: SIM115
+            if not root.is_mount() or os.fstat(unnamed.fileno()).st_dev != root.stat().st_dev:
+                raise StepError(f"{root} is not mounted", "`kage status` shows the state of the hierarchy")
+            if os.path.lexists(work := root / WORK_DIRECTORY) and not leftovers.is_private(work):
+                hint = "if only its owner or mode has changed, give it to root with the mode 700"
+                raise StepError(f"{work} is not a private directory of root", hint)
+            if (root / JOURNAL).exists():
+                try:
+                    self.journal = decode_json((root / JOURNAL).read_bytes(), type=Journal)
+                except msgspec.DecodeError as error:
+                    raise StepError(f"cannot read {root / JOURNAL}: {error}", "repair the file") from error
+
+    def save(self, journal: Journal, **changes: Any) -> Journal:
+        """Write the journal with some fields changed, and return it."""
+        # If the write is interrupted, the file may have the new content, so nothing may be rolled back.
+        self.journal = journal = msgspec.structs.replace(journal, **changes)
+        path = next(
+            (root / JOURNAL for root in self.roots if (root / JOURNAL).exists()), self.roots[0] / JOURNAL
+        )
+        replace_file(path, msgspec.json.encode(journal))
+        return journal
+
+    @property
+    def is_closed(self) -> bool:
+        """Return whether every mirror has the marker that blocks the service."""
+        return all((root / MARKER).exists() for root in self.roots)
+
+    def mark(self, marker: Path = MARKER) -> None:
+        """Create a marker on every mirror, and return once it is durable."""
+        for root in self.roots:
+            replace_file(root / marker, b"")
+        self._flush()
+
+    def unmark(self) -> None:
+        """Allow the service to start."""
+        for marker in (MIXED, MARKER):
+            for root in self.roots:
+                (root / marker).unlink(missing_ok=True)
+        self._flush()
+
+    def kept(self) -> list[str]:
+        """Return the IDs of the replaced files that earlier restores have kept on all mirrors."""
+        names = (
+            {path.name for path in (root / WORK_DIRECTORY).glob(f"{KEPT_PREFIX}*")} for root in self.roots
+        )
+        return sorted(set.intersection(*names))
+
+    def require_usable(self, base: Path) -> None:
+        """Raise StepError unless the service could start on the backup that is mounted below `base`."""
+        if any((below(base, root) / MIXED).exists() for root in self.roots):
+            raise DamagedBackupError("the backup was taken during a restore, so its files are incomplete")
+        for source, point in self._layout.binds:
+            if not os.path.lexists(below(base, source)):
+                text = f"the backup has no {source}, which the configuration mounts on {point}"
+                raise StepError(text, "select a newer backup, or copy single files with --to DIRECTORY")
+
+    def find_room(self, base: Path) -> tuple[int, bool]:
+        """Return the size of the backup below `base`, and whether it fits only in place of the data."""
+        total, in_place = 0, False
+        for root in self.roots:
+            _delete(root / STAGED)
+            excluded, disk = self._layout.excluded(root), os.statvfs(root)
+            needed = measure(below(base, root), excluded)
+            total += needed.size
+            inodes = disk.f_favail if disk.f_files else needed.inodes
+            if (
+                needed.size > (disk.f_bavail - RESERVE_SHARE * disk.f_blocks) * disk.f_frsize
+                or needed.inodes > inodes
+            ):
+                in_place, current = True, measure(root, excluded)
+                room = disk.f_bfree * disk.f_frsize + current.size
+                if needed.size > room or needed.inodes > inodes + current.inodes:
+                    raise StepError(
+                        f"{root} has no room for the backup, which has {needed.size / 1e6:,.0f} MB in "
+                        f"{needed.inodes:,} files",
+                        "enlarge the mirror with `kage mirror grow`"
+                        + "".join(f", or delete {name} with --release --backup" for name in self.kept()[:1]),
+                    )
+        return total, in_place
+
+    def stage(self, base: Path, on_progress: Callable[[str], None]) -> None:
+        """Copy the backup below `base` to the staging directories."""
+
+        def report(share: float) -> None:
+            on_progress(f"copying {root} ({share:.0%})")
+
+        for root in self.roots:
+            (root / WORK_DIRECTORY).mkdir(mode=0o700, exist_ok=True)
+            TreeCopy(below(base, root), root / STAGED, report, skip=self._layout.excluded(root)).copy_idle()
+        self._flush()
+
+    def replace_data(self, journal: Journal, base: Path, on_progress: Callable[[str], None]) -> Journal:
+        """Exchange the files, or continue doing so. The service must be stopped, and the mirrors marked."""
+        if journal.phase is Phase.STOPPING:
+            self.mark(MIXED)
+            journal = self.save(journal, phase=Phase.CLEARING)
+        if journal.phase is Phase.CLEARING:
+            for root in self.roots:
+                self._move(root, root, root / WORK_DIRECTORY / journal.kept)
+            self._flush()
+            journal = self.save(journal, phase=Phase.FILLING if journal.in_place else Phase.PLACING)
+        if journal.phase is Phase.FILLING:
+            for root in self.roots:
+                _delete(root / WORK_DIRECTORY / journal.kept)
+            self._flush()  # Until then, the filesystem may not reuse the space.
+            self.stage(base, on_progress)
+            journal = self.save(journal, phase=Phase.PLACING)
+        if journal.phase is Phase.PLACING:
+            for root in self.roots:
+                self._move(root, root / _source(journal), root)
+            self._flush()
+            journal = self.save(journal, phase=Phase.STARTING)
+        return journal
+
+    def end(self) -> None:
+        """Delete the journal and the remains of the staged files, after the markers."""
+        is_complete = self.journal is not None and self.journal.phase is Phase.STARTING
+        self.discard(_source(self.journal) if self.journal and is_complete else STAGED)
+
+    def discard(self, directory: Path) -> None:
+        """Delete a directory on all mirrors, and then the journal."""
+        for root in self.roots:
+            if directory != STAGED and (root / directory).exists():  # A partial tree must lose its name.
+                _delete(root / STAGED)
+                (root / directory).rename(root / STAGED)
+        self._flush()
+        for root in self.roots:
+            _delete(root / STAGED)
+        for root in self.roots:
+            (root / JOURNAL).unlink(missing_ok=True)
+            with suppress(OSError):  # The directory has kept files, or does not exist.
+                (root / WORK_DIRECTORY).rmdir()
+        self._flush()
+        self.journal = None
+
+    def _move(self, root: Path, source: Path, target: Path) -> None:
+        fixed = {parent for path in self._layout.nested(root) for parent in path.parents}
+        _move_entries(source, target, Path(), fixed=fixed, excluded=self._layout.excluded(root))
+
+    def _flush(self) -> None:
+        host.run("sync", "--file-system", "--", *map(str, self.roots))
+
+
+def _source(journal: Journal) -> Path:
+    return WORK_DIRECTORY / journal.backup if journal.backup.startswith(KEPT_PREFIX) else STAGED
+
+
+def _move_entries(
+    source: Path, target: Path, name: Path, *, fixed: Collection[Path], excluded: Collection[Path]
+) -> None:
+    """Rename the entries of a directory. The `fixed` directories lead to mount points, so they stay."""
+    (target / name).mkdir(mode=0o700, exist_ok=True)
+    copy_directory_attributes(source / name, target / name)
+    for entry in [name / path.name for path in (source / name).iterdir()]:
+        if entry in excluded:
+            continue
+        if entry in fixed:
+            _move_entries(source, target, entry, fixed=fixed, excluded=excluded)
+        else:
+            (source / entry).rename(target / entry)
+
+
+def _delete(directory: Path) -> None:
+    if directory.exists():
+        shutil.rmtree(directory)

@@ -1,0 +1,49 @@
+"""Parser of `kage mirror restore`, which restores, mounts or tests a backup."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from agent.cli.parser.builder import CommandGroup, add_state_dir
+from agent.cli.parser.values import duration_ms
+
+
+def add_restore(actions: CommandGroup) -> None:
+    """Add the action `restore` to the subcommand `kage mirror`."""
+    action = actions.add(
+        "restore",
+        "guided.restore.command:restore",
+        "replace a hierarchy's data with a backup, or mount or test a backup",
+    )
+    action.add_argument("hierarchy", metavar="HIERARCHY", help="the name of the hierarchy")
+    action.add_argument(
+        "--backup",
+        metavar="ID",
+        help="the backup, or the data that an earlier restore has kept (default: the newest complete backup)",
+    )
+    action.add_argument(
+        "--from-cluster", metavar="NAME", help="use the backups of another cluster in this region"
+    )
+    modes = action.add_mutually_exclusive_group()
+    modes.add_argument("--to", type=Path, metavar="DIRECTORY", help="only mount the backup there, read-only")
+    modes.add_argument("--test", action="store_true", help="only check the backup; run this on a standby")
+    modes.add_argument(
+        "--release",
+        action="store_true",
+        help="unmount the backup of --to; with --backup, give up the data that a restore has kept",
+    )
+    action.add_argument(
+        "--command",
+        dest="test_command",
+        metavar="TEXT",
+        help="with --test, a shell command that must succeed; it finds the backup at the data's usual paths",
+    )
+    action.add_argument(
+        "--timeout",
+        type=duration_ms,
+        default="6h",
+        metavar="TIME",
+        help="with --test, the time after which the test is abandoned (default: %(default)s)",
+    )
+    action.add_argument("--yes", action="store_true", help="restore without asking for the hierarchy's name")
+    add_state_dir(action)

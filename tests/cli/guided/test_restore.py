@@ -1,0 +1,238 @@
+"""The procedure of `kage mirror restore` on plain directories, with a kill at every step."""
+
+from __future__ import annotations
+
+import os
+from argparse import Namespace
+from collections.abc import Callable
+from contextlib import nullcontext
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from agent.api.reports import AnswerReport
+from agent.cli.guided import host
+from agent.cli.guided.outage import Outage
+from agent.cli.guided.protect import writers
+from agent.cli.guided.restore import copies, exchange, procedure
+from agent.cli.guided.restore.layout import Layout
+from agent.cli.guided.restore.procedure import Restore, RestoreReport
+from agent.cli.guided.steps import StepError
+from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
+from agent.system.backup_view import Backup
+
+ACCEPTED = AnswerReport(accepted=True, text="")
+CHANGES = ("rename", "replace", "unlink", "rmdir", "mkdir", "chmod")
+
+
+class KilledError(BaseException):
+    """The process has died, so this and every later call has no effect."""
+
+
+def write_tree(roots: list[Path], word: str) -> None:
+    outer, inner = roots
+    for path in (outer / "db/table", outer / f"only-{word}", inner / "log"):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(word)
+    outer.chmod({"old": 0o750, "new": 0o711}[word])
+
+
+def read_tree(root: Path) -> object:
+    files = (path for path in root.rglob("*") if path.is_file() and WORK_DIRECTORY.name not in path.parts)
+    return root.stat().st_mode, {str(path.relative_to(root)): path.read_text() for path in files}
+
+
+class World:
+    """One hierarchy with a mirror inside another, as both the agent and the account."""
+
+    cluster = "shop"
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.roots = folder, [folder / "data", folder / "data/db/wal"]
+        self.backup = copies.below(folder / "restore/shop.backup", self.roots[0])
+        write_tree(self.roots, "new")
+        write_tree([self.backup, self.backup / "db/wal"], "old")
+        self.old, self.new = read_tree(self.backup), read_tree(self.roots[0])
+        self.layout = Layout(
+            name="shop",
+            me="a",
+            roots=dict(zip(("data", "wal"), self.roots, strict=True)),
+            filesystems=[],
+            binds=[],
+            users=["db"],
+            managed=[],
+            is_asynchronous=False,
+        )
+        self.phase, self.state, self.why, self.version = "running", "ISP", "", 5
+        self.undo: dict[str, object] = {}
+        self.calls_left = -1
+
+    def run(self, backup: str | None = None) -> RestoreReport | None:
+        options = Namespace(
+            socket=self.folder / "agent.sock", json=True, yes=True, backup=backup, from_cluster=None
+        )
+        return Restore(options, self, self.layout, self).run()  # type: ignore[arg-type]
+
+    def spend_call(self) -> None:
+        if self.calls_left == 0:
+            raise KilledError
+        self.calls_left -= 1
+
+    def take_over(self) -> None:
+        self.phase, self.state, self.why = "starting", "unknown", ""
+        self._advance()
+
+    def _advance(self) -> None:
+        if self.state == "unknown" and not any((root / MARKER).exists() for root in self.roots):
+            self.phase, self.state = "running", "ISP"
+            assert read_tree(self.roots[0]) in (self.old, self.new), "the service has started on mixed data"
+
+    def status(self) -> Any:
+        self._advance()
+        on_node = SimpleNamespace(state=self.state, why=self.why)
+        resource = SimpleNamespace(tag="db", depends_on=[], nodes={"a": on_node})
+        nodes = {"a": SimpleNamespace(phase=self.phase)}
+        view = SimpleNamespace(
+            name="shop", owner="a", held=False, maintenance=None, nodes=nodes, resources=[resource]
+        )
+        return SimpleNamespace(hierarchies=[view], protocol_version=self.version)
+
+    def stop_alone(self, _tag: str, *, above: bool) -> AnswerReport:
+        self.spend_call()
+        assert self.phase == "running"
+        assert above
+        self.state, self.why = "OSU", "stopped by an operator"
+        return ACCEPTED
+
+    def start_alone(self, _tag: str) -> AnswerReport:
+        self.spend_call()
+        self.state, self.why = "unknown", ""
+        self._advance()
+        return ACCEPTED
+
+    def choose(self, wanted: str | None, _cluster: str | None) -> Backup:
+        name = wanted or "snap-1"
+        return Backup(
+            id=name, hierarchy="shop", region="", taken_time=0, state="complete", snapshots={}, held=True
+        )
+
+    def attach(self, *_: object) -> None:
+        self.spend_call()
+
+    def begin_undo_backup(self, _client: object) -> str:
+        assert self.state != "ISP"
+        self.undo[name := f"snap-undo-{len(self.undo)}"] = read_tree(self.roots[0])
+        return name
+
+    def await_backup(self, _name: str) -> None:
+        self.spend_call()
+
+
+@pytest.fixture
+def make_world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., World]:
+    worlds = list[World]()
+
+    def mortal(function: Callable[..., object]) -> Callable[..., object]:
+        return lambda *args, **kwargs: worlds[-1].spend_call() or function(*args, **kwargs)
+
+    def make(*, in_place: bool = False) -> World:
+        monkeypatch.setattr(exchange, "RESERVE_SHARE", float(in_place))
+        worlds.append(World(tmp_path / str(len(worlds))))
+        return worlds[-1]
+
+    make()
+    for name in CHANGES:
+        monkeypatch.setattr(os, name, mortal(getattr(os, name)))
+    for owner, name in ((os, "fsync"), (host, "run"), (writers, "require_none"), (copies, "mount_copies")):
+        monkeypatch.setattr(owner, name, lambda *_: None)
+    for owner, name in ((Outage, "begin"), (Restore, "_await"), (procedure, "ignore_signals")):
+        monkeypatch.setattr(owner, name, lambda *_: None)
+    monkeypatch.setattr(copies, "open_copies", lambda *_: nullcontext())
+    monkeypatch.setattr(Path, "is_mount", lambda _: True)
+    return make
+
+
+def kept_trees(world: World) -> list[object]:
+    """Return the data that could be restored to undo the restores, with the inner mirror in its place."""
+    trees = list(world.undo.values())
+    for outer in (world.roots[0] / WORK_DIRECTORY).glob("before-*"):
+        (world.roots[1] / WORK_DIRECTORY / outer.name).rename(outer / "db/wal")
+        files = {
+            str(path.relative_to(outer)): path.read_text() for path in outer.rglob("*") if path.is_file()
+        }
+        trees.append((outer.stat().st_mode, files))
+    return trees
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("takeover", [False, True])
+@pytest.mark.parametrize("in_place", [False, True])
+def test_kill_at_any_step_serves_no_mixed_data_and_a_repetition_finishes(
+    make_world: Callable[..., World], *, in_place: bool, takeover: bool
+) -> None:
+    for step in count():
+        world = make_world(in_place=in_place)
+        world.calls_left = step
+        try:
+            world.run()
+        except KilledError:
+            world.calls_left = -1
+        else:
+            world.calls_left = -1
+            break
+        if takeover:
+            world.take_over()
+        assert world.state != "ISP" or read_tree(world.roots[0]) in (world.old, world.new)
+        if world.phase == "starting" and not all((root / MARKER).exists() for root in world.roots):
+            repeat_after_partial_marking(world)
+        else:
+            world.run()
+        world.status()
+        assert (world.state, read_tree(world.roots[0])) == ("ISP", world.old), step
+        assert world.new in kept_trees(world), step
+        assert bool(world.undo) == in_place
+    assert step > 40
+
+
+def repeat_after_partial_marking(world: World) -> None:
+    try:
+        world.run()
+    except StepError:  # The first repetition only lets the service start on its unchanged data.
+        world.run()
+
+
+def test_kept_data_undoes_a_restore(make_world: Callable[..., World]) -> None:
+    world = make_world()
+    first = world.run()
+    assert first
+    second = world.run(first.undo)
+    assert second
+    assert read_tree(world.roots[0]) == world.new
+    assert [path.name for path in (world.roots[0] / WORK_DIRECTORY).iterdir()] == [second.undo]
+    with pytest.raises(StepError, match="has no data named before-"):
+        world.run(first.undo)
+
+
+@pytest.mark.parametrize("cause", ["writer", "undo backup", "mixed backup", "old node", "not confirmed"])
+def test_failure_before_the_first_move_leaves_the_service_on_its_data(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    def fail(*_: object) -> None:
+        raise StepError(cause)
+
+    world = make_world(in_place=cause == "undo backup")
+    places = {"writer": (writers, "require_none"), "undo backup": (world, "await_backup")}
+    if place := (places | {"not confirmed": (Restore, "_confirm")}).get(cause):
+        monkeypatch.setattr(*place, fail)
+    world.version = 4 if cause == "old node" else 5
+    if cause == "mixed backup":
+        (world.backup / WORK_DIRECTORY).mkdir()
+        (world.backup / exchange.MIXED).touch()
+    expected = {"mixed backup": "taken during a restore", "old node": "release 0.5.0"}.get(cause, cause)
+    with pytest.raises(StepError, match=expected):
+        world.run()
+    assert (world.state, read_tree(world.roots[0])) == ("ISP", world.new)
+    assert not any((root / WORK_DIRECTORY).exists() for root in world.roots)

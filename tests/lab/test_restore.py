@@ -1,0 +1,262 @@
+"""Tests `kage mirror restore` with PostgreSQL on a real mirror, also through power cuts and kills."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pytest
+
+from agent.cli.operate.snapshot_retention import HOLD, TESTED
+from agent.executor.restore_gate import MARKER
+from tests.lab.backed_up_cluster import DATA, ROOT, BackedUpCluster
+from tests.lab.disk import some
+from tests.lab.guest import GuestProcess
+from tests.lab.mirrored_cluster import OTHER, TAG, WAIT_TIMEOUT_S, _data_area
+from tests.lab.postgresql_example import EXAMPLE
+from tests.machines.reference import HIERARCHY, NODES
+from tests.support.logs import LOGS
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3_600)]
+
+FIRST, SECOND = NODES
+FILES = [f"{ROOT}/{name}" for name in "abcd"]  # Each has the word "old" in the backup, and "new" later.
+# Runs `kage`, but stops it at the Nth call of a function. The arguments are the function's name and N.
+PAUSING_KAGE = """
+import os, pathlib, sys, time
+from agent.cli.guided import host
+from agent.cli.guided.protect import tree_copy
+from agent.cli.guided.restore import exchange
+from agent.cli.main import main
+name, left = sys.argv[1], int(sys.argv[2])
+owner = {"rename": pathlib.Path, "_copy_content": tree_copy}.get(name, exchange.Exchange)
+original = getattr(owner, name)
+def pausing(*args, **kwargs):
+    global left
+    if not (left := left - 1):
+        if name == "rename":  # The earlier renames reach the disks, as at the next commit of the journal.
+            os.sync()
+        print("paused", flush=True)
+        time.sleep(3600)
+    return original(*args, **kwargs)
+setattr(owner, name, pausing)
+sys.exit(main(sys.argv[3:]))
+"""
+SWAP_POINTS = [("_copy_content", 150), ("mark", 1), ("mark", 2), ("rename", 2), ("rename", 4), ("save", 5)]
+SWAP_POINTS += [("rename", 7), ("rename", 9), ("save", 6), ("unmark", 1), ("end", 1), ("_flush", 4)]
+IN_PLACE_POINTS = [("save", 4), ("mark", 2), ("rename", 3), ("_flush", 4), ("_copy_content", 3)]
+IN_PLACE_POINTS += [("_copy_content", 250), ("rename", 9), ("unmark", 1)]
+
+
+@dataclass
+class Scene:
+    """The cluster with one backup, which must have the rows `required`, and may have those up to `last`."""
+
+    cluster: BackedUpCluster
+    backup: str
+    required: set[int]
+    last: int
+
+    def age(self, node: str, *, fills: bool = False) -> None:
+        """Change all data, including the table. With `fills`, leave no room for a second copy."""
+        fill = f"fallocate -l $(($(stat -f -c '%a * %S' {ROOT}) - 7000000)) {ROOT}/filler" if fills else ""
+        self.cluster.query(node, "DELETE FROM kept; INSERT INTO kept VALUES (-1)")
+        script = f"echo new | tee {' '.join(FILES)}\n{fill}\nsync -f {ROOT}"
+        self.cluster.machines[node].shell(script, WAIT_TIMEOUT_S)
+
+    def version(self, node: str) -> str:
+        """Return whether a node serves the "old" or the "new" data, and assert that it is not a mixture."""
+        (word,) = set(self.cluster.machines[node].run("cat", *FILES).split())
+        rows = set(map(int, self.cluster.query(node, "SELECT number FROM kept")))
+        assert rows == {-1} if word == "new" else self.required <= rows <= set(range(1, self.last + 1))
+        return word
+
+
+def back_up_under_load(cluster: BackedUpCluster) -> Scene:
+    cluster.machines[FIRST].shell(f"echo old | tee {' '.join(FILES)}; sync -f {ROOT}")
+    rows = cluster.start_rows()
+    process, before = cluster.spawn(FIRST, "snapshot", TAG), rows.acknowledged()
+    while not cluster.images:  # The last row that is known to precede the call must be in the snapshot.
+        before, polls = rows.acknowledged(), iter((True,))
+        cluster.serve_until(polls.__next__)
+        assert process.running or cluster.images, process.output
+    last = rows.acknowledged()[-1] + 1  # This row may have begun.
+    cluster.finish(process)
+    rows.wait_more(3, WAIT_TIMEOUT_S)
+    rows.stop()
+    (backup,) = cluster.images
+    return Scene(cluster, backup, set(before), last)
+
+
+@pytest.fixture(scope="module")
+def scene(built: None, request: pytest.FixtureRequest) -> Iterator[Scene]:
+    with BackedUpCluster(getattr(request, "param", "ext4")) as cluster:
+        request.node.stash[LOGS] = cluster.log_tails
+        cluster.set_up()
+        yield back_up_under_load(cluster)
+
+
+def pause(scene: Scene, node: str, point: tuple[str, int]) -> GuestProcess:
+    """Begin a restore, and return its process once that has stopped at a point."""
+    program = (sys.executable, "-c", PAUSING_KAGE, *map(str, point))
+    process = scene.cluster.spawn(
+        node, "restore", HIERARCHY, "--yes", "--backup", scene.backup, program=program
+    )
+    scene.cluster.serve_until(lambda: "paused" in process.output or not process.running)
+    assert process.running, process.output
+    return process
+
+
+def settle(scene: Scene, seen_by: str) -> tuple[str, str]:
+    """Wait until a node serves or is blocked. Return it, and "old", "new" or "blocked"."""
+    cluster, found = scene.cluster, list[tuple[str, str]]()
+
+    def has_settled() -> bool:
+        view = cluster.hierarchy(seen_by)
+        if view.owner is None or not cluster.machines[view.owner].on:
+            return False
+        states = {item.tag: item.nodes[view.owner] for item in cluster.hierarchy(view.owner).resources}
+        if cluster.in_service(view.owner):
+            found.append((view.owner, scene.version(view.owner)))
+        elif states["db"].state == "OSU" and "restore of the data" in states["data"].why:
+            assert not cluster.machines[view.owner].run("pgrep", "postgres", check=False)
+            found.append((view.owner, "blocked"))
+        return bool(found)
+
+    cluster.wait_until(has_settled, WAIT_TIMEOUT_S, "a node serves or is blocked")
+    return found[0]
+
+
+def undo_id(output: str) -> str:
+    (found,) = re.findall(r"To undo the restore: .* --backup (\S+)", output)
+    return str(found)
+
+
+def test_killed_restore_blocks_the_service_until_a_repetition_brings_back_the_rows(scene: Scene) -> None:
+    cluster = scene.cluster
+    scene.age(FIRST)
+    pause(scene, FIRST, ("rename", 7)).send(signal.SIGKILL)
+    assert cluster.api(FIRST).start_alone("db").accepted
+    cluster.wait_until(
+        lambda: any(
+            "kage mirror restore" in item.nodes[FIRST].why for item in cluster.hierarchy(FIRST).resources
+        ),
+        WAIT_TIMEOUT_S,
+        "the marker blocks the start",
+    )
+    assert not cluster.machines[FIRST].run("pgrep", "postgres", check=False)
+    output = cluster.restore(FIRST)
+    assert scene.version(FIRST) == "old"
+    assert cluster.machines[FIRST].read(f"{ROOT}/{MARKER.parent}/{undo_id(output)}/a") == "new\n"
+    assert cluster.temporary_volumes() == []
+    assert HOLD not in cluster.snapshot_tags(scene.backup)
+
+
+@pytest.mark.long
+def test_backup_is_mounted_tested_and_fails_its_test_when_damaged(scene: Scene) -> None:
+    cluster, standby = scene.cluster, scene.cluster.machines[SECOND]
+    assert f"/mnt/backup{DATA}" in cluster.restore(SECOND, "--to", "/mnt/backup")
+    assert standby.read(f"/mnt/backup{FILES[0]}") == "old\n"
+    assert standby.run("stat", "-c", "%u %a", "/mnt/backup").split() == ["0", "700"]
+    assert {"ro", "nosuid", "nodev"} <= set(
+        standby.run("findmnt", "-no", "OPTIONS", f"/mnt/backup{DATA}").split(",")
+    )
+    (command,) = re.findall(r"dump='(.*?)'", (EXAMPLE / "by-hand.md").read_text(), re.DOTALL)
+    assert "has passed" in cluster.restore(
+        SECOND, "--test", "--command", command.replace("/mnt/data/postgresql", DATA)
+    )
+    assert set(map(str, scene.required)) <= set(standby.read("/root/kept.sql").splitlines())
+    assert cluster.snapshot_tags(scene.backup)[TESTED].endswith(" passed")
+    assert len(cluster.temporary_volumes()) == 1
+    assert "Released /mnt/backup" in cluster.restore(SECOND, "--release")
+    assert "nothing to release" in cluster.restore(SECOND, "--release")
+    assert standby.run("losetup") == ""
+
+    image = cluster.images[scene.backup]
+    intact, device = image.read_bytes(), f"{image}?offset={_data_area(image)[0]}"
+    subprocess.run(("e2fsck", "-fy", device), capture_output=True, check=False)  # A replay would repair it.
+    subprocess.run(("debugfs", "-w", "-R", "clri /postgresql/base", device), capture_output=True, check=True)
+    assert f"the filesystem of {TAG} is damaged" in cluster.restore(SECOND, "--test", code=1)
+    assert cluster.snapshot_tags(scene.backup)[TESTED].endswith(" failed")
+    image.write_bytes(intact)
+
+    test = cluster.spawn(SECOND, "restore", HIERARCHY, "--test", "--json", "--command", "sleep 3599")
+    cluster.serve_until(lambda: standby.run("pgrep", "-x", "sleep", check=False))
+    cluster.switch_over(SECOND)
+    assert json.loads(cluster.finish(test, 1).partition("\n")[2])["result"] == "skipped"
+    assert not standby.run("pgrep", "-x", "sleep", check=False)
+    assert cluster.temporary_volumes() == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("in_place", [False, True], ids=["staged", "in-place"])
+def test_restore_of_a_stopped_hierarchy_can_be_undone(scene: Scene, *, in_place: bool) -> None:
+    cluster, node = scene.cluster, scene.cluster.current_owner()
+    cluster.wait_in_sync(node)
+    release_kept(cluster, node)
+    scene.age(node, fills=in_place)
+    cluster.kage(node, "stop", HIERARCHY)
+    starts = len([event for event in cluster.events(node, "action-finished") if event.tag == "db"])
+    assert "not confirmed" in cluster.restore(node, code=1)
+    assert cluster.hierarchy(node).held
+    assert len([event for event in cluster.events(node, "action-finished") if event.tag == "db"]) == starts
+    undo = undo_id(cluster.restore(node, "--yes"))
+    assert undo.startswith("snap-") == in_place
+    assert scene.version(node) == "old"
+    again = undo_id(cluster.restore(node, "--yes", "--backup", undo))
+    assert scene.version(node) == "new"
+    for name in (undo, again):
+        cluster.restore(node, "--release", "--backup", name)
+    cluster.machines[node].shell(f"rm -f {ROOT}/filler; test ! -e {ROOT}/{MARKER.parent}")
+
+
+def release_kept(cluster: BackedUpCluster, node: str) -> None:
+    cluster.machines[node].shell(f"rm -rf {ROOT}/{MARKER.parent}; sync -f {ROOT}", WAIT_TIMEOUT_S)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cut", range(len(SWAP_POINTS) + len(IN_PLACE_POINTS)))
+def test_interrupted_restore_never_serves_mixed_data(scene: Scene, cut: int) -> None:
+    cluster, point = scene.cluster, [*SWAP_POINTS, *IN_PLACE_POINTS][cut]
+    node = cluster.current_owner()
+    cluster.wait_in_sync(node)
+    release_kept(cluster, node)
+    scene.age(node, fills=cut >= len(SWAP_POINTS))
+    process = pause(scene, node, point)
+    fault = ("kill", "owner", "kill", "both", "agent", "owner")[cut % 6]
+    victims = {"owner": [node], "both": random.Random(cut).sample(NODES, 2)}.get(fault, [])
+    for victim in victims:
+        cluster.power_cut(victim, some(seed=cut))
+    if fault == "agent":
+        cluster.agents[node].crash()
+        cluster.agents[node].start()
+    if not victims:  # The command is killed, and an operator then tries to start the service.
+        process.send(signal.SIGKILL)
+        cluster.wait_until(
+            lambda: cluster.api(node).start_alone("route-vip").accepted, WAIT_TIMEOUT_S, "it starts"
+        )
+    if fault == "owner":
+        settle(scene, OTHER[node])
+    if victims:
+        cluster.start(*victims)
+    owner, state = settle(scene, OTHER[node])
+    print(f"cut {cut + 1}: {fault} at {point}; {owner}: {state}", flush=True)
+    cluster.restore(owner, "--yes")
+    assert scene.version(owner) == "old"
+    cluster.machines[owner].shell(f"test ! -e {ROOT}/filler")
+    assert cluster.temporary_volumes() == []
+
+
+@pytest.mark.long
+def test_replicas_end_equal(scene: Scene) -> None:
+    cluster = scene.cluster
+    cluster.wait_in_sync(cluster.current_owner())
+    cluster.shut_down(cluster.current_owner())
+    assert cluster.differing_chunks() == []
+    assert cluster.filesystem_errors() == ""
