@@ -36,6 +36,11 @@ def keep_pending(*regions: str, copy_limit: int = MAX_CONCURRENT_COPIES) -> None
         backend.new_snapshot_state, backend.copy_limit = "pending", copy_limit
 
 
+def complete_at_once(region: str) -> None:
+    """Undo `keep_pending` for a region."""
+    ec2_backends[DEFAULT_ACCOUNT_ID][region].new_snapshot_state = "completed"
+
+
 def finish(region: str, *, error: str = "", count: int | None = None) -> None:
     """Complete the pending snapshots of a region, or only the first `count`. With `error`, they fail."""
     for snapshot in _pending(ec2_backends[DEFAULT_ACCOUNT_ID][region])[:count]:
