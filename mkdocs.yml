@@ -56,6 +56,7 @@ nav:
       - Try the demo: docs/tutorials/demo.md
       - Quick start: docs/tutorials/quickstart.md
       - Protect a whole application: docs/tutorials/application.md
+      - Build a hierarchy in the console: docs/tutorials/console.md
       - Prepare an AWS account: docs/tutorials/aws.md
   - How-to guides:
       - Install a cluster: docs/how-to/install.md

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.config.aliases import aliases_of, kit_aliases
-from agent.config.layout import TABLES
+from agent.config.layout import TABLES, find_tables
 from agent.config.schema.arbiter import FORMER
 from agent.config.toml.editor import ConfigEditError, TomlEditor
 from agent.config.toml.positions import KeyPath
@@ -186,12 +186,8 @@ def _record_replacement(editor: TomlEditor, node: str) -> None:
 
 def _tables_with_overrides(values: dict[str, Any]) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
     """Yield the key path and table of each resource and fencing level. These allow per-node overrides."""
-    for kind in ("hierarchy", "pool"):
-        for name, group in values.get(kind, {}).items():
-            for tag, table in group.get("resource", {}).items():
-                yield (kind, name, "resource", tag), table
-    for name, table in values.get("fencing", {}).get("level", {}).items():
-        yield ("fencing", "level", name), table
+    for pattern in ("hierarchy.*.resource.*", "pool.*.resource.*", "fencing.level.*"):
+        yield from find_tables(values, pattern)
 
 
 def _delete_overrides(editor: TomlEditor, path: KeyPath, table: dict[str, Any], node: str) -> None:

@@ -101,6 +101,12 @@ class _PoolCommand(msgspec.Struct):
     node: str | None = None
 
 
+class _MaintenanceCommand(msgspec.Struct):
+    """The field of a maintenance command that determines which role is required to send it."""
+
+    move: bool = False
+
+
 class Console:
     """The web console application of one node: its routes, sign-in and role-based access control."""
 
@@ -192,8 +198,13 @@ class Console:
                 Route("/v1/drills", self.drill, methods=["POST"]),
                 Route("/v1/config", with_admin_token),
                 Route("/v1/config/plan", with_admin_token, methods=["POST"]),
+                Route("/v1/config/form", with_admin_token, methods=["POST"]),
+                Route("/v1/config/edit", with_admin_token, methods=["POST"]),
+                Route("/v1/config/hosts", with_admin_token),
                 Route("/v1/config/changes/{change}", with_admin_token),
                 Route("/v1/config/apply", with_admin_token, methods=["POST"]),
+                Route("/v1/mirrors/{tag}/create", with_admin_token, methods=["POST"]),
+                Route("/v1/mirrors/{tag}/begin", with_admin_token, methods=["POST"]),
                 Route("/v1/mirrors/{tag}/force", with_admin_token, methods=["POST"]),
                 Route("/v1/mirrors/{tag}/wipe", with_admin_token, methods=["POST"]),
                 Route("/v1/mirrors/{tag}/pause", as_operator, methods=["POST"]),
@@ -201,12 +212,13 @@ class Console:
                 Route("/v1/hierarchies/{name:path}/in-service", as_operator, methods=["POST"]),
                 Route("/v1/hierarchies/{name:path}/switchover", as_operator, methods=["POST"]),
                 Route("/v1/hierarchies/{name:path}/out-of-service", as_admin, methods=["POST"]),
+                Route("/v1/hierarchies/{name:path}/restart", as_admin, methods=["POST"]),
                 Route("/v1/hierarchies/{name:path}/confirm", as_operator, methods=["POST"]),
                 Route("/v1/resources/{tag:path}/recover", as_operator, methods=["POST"]),
                 Route("/v1/resources/{tag:path}/details", as_guest),
                 Route("/v1/resources/{tag:path}/output", as_operator),
                 Route("/v1/resources/{tag:path}/parameters", with_admin_token),
-                Route("/v1/maintenance", as_operator, methods=["POST"]),
+                Route("/v1/maintenance", self.maintenance, methods=["POST"]),
                 Route("/v1/charts", self.charts),
                 Route("/words/{language}.json", _serve_translations),
                 Mount("/", StaticFiles(directory=STATIC, html=True)),
@@ -344,6 +356,13 @@ class Console:
         token, body = await self._read_authorized(request, "operator")
         command = decode(body, _PoolCommand, 'send {"do": "start"}')
         if command.do == "stop" and command.node is None:
+            token = await self._authorize(request, "administrator")
+        return await self._proxy(request, body, token)
+
+    async def maintenance(self, request: Request) -> Response:
+        """Proxy a maintenance command for an operator or, if it empties a node, for an administrator."""
+        token, body = await self._read_authorized(request, "operator")
+        if decode(body, _MaintenanceCommand, 'send {"name": "NAME", "for_ms": 3600000}').move:
             token = await self._authorize(request, "administrator")
         return await self._proxy(request, body, token)
 

@@ -205,6 +205,7 @@ class PoolMonitor:
         members = tuple(dict(vars(backend)) for backend in backends)  # `asdict` is ten times slower.
         stats = {**vars(self._stats), "members": members, "polled_ms": self._polled_ms}
         stats["cache_mib"] = self._pool.settings.cache_mib or 0
+        stats["forward"] = self._pool.settings.forward
         return {"pool": self._pool.name, "classes": classes, **stats}
 
     async def apply_placement(self, placement: Placement) -> None:

@@ -60,7 +60,7 @@ class IpParameters:
             min_length=1,
             max_length=15,
             examples=["eth0"],
-            extra={"safe": True, "values_since": {AUTO: 4}},
+            extra={"safe": True, "values_since": {AUTO: 4}, "suggest": "device"},
         ),
     ]
     announce: Annotated[

@@ -23,6 +23,7 @@ class MirrorParameters:
             description="The block device that holds this node's replica. Nothing else may use any part of "
             "it. Use a name that stays the same after a reboot.",
             examples=["/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol0123456789abcdef0"],
+            extra={"suggest": "disk"},
         ),
     ]
     name: Annotated[

@@ -62,7 +62,7 @@ class Route53Parameters:
         Meta(
             description="The network device whose first address becomes the record's value.",
             min_length=1,
-            extra={"safe": True},
+            extra={"safe": True, "suggest": "device"},
         ),
     ] = None
     ttl_ms: Annotated[

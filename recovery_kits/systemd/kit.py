@@ -67,7 +67,7 @@ class SystemdParameters:
             "enabled, because Kagemusha decides where it starts.",
             pattern=r"^[A-Za-z0-9:_.\\@-]+\.(service|socket|target|timer|mount|path|slice|scope|swap)$",
             examples=["postgresql@15-main.service"],
-            extra={"safe": True},
+            extra={"safe": True, "suggest": "unit"},
         ),
     ]
     guard: Annotated[

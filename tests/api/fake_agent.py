@@ -191,6 +191,9 @@ class FakeAgent:
             notes=['quorum is "none"'],
         )
 
+    def active_config(self) -> Any:
+        return SimpleNamespace(text=TEXT, borne=())
+
     def parameters(self, tag: str, role: str) -> dict[str, dict[str, str]]:
         token = '"s3cret-token"' if role == "administrator" else '"(hidden)"'
         return {node: {"id": f'"{node}"', "port": "80", "token": token} for node in ("db-01", "db-02")}

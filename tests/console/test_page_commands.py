@@ -180,4 +180,4 @@ def test_guest_sees_no_command_buttons(node: Node, browser: Any) -> None:
         "button:not(.tagcell *)", "buttons => buttons.map(each => each.innerText)"
     )
     page.close()
-    assert names == ["日本語", english("page.sign-out"), english("page.summary"), english("page.trouble")]
+    assert names == ["日本語", english("page.sign-out"), english("page.summary")]

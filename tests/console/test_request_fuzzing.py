@@ -103,7 +103,7 @@ def test_no_request_exceeds_permissions_of_role(node: Node, who: str) -> None:
         assert TakeOutOfService not in kinds
     if who != "an administrator":
         assert TrustReplica not in kinds
-        assert "wipe" not in {each.verb for each in agent.commands if isinstance(each, AskKit)}
+        assert not {"wipe", "create"} & {each.verb for each in agent.commands if isinstance(each, AskKit)}
         assert not agent.drills
         assert not agent.drill_reports
         assert not agent.applied

@@ -149,6 +149,7 @@ def test_chart_breaks_line_at_gap_and_describes_it(node: Node, browser: Any) -> 
     assert "the minimum is 1 ms, and the peak is 4 ms" in description
     assert "no data for 45 s" in description
     assert window.page.locator(".chart li").first.inner_text() == "net: no data"
+    assert window.page.locator(".chart .scale span").last.inner_text() == "0 ms"
     assert list(page_problems(window, "charts", check_accessibility=True)) == []
     window.page.close()
     assert window.errors == []

@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from agent.api.reports import ConsoleReport, ConsoleWeb
 from agent.api.transport import tokens
@@ -19,6 +20,9 @@ from agent.console import ports, server, upstream
 from agent.console.server import process_start_time
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService, TakeOutOfService
+from agent.services.hosts import mirror_setup, system
+from agent.services.hosts.actions import execute
+from agent.services.hosts.messages import Survey
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.mirror_reports import mirrored
 from tests.console.conftest import ADMIN_SECRET, SECRET, Node
@@ -136,6 +140,62 @@ def test_wipe_and_config_access_require_admin_token(node: Node) -> None:
     assert (applied.json["accepted"], applied.json["text"]) == (True, "would: x")
 
 
+def admin_session() -> str:
+    right = tokens.encode_token(tokens.issue_token("right", "m.sato", "administrator"), ADMIN_SECRET)
+    return tokens.encode_token(tokens.issue_token("session", "m.sato", "administrator", right=right), SECRET)
+
+
+def test_forms_restart_evacuation_and_mirror_creation_require_an_administrator(node: Node) -> None:
+    node.agent.statuses = [mirrored("db-01", "db-02")]
+    with_token = {
+        **dict.fromkeys(("/v1/config/form", "/v1/config/edit"), b'{"text": ""}'),
+        "/v1/config/hosts": None,
+        **dict.fromkeys(
+            (f"/v1/mirrors/mirror-dir1/{verb}" for verb in ("create", "begin")), b'{"node": "db-01"}'
+        ),
+    }
+    reversible = {
+        "/v1/hierarchies/groupware/restart": b'{"tag": "ip-vip"}',
+        "/v1/maintenance": b'{"name": "db-01", "for_ms": 60000, "move": true}',
+    }
+
+    def send(target: str, token: str) -> int:
+        body = (with_token | reversible)[target]
+        return console_request(node, "POST" if body else "GET", target, token, body).status
+
+    for target in with_token | reversible:
+        statuses = [send(target, token) for token in ("", session_token("guest"), session_token("operator"))]
+        assert statuses == [401, 403, 403], target
+    for target in with_token:  # The agent itself refuses a session that lacks its admin token.
+        assert send(target, session_token("administrator")) == 403, target
+    assert not node.agent.commands
+    for target in with_token | reversible:
+        assert send(target, admin_session()) in {200, 409}, target
+
+
+def test_survey_lists_the_services_that_a_resource_could_manage(monkeypatch: pytest.MonkeyPatch) -> None:
+    outputs = {
+        "list-unit-files": "cyde.service disabled -\npg@.service indirect -\nold.service masked -\n",
+        "list-units": "pg@15.service loaded active running A\nssh.service loaded active running B\n"
+        "gone.service not-found inactive dead gone.service\n",
+    }
+    monkeypatch.setattr(system, "systemctl", lambda command, *_: outputs[command])
+    monkeypatch.setattr(mirror_setup, "list_free_disks", list)
+    report = execute(Survey(hierarchy="any"), Path("/nowhere"))
+    assert report.unit_names == ["cyde.service", "pg@15.service"]
+    assert "lo" not in report.devices
+
+
+def test_console_creates_no_filesystem_that_its_resource_cannot_mount(node: Node) -> None:
+    node.agent.statuses = [mirrored(owner=None, phases=("stopped", "stopped"))]
+    text = '[hierarchy.groupware.resource.fs]\nkit = "filesystem"\ntype = "xfs"\ndepends_on = ["mirror-dir1"]'
+    config = structs.replace(node.agent.config(), text=text)
+    node.agent.config = lambda: config
+    body = b'{"node": "db-01", "mkfs": "ext4"}'
+    answer = console_request(node, "POST", "/v1/mirrors/mirror-dir1/create", admin_session(), body)
+    assert (answer.status, answer.json["text"]) == (409, 'fs has type = "xfs" and cannot mount ext4')
+
+
 @pytest.mark.parametrize("name", ["m.sato", "佐藤 美咲"])
 def test_console_forwards_user_name_to_agent(node: Node, name: str) -> None:
     token = tokens.encode_token(tokens.issue_token("session", name, "operator"), SECRET)
@@ -180,7 +240,7 @@ def test_switchover_is_denied_to_guest_and_allowed_for_operator(node: Node) -> N
         ("GET", "/v1/console"),  # This route returns the signing keys.
         ("GET", "/v1/hierarchies/x/in-service"),
         ("POST", "/v1/depart"),
-        ("POST", "/v1/mirrors/mirror-dir1/create"),
+        ("POST", "/v1/mirrors/mirror-dir1/convert"),
         ("GET", "/../tokens.py"),
         ("GET", "/words/fr.json"),
         ("GET", "/words/__init__.py"),

@@ -41,7 +41,8 @@ ADDED_FIELDS = {
     "file-manifest": {"survey", "notes", "images"},
     "file-origins": {"unordered_digest"},
     "files": {"surveyed"},
-    "host": {"places", "host_name", "accounts", "occupied", "free_disks", "is_instance_store"},
+    "host": {"places", "host_name", "accounts", "occupied", "free_disks", "is_instance_store"}
+    | {"unit_names", "devices"},
     "pool-agree": {"maintenance", "waited_ms"},
     "pool-order": {"why", "vacate"},
     "pool-report": {"vacates", "maintenance", "conditions", "command_values"},

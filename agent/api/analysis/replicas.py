@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -175,3 +176,20 @@ def describe_data_age(copy: Replica) -> str:
     if not copy.as_of_s:
         return "of unknown age"
     return f"as of {time.strftime('%Y-%m-%d %H:%M', time.localtime(copy.as_of_s))}"
+
+
+def mismatched_filesystem(config_text: str, mirror: MirrorReport, fs_type: str) -> tuple[str, str] | None:
+    """Return the (tag, type) of the mirror's filesystem resource if that type differs from `fs_type`.
+
+    `config_text` is the cluster's TOML configuration. Return None if a filesystem on the mirror has that type
+    or "auto", or if none has the type xfs or ext4.
+    """
+    resources = tomllib.loads(config_text).get("hierarchy", {}).get(mirror.hierarchy, {}).get("resource", {})
+    kinds = {
+        tag: resource.get("type", "auto")
+        for tag, resource in resources.items()
+        if resource["kit"] == "filesystem" and mirror.tag in resource.get("depends_on", ())
+    }
+    if {fs_type, "auto"} & set(kinds.values()):
+        return None
+    return next(((tag, kind) for tag, kind in kinds.items() if kind in {"xfs", "ext4"}), None)

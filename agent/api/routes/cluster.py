@@ -228,7 +228,9 @@ class ClusterEndpoints:
             console_post(
                 f"{hierarchy}/confirm", self.confirm, "Confirm or decline a failover", body=ConfirmationBody
             ),
-            post(f"{hierarchy}/restart", self.restart, "Restart a hierarchy or a resource", body=RestartBody),
+            console_post(
+                f"{hierarchy}/restart", self.restart, "Restart a hierarchy or a resource", body=RestartBody
+            ),
             console_post(f"{resource}/recover", self.recover, "Recover a resource", query=("keep_trials",)),
             post(f"{resource}/stop", with_timeout(self.stop), "Stop a single resource", body=AloneBody),
             post(f"{resource}/start", with_timeout(self.start), "Start a stopped resource"),

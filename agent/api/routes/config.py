@@ -132,7 +132,7 @@ class ConfigEndpoints:
 
     async def apply(self, request: Request) -> Response:
         """Activate the configuration in the request body on all nodes or on none (two-phase commit)."""
-        body = await _read_config_body(request)
+        body = await read_config_body(request)
         params = decode(body, Applied, 'send {"text": "…"}; add "dry_run": true to only preview the changes')
         if too_large := check_size(params.text):  # The forecast would parse the whole text.
             refusal = ChangeResult(Status.REJECTED, too_large.message)
@@ -180,7 +180,7 @@ class ConfigEndpoints:
 
     async def plan(self, request: Request) -> Response:
         """Predict how applying the configuration in the request body would affect the services."""
-        body = await _read_config_body(request)
+        body = await read_config_body(request)
         params = decode(body, PlannedText, 'send {"text": "…"}')
         if len(params.text.encode()) > MAX_BYTES:
             raise HttpError(413, f"the configuration exceeds the limit of {MAX_BYTES >> 20} MiB")
@@ -204,7 +204,7 @@ class ConfigEndpoints:
         return to_json(ConfigText(node=node, text=result))
 
 
-async def _read_config_body(request: Request) -> bytes:
+async def read_config_body(request: Request) -> bytes:
     """Read a request body that contains a configuration. Raise `HttpError` if the client is too slow."""
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):

@@ -47,7 +47,7 @@ class MaintenanceEndpoints:
         self, reports: Facade, core: CoreCommands, pools: Coordinator | PoolWorker, *, privileged: bool
     ) -> None:
         self._reports, self._core, self._pools = reports, core, pools
-        self._privileged = privileged  # The callers are root, so they may also stop and move services.
+        self._privileged = privileged  # The callers are root, so they may also stop services.
 
     def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operation for maintenance mode."""
@@ -69,11 +69,11 @@ class MaintenanceEndpoints:
                 "the maintenance duration must be between 0 and one year",
                 "choose a duration of at most one year; you can extend the maintenance later",
             )
-        if (body.stop or body.move) and not self._privileged:
+        if body.stop and not self._privileged:
             raise HttpError(
                 403,
-                "the web console is not allowed to stop or move services for maintenance",
-                "use `kage maintenance on` with --stop or --move on a node",
+                "the web console is not allowed to stop services for maintenance",
+                "use `kage maintenance on NAME --stop` on a node",
             )
         status = self._reports.status()
         _check_options(status, body)

@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Annotated, Literal, NamedTuple
 
@@ -18,7 +19,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.analysis.lookup import hierarchy_of_resource
-from agent.api.analysis.replicas import mirrors_from_status, replica_set
+from agent.api.analysis.replicas import mirrors_from_status, mismatched_filesystem, replica_set
 from agent.api.reports import AnswerReport, HierarchyView
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.routes.core_commands import CoreCommands
@@ -121,7 +122,7 @@ class MirrorEndpoints:
 
     def __init__(self, reports: Facade, core: CoreCommands, *, privileged: bool) -> None:
         """Offer all subcommands to `privileged` (root) callers, and a subset to the web console."""
-        self._reports, self._core = reports, core
+        self._reports, self._core, self._privileged = reports, core, privileged
         self._subcommands = (
             BODIES
             if privileged
@@ -183,11 +184,20 @@ class MirrorEndpoints:
             command = await self._convert(mirror, body)
         elif verb == "wipe":
             command = await self._wipe(mirror, body)
+        elif verb == "create" and not self._privileged:  # `kage mirror create` makes this check itself.
+            command = await self._check_filesystem(mirror, body) or _create(mirror, verb, body)
         else:
             command = _COMMAND_BUILDERS[verb](mirror, verb, body)
         if isinstance(command, str):
             return command_response(AnswerReport(accepted=False, text=command))
         return command_response(await self._core.command(command))
+
+    async def _check_filesystem(self, mirror: _Mirror, body: bytes) -> str:
+        """Return a rejection if the mirror's filesystem resource cannot mount what `create` would make."""
+        mkfs = decode(body, _Create, 'send {"node": "NAME", "mkfs": "xfs"}').mkfs
+        (report,), text = mirrors_from_status(self._reports.status(), mirror.tag), self._reports.config().text
+        mismatch = await asyncio.to_thread(mismatched_filesystem, text, report, mkfs) if mkfs else None
+        return f'{mismatch[0]} has type = "{mismatch[1]}" and cannot mount {mkfs}' if mismatch else ""
 
     async def _convert(self, mirror: _Mirror, body: bytes) -> CommandOrRejection:
         """Build the `convert` command, or return the reason why the replica rules reject it.
@@ -357,6 +367,8 @@ REVERSIBLE_SUBCOMMANDS = (
     "resume",
 )  # Subcommands that a console user with the operator role may run.
 DESTRUCTIVE_SUBCOMMANDS = (
+    "create",
+    "begin",
     "force",
     "wipe",
 )  # Subcommands that can destroy data. In the console, they need an administrator.

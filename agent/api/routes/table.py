@@ -11,6 +11,7 @@ from agent.api.routes.balancers import BalancerEndpoints
 from agent.api.routes.cluster import ClusterEndpoints
 from agent.api.routes.config import ConfigEndpoints
 from agent.api.routes.config_files import FileEndpoints
+from agent.api.routes.forms import FormEndpoints
 from agent.api.routes.history import HistoryEndpoints
 from agent.api.routes.hosts import HostEndpoints
 from agent.api.routes.inspection import InspectionEndpoints
@@ -54,6 +55,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *backend.sequences.operations(with_timeout),
         *FileEndpoints(services.config_files).operations(),
         *HostEndpoints(services.hosts).operations(),
+        *FormEndpoints(reports, services.hosts).operations(guard),
         *QuorumEndpoints(services.forced_quorum).operations(),
         *ConfigEndpoints(reports, services.reloader, services.config_coordinator).operations(
             with_timeout, guard

@@ -208,6 +208,10 @@ class Facade:
             text_digest=config.text_digest,
         )
 
+    def active_config(self) -> Config:
+        """Return this node's active configuration, which is immutable."""
+        return self._agent.config
+
     def parameters(self, tag: str, role: str) -> dict[str, dict[str, str]]:
         """Return the kit parameters of a configured resource on each node, as `role` may see them."""
         setup = self._agent.config.resources[Tag(tag)]

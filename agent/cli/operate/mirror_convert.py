@@ -10,6 +10,7 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Mapping
 
+from agent.api.analysis.replicas import mismatched_filesystem
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.mirrors import MirrorReport
@@ -17,7 +18,6 @@ from agent.cli import exits
 from agent.cli.operate.mirror import print_mirror_response
 from agent.cli.operate.mirror_destructive import (
     activate_first_replica,
-    mismatched_filesystem,
     parse_node_list,
     prepare_disks,
 )

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import shlex
 import sys
-import tomllib
 from argparse import Namespace
 from collections.abc import Iterator
 
-from agent.api.analysis.replicas import describe_data_age, replica_set
+from agent.api.analysis.replicas import describe_data_age, mismatched_filesystem, replica_set
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, MoveReport
 from agent.api.reports.mirrors import JobDetails, MirrorReport
@@ -84,23 +83,6 @@ def prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport,
     if keep_own:
         disks.pop(node, None)
     return erase_unrecognised(client, options, disks, None if options.erase_unrecognised is None else named)
-
-
-def mismatched_filesystem(config_text: str, mirror: MirrorReport, fs_type: str) -> tuple[str, str] | None:
-    """Return the (tag, type) of the mirror's filesystem resource if that type differs from `fs_type`.
-
-    `config_text` is the cluster's TOML configuration. Return None if a filesystem on the mirror has that type
-    or "auto", or if none has the type xfs or ext4.
-    """
-    resources = tomllib.loads(config_text).get("hierarchy", {}).get(mirror.hierarchy, {}).get("resource", {})
-    kinds = {
-        tag: resource.get("type", "auto")
-        for tag, resource in resources.items()
-        if resource["kit"] == "filesystem" and mirror.tag in resource.get("depends_on", ())
-    }
-    if {fs_type, "auto"} & set(kinds.values()):
-        return None
-    return next(((tag, kind) for tag, kind in kinds.items() if kind in {"xfs", "ext4"}), None)
 
 
 def activate_first_replica(client: AgentClient, options: Namespace, lose_writes_of: list[str]) -> int:

@@ -16,7 +16,7 @@ from typing import Any
 
 from agent.config.toml.positions import KeyPath, find_lines, quoted, show_key
 
-Value = str | int | Sequence[str]
+Value = str | float | Sequence[str | float]
 
 
 class ConfigEditError(Exception):
@@ -42,10 +42,26 @@ class TomlEditor:
         for key in map(str, path[:-1]):
             depth += key in table
             table = table.setdefault(key, {})
-        table[str(path[-1])] = value if isinstance(value, str | int) else list(value)
+        table[str(path[-1])] = value if isinstance(value, str | int | float) else list(value)
         assign = partial(_assign, path=path, depth=depth, value=value)
         dotted = [partial(_add_dotted, path=path, depth=level, value=value) for level in range(depth, -1, -1)]
         self._apply(path, [assign, *dotted] if depth == len(path) - 1 else [*dotted, assign])
+
+    def add_table(self, path: KeyPath) -> None:
+        """Add an empty table after its closest relatives, with its own header if the syntax allows one."""
+        parent = reduce(lambda table, key: table.setdefault(key, {}), map(str, path[:-1]), self.values)
+        parent[str(path[-1])] = {}
+        sections = _split_at_headers(self._body)  # Each section is indexed by the header that follows it.
+        headers = [(), *sections][:-1]
+        kinship = [sum(header[:depth] == path[:depth] for depth in range(len(path))) for header in headers]
+        last = max(range(len(kinship)), key=lambda index: (kinship[index], index))
+        chunks = ["".join(lines) for lines in sections.values()]
+        chunks[last] += f"[{show_key(path)}]\n"
+        with suppress(tomllib.TOMLDecodeError):
+            if tomllib.loads(body := "".join(chunks)) == self.values:
+                self._body, self._preambles[path] = body, "\n"
+                return
+        self.values = tomllib.loads(self._body)  # The parent is an inline table, which `set` can extend.
 
     def set_list(self, path: KeyPath, items: Sequence[str]) -> None:
         """Set a list of strings. If the list exists, its remaining items keep their comments."""
@@ -88,14 +104,17 @@ def _lookup(root: Any, path: KeyPath) -> Any:
     return reduce(getitem, path, root)
 
 
+def _format(value: Value) -> str:
+    if isinstance(value, int | float):
+        return str(value).lower()  # A bool is an int.
+    return quoted(value) if isinstance(value, str) else f"[{', '.join(map(_format, value))}]"
+
+
 def _literal(value: Value, inside: KeyPath = ()) -> Any:
     """Return a tomlkit value, wrapped in one inline table for each key of `inside`."""
     import tomlkit  # noqa: PLC0415
 
-    if isinstance(value, int):
-        text = str(value).lower()  # A bool is an int.
-    else:
-        text = quoted(value) if isinstance(value, str) else f"[{', '.join(map(quoted, value))}]"
+    text = _format(value)
     for key in reversed(inside):
         text = f"{{ {show_key((key,))} = {text} }}"
     return tomlkit.value(text)

@@ -16,8 +16,8 @@ Recovery kits declare their parameters as follows, and the agent declares its ow
 - values.py lists the supported types. `Meta` provides the constraints (ge, le, gt, lt, pattern, min_length,
   max_length), the description for the TOML reference, and examples for error messages. Give an example with
   every pattern, because error messages do not show the regular expression.
-- `Meta(extra={...})` declares the other properties of a key: `safe`, `alias`, `since`, `values_since` and
-  `same_on_all_nodes`. `Parameter` describes them.
+- `Meta(extra={...})` declares the other properties of a key: `safe`, `alias`, `since`, `values_since`,
+  `same_on_all_nodes` and `suggest`. `Parameter` describes them.
 - Constraints that involve several fields are checked in `__post_init__`, which raises
   `agent.config.errors.BadParameter("device", "what is wrong, and how to fix it")`.
 - A kit parameter cannot have the name of a key that is common to all resources (`tables.ResourceTable`).
@@ -65,6 +65,7 @@ class Parameter:
     since: int = 0  # The protocol version that introduced the key, or 0 if every supported agent reads it.
     values_since: tuple[tuple[str, int], ...] = ()  # Later values and their versions, declared as a dict.
     same_on_all_nodes: bool = False  # A kit cannot work if `node.NODE` gives the nodes different values.
+    suggest: str = ""  # The console's form suggests each node's objects: "unit", "device" or "disk".
 
 
 def parameters_of(cls: type[Any]) -> Mapping[str, Parameter]:
@@ -97,6 +98,7 @@ def _parameters_of(cls: Any) -> Mapping[str, Parameter]:
             since=since if isinstance(since := extra.get("since"), int) else 0,
             values_since=tuple(extra.get("values_since", {}).items()),
             same_on_all_nodes=extra.get("same_on_all_nodes") is True,
+            suggest=suggest if isinstance(suggest := extra.get("suggest"), str) else "",
         )
     return MappingProxyType(parameters)
 

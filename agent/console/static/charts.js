@@ -11,7 +11,7 @@ const DASHES = ["", "6 3", "1.5 3", "8 3 1.5 3"]; // Colour is reserved for stat
 const round = (value) => String(value >= 100 ? Math.round(value) : Number(value.toPrecision(2)));
 const perSecond = (value) => t("per-second", { n: round(value) });
 const milliseconds = (value) => (value < 1000 ? t("ms", { n: round(value) }) : duration(value));
-const size = (value) => (value < 1024 ? `${value} B` : value < 2 ** 20 ? `${Math.round(value / 1024)} KiB` : bytes(value));
+const size = (value) => (value < 1024 ? `${Math.round(value)} B` : value < 2 ** 20 ? `${Math.round(value / 1024)} KiB` : bytes(value));
 const FORMATS = { requests: perSecond, errors: perSecond, latency: milliseconds, lag: size, rtt: milliseconds };
 
 /** Return the runs of consecutive slots for which `holds` is true, as [first, last]. */
@@ -51,8 +51,10 @@ function Chart({ chart, report, stale }) {
   const gaps = runs(slots, (index) => lines.every(([, values]) => values[index] === null)).filter(([first]) => first > 0);
   const dash = (index) => DASHES[index % DASHES.length] || undefined;
   return html`<figure class="chart"><figcaption><b>${t(`chart-${chart.metric}`, { name: chart.subject })}</b></figcaption>
+    <p class="scale soft" aria-hidden="true">${(peak ? [peak, peak / 2, 0] : [0]).map((value) => html`<span>${format(value)}</span>`)}</p>
     <svg viewBox="0 ${-HEADROOM} ${slots - 1} ${HEIGHT + HEADROOM}" preserveAspectRatio="none" role="img" aria-label=${lines.map(([name, values]) => describe(name, values, format, report)).join(" ")}>
       ${gaps.map(([first, last]) => html`<rect class="gap" x=${first - 1} width=${Math.min(last + 1, slots - 1) - first + 1} height=${HEIGHT} />`)}
+      ${[0, HEIGHT / 2].map((y) => html`<line x2=${slots - 1} y1=${y} y2=${y} />`)}
       ${lines.map(([name, values], index) => html`<path key=${name} d=${linePath(values, peak || 1)} stroke-dasharray=${dash(index)} />`)}</svg>
     <p class="ticks soft" aria-hidden="true">${[slots - 1, (slots - 1) / 2, 0].map((back) => html`<span>${clock(report.end_time - back * report.interval_s, false)}</span>`)}</p>
     <ul>${lines.map(([name, values], index) => html`<li key=${name}>${name && html`<svg viewBox="0 0 22 6" aria-hidden="true"><path d="M1 3h20" stroke-dasharray=${dash(index)} /></svg>`}${name || t("now")}${t("colon")}<b>${stale || values.at(-1) === null ? t("no-data") : format(values.at(-1))}</b></li>`)}

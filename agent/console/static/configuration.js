@@ -1,15 +1,16 @@
 // Dialog for editing the cluster configuration. A change can be applied only after a successful preview.
 import { html, useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
-import { Dialog } from "./dialog.js";
+import { Dialog, withCode } from "./dialog.js";
 import { Predictions, fetchPlan } from "./plan.js";
 import { t } from "./words.js";
 
-async function fetchReport(model, target, body) {
+/** Return the report that a request responds with, or {error} with the text of its failure. */
+export async function fetchReport(model, target, body) {
   try {
     const report = await (await model.live.request(target, body, 40000)).json();
-    return report.error ? { text: `${report.error}. ${report.hint}` } : report;
+    return report.error ? { error: [report.error, report.hint].filter(Boolean).join(". ") } : report;
   } catch {
-    return { text: t("no-answer") };
+    return { error: t("no-answer") };
   }
 }
 
@@ -17,7 +18,7 @@ const APPLY_TIMEOUT_MS = 70000;
 const POLL_INTERVAL_MS = 1000;
 
 /** Apply a configuration, and keep showing its state while it is pending. The change may restart the agent. */
-async function applyAndFollow(model, body) {
+export async function applyAndFollow(model, body) {
   let report = await model.sendCommand("/v1/config/apply", body, { timeoutMs: APPLY_TIMEOUT_MS });
   const deadline = Date.now() + (report?.timeout_ms ?? 0);
   while (report?.outcome === "pending" && report.timeout_ms && Date.now() < deadline) {
@@ -28,18 +29,21 @@ async function applyAndFollow(model, body) {
   }
 }
 
+export const planChange = (model, text) => fetchPlan(model, "/v1/config/plan", { text }, APPLY_TIMEOUT_MS);
+export const isApplicable = (plan) => plan && !plan.refused && !plan.unknown;
+export const ChangePlan = ({ plan }) => html`<div role="status">${!plan ? t("asking") : plan.refused ? html`<pre lang="en">${withCode(plan.refused)}</pre>` : html`<${Predictions} plan=${plan} />`}</div>`;
+
 export function Configuration({ model }) {
   const [active, setActive] = useState(null); // The active configuration.
   const [text, setText] = useState("");
   const [preview, setPreview] = useState(null); // The plan that the agents returned for `preview.text`.
   useEffect(() => { fetchReport(model, "/v1/config").then((config) => { setActive(config); if (config.digest) setText(config.text); }); }, []);
   const body = { text, instead_of: active?.text_digest ?? "" };
-  const requestPreview = async () => { setPreview({ text }); setPreview({ text, plan: await fetchPlan(model, "/v1/config/plan", { text }, 40000) }); };
+  const requestPreview = async () => { setPreview({ text }); setPreview({ text, plan: await planChange(model, text) }); };
   const isPreviewed = preview?.text === text;
   const plan = isPreviewed && preview.plan;
-  const canApply = plan && !plan.refused && !plan.unknown;
-  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit: () => applyAndFollow(model, body), disabled: !canApply }} cancelLabel=${t("close")}>
+  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit: () => applyAndFollow(model, body), disabled: !isApplicable(plan) }} cancelLabel=${t("close")} hasEdits=${active?.digest && text !== active.text}>
     ${active?.digest ? html`<label>${t("configure-how")}<textarea rows="16" spellcheck="false" lang="en" value=${text} onInput=${(event) => setText(event.currentTarget.value)}></textarea></label>
-      <p><button type="button" class="btn" disabled=${text === active.text} onClick=${requestPreview}>${t("look-first")}</button></p>` : html`<p class="lead" lang="en">${active?.text ?? t("asking")}</p>`}
-    ${isPreviewed && html`<div role="status">${!plan ? t("asking") : plan.refused ? html`<pre lang="en">${plan.refused}</pre>` : html`<${Predictions} plan=${plan} />`}</div>`}<//>`;
+      <p><button type="button" class="btn" disabled=${text === active.text} onClick=${requestPreview}>${t("look-first")}</button></p>` : html`<p class="lead" lang="en">${active?.error ?? t("asking")}</p>`}
+    ${isPreviewed && html`<${ChangePlan} plan=${plan} />`}<//>`;
 }

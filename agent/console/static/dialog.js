@@ -2,8 +2,10 @@
 import { html, useEffect, useRef, useState } from "./vendor/htm-preact-3.1.1.js";
 import { t } from "./words.js";
 
-/** Prevent line breaks inside short hyphenated names such as "db-01". */
-export const noBreak = (text) => text.split(/(\w+(?:-\w+)+)/).map((part, index) => (index % 2 && part.length < 20 ? html`<span class="nb">${part}</span>` : part));
+/** Render the parts of a text that are in backticks as code, and the others with `plain`. */
+export const withCode = (text, plain = (part) => part) => text.split(/`([^`\n]+)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : plain(part)));
+/** Render a text like `withCode`, and prevent line breaks inside short hyphenated names such as "db-01". */
+export const noBreak = (text) => withCode(text, (prose) => prose.split(/(\w+(?:-\w+)+)/).map((part, index) => (index % 2 && part.length < 20 ? html`<span class="nb">${part}</span>` : part)));
 
 export function Command({ text, node }) {
   const copy = async (event) => {
@@ -16,15 +18,24 @@ export function Command({ text, node }) {
 }
 
 /** Render a modal dialog. `confirm` is {text, submit, disabled, requiredText}; without it, only the cancel button is shown.
- * If `requiredText` is set, the user must type it to enable the confirm button. */
-export function Dialog({ model, heading, confirm, cancelLabel, children }) {
+ * If `requiredText` is set, the user must type it to enable the confirm button.
+ * With `form` in place of `submit`, the button submits the form with that id, which has to close the dialog.
+ * If `hasEdits` is set, the dialog asks before Escape or the cancel button closes it. */
+export function Dialog({ model, heading, confirm, cancelLabel, hasEdits, children }) {
   const box = useRef(null);
   const [typed, setTyped] = useState("");
-  useEffect(() => { box.current.showModal(); box.current.querySelector(".actions button:last-child").focus(); }, []);
+  const [isAsking, setAsking] = useState(false);
+  const focusLastButton = () => box.current.querySelector(".actions button:last-child").focus();
+  useEffect(() => { box.current.showModal(); (box.current.querySelector(".field :is(input, select)") ?? box.current.querySelector(".actions button:last-child")).focus(); }, []);
+  useEffect(() => { if (isAsking) focusLastButton(); }, [isAsking]);
   const close = () => box.current.close();
-  return html`<dialog ref=${box} aria-labelledby="dialog-h" onClose=${() => model.set({ dialog: null })}>
+  const askFirst = (event) => { if (hasEdits) { event.preventDefault(); setAsking(!isAsking); } };
+  // A browser ignores the prevention of a second cancel event, so the key itself is intercepted. An input method uses Escape too.
+  const onKeyDown = (event) => { if (event.key === "Escape" && !event.isComposing) askFirst(event); };
+  return html`<dialog ref=${box} aria-labelledby="dialog-h" onClose=${() => model.set({ dialog: null })} onCancel=${askFirst} onKeyDown=${onKeyDown}>
     <h2 id="dialog-h">${noBreak(heading)}</h2>${children}
     ${confirm?.requiredText && html`<label class="required-text">${t("type", { word: confirm.requiredText })}<input autocomplete="off" autocapitalize="none" value=${typed} onInput=${(event) => setTyped(event.currentTarget.value)} /></label>`}
-    <div class="actions">${confirm && html`<button type="button" key="confirm" class="btn main" disabled=${confirm.disabled || (confirm.requiredText && typed !== confirm.requiredText)} onClick=${() => { confirm.submit(); close(); }}>${noBreak(confirm.text)}</button>`}
-      <button type="button" key="cancel" class="btn" onClick=${close}>${noBreak(cancelLabel)}</button></div></dialog>`;
+    <div class="actions">${isAsking && html`<p role="alert">${t("discard-edits")}</p><button type="button" key="discard" class="btn" onClick=${close}>${t("discard")}</button>`}
+      ${confirm && !isAsking && html`<button type=${confirm.form ? "submit" : "button"} form=${confirm.form} key="confirm" class="btn main" disabled=${confirm.disabled || (confirm.requiredText && typed !== confirm.requiredText)} onClick=${confirm.submit && (() => { confirm.submit(); close(); })}>${noBreak(confirm.text)}</button>`}
+      <button type="button" key="cancel" class="btn" onClick=${hasEdits ? askFirst : close}>${isAsking ? t("keep-editing") : noBreak(cancelLabel)}</button></div></dialog>`;
 }

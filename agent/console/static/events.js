@@ -1,6 +1,6 @@
 // The event list. Each entry leads with what happened to which object, and repeated events share one entry.
 import { html } from "./vendor/htm-preact-3.1.1.js";
-import { noBreak } from "./dialog.js";
+import { noBreak, withCode } from "./dialog.js";
 import { SEVERITY_SHAPES, shape } from "./shapes.js";
 import { clock, eventFact, eventText, moment, t } from "./words.js";
 
@@ -46,7 +46,7 @@ function Entry({ entry: { event, kind, count, firstTime }, now }) {
   const isRedundant = SELF_EXPLANATORY.has(event.kind) && event.severity === "info";
   return html`<li class=${now - event.time < 2 ? "new" : ""}><time datetime=${new Date(event.time * 1000).toISOString()}>${moment(event.time, now)}</time>
     <span>${SEVERITY_SHAPES[event.severity] && html`${shape(SEVERITY_SHAPES[event.severity])}<span class="vh">${t(event.severity)}</span>`}</span>
-    <span class="what">${fact ? html`<b>${noBreak(t("sentence", { text: fact }))}</b> ${!isRedundant && html`<span class="text" lang=${lang}>${text}</span>`}` : html`<b>${noBreak(subjects.join(t("comma")))}${t("colon")}</b><span lang=${lang}>${text}</span>`}
+    <span class="what">${fact ? html`<b>${noBreak(t("sentence", { text: fact }))}</b> ${!isRedundant && html`<span class="text" lang=${lang}>${withCode(text)}</span>`}` : html`<b>${noBreak(subjects.join(t("comma")))}${t("colon")}</b><span lang=${lang}>${withCode(text)}</span>`}
       ${count > 1 && html` <span class="repeats">${t("repeated", { n: count, time: moment(firstTime, now) })}</span>`}</span></li>`;
 }
 
@@ -57,6 +57,6 @@ export function Events({ model, events, limit, period }) {
     && (!period || (period.from <= event.time && event.time <= period.to));
   const shown = collapse(describe(events).filter(isShown), isHistory).slice(-limit).reverse();
   const now = model.live.now();
-  return html`<section aria-labelledby="events-h"><div class="bar-head"><h2 id="events-h">${period ? t("events-between", { from: clock(period.from), to: clock(period.to) }) : t("events")}</h2><button type="button" class="toggle" aria-pressed=${model.onlyProblems} onClick=${() => model.set({ onlyProblems: !model.onlyProblems })}>${t("trouble")}</button></div>
+  return html`<section aria-labelledby="events-h"><div class="bar-head"><h2 id="events-h">${period ? t("events-between", { from: clock(period.from), to: clock(period.to) }) : t("events")}</h2><label class="toggle"><input type="checkbox" checked=${model.onlyProblems} onChange=${() => model.set({ onlyProblems: !model.onlyProblems })} />${t("trouble")}</label></div>
     ${shown.length ? html`<ol class="events">${shown.map((entry) => html`<${Entry} key=${`${entry.event.node} ${entry.event.id}`} entry=${entry} now=${now} />`)}</ol>` : html`<p class="soft">${t("no-events")}</p>`}</section>`;
 }

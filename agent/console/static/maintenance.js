@@ -11,12 +11,14 @@ const MAX_REASON_LENGTH = 200;
 function StartMaintenance({ model, name, isNode }) {
   const [hours, setHours] = useState(DEFAULT_HOURS);
   const [reason, setReason] = useState("");
+  const [move, setMove] = useState(false);
   const why = reason.trim();
   // Without the equals sign, a reason that starts with a hyphen would be parsed as an option.
-  const command = sh`kage maintenance on ${name} --for ${hours}h` + (why && (why.startsWith("-") ? sh` --why=${why}` : sh` --why ${why}`));
-  const submit = () => model.sendCommand("/v1/maintenance", { name, for_ms: hours * 3600000, why });
+  const command = sh`kage maintenance on ${name} --for ${hours}h` + (move ? " --move" : "") + (why && (why.startsWith("-") ? sh` --why=${why}` : sh` --why ${why}`));
+  const submit = () => model.sendCommand("/v1/maintenance", { name, for_ms: hours * 3600000, why, move });
   return html`<${Dialog} model=${model} heading=${t("maintain-it", { name })} confirm=${{ text: t("maintain"), submit }} cancelLabel=${t("go-on")}>
-    <p class="lead">${t(isNode ? "maintain-node-means" : "maintain-means", { name })}</p>
+    <p class="lead">${t(move ? "maintain-move-means" : isNode ? "maintain-node-means" : "maintain-means", { name })}</p>
+    ${isNode && model.isAdmin && html`<label class="toggle"><input type="checkbox" checked=${move} onChange=${() => setMove(!move)} />${t("maintain-move")}</label>`}
     <label>${t("maintain-for")}<select value=${hours} onChange=${(event) => setHours(Number(event.currentTarget.value))}>${HOURS.map((n) => html`<option key=${n} value=${n}>${t("hours", { n })}</option>`)}</select></label>
     <label>${t("maintain-why")}<input autocomplete="off" maxlength=${MAX_REASON_LENGTH} value=${reason} onInput=${(event) => setReason(event.currentTarget.value)} /></label>
     <h3>${t("as-command")}</h3><${Command} text=${command} /><//>`;

@@ -2,7 +2,7 @@
 import { html } from "./vendor/htm-preact-3.1.1.js";
 import { Advice } from "./advice.js";
 import { Timeline } from "./bars.js";
-import { noBreak } from "./dialog.js";
+import { noBreak, withCode } from "./dialog.js";
 import { Events } from "./events.js";
 import { headlineProblem, pathState, poolTone, summary } from "./health.js";
 import { legViews } from "./mirror-model.js";
@@ -22,7 +22,7 @@ export function reasons({ verdict }) {
 }
 
 /** Show the response to the last command. */
-export const CommandResult = ({ model }) => model.result && html`<p class="said" role="status">${model.result}</p>`;
+export const CommandResult = ({ model }) => model.result && html`<p class="said" role="status">${withCode(model.result)}</p>`;
 
 /** Return the errors of the failed resources, dependencies first, or the error of the problem that causes an outage. */
 function errors(status, hierarchy) {
@@ -73,21 +73,23 @@ function serviceFacts(model, hierarchy, history) {
 }
 
 /** Render those of `rows` that have a value, and the quorum. */
-const Facts = ({ status, rows = [] }) => html`<dl>${[...rows, ["fact-quorum", quorumText(status)]].filter(([, value]) => value).map(([textId, value]) => html`<dt>${t(textId)}</dt><dd>${value}</dd>`)}</dl>`;
+const Facts = ({ status, rows = [] }) => html`<dl>${[...rows, ["fact-quorum", quorumText(status)]].filter(([, value]) => value).map(([textId, value]) => html`<dt>${t(textId)}</dt><dd>${typeof value === "string" ? withCode(value) : value}</dd>`)}</dl>`;
 
 function Verdict({ model, hierarchy, history }) {
   const { stale } = model;
   const { tone, title } = summary(model.status, hierarchy);
   const why = reasons(hierarchy);
   const targets = stale || !model.canOperate ? [] : Object.entries(hierarchy.nodes).filter(([node, onNode]) => node !== hierarchy.owner && onNode.eligible && hierarchy.verdict.id === "in-service");
+  const canStop = model.isAdmin && !stale && !hierarchy.held; // That button must never take the place of the one for a switchover.
   const copySummary = () => navigator.clipboard?.writeText(`${title}${t("stop")}${why} (${model.status.cluster}, ${clock(model.status.time)})`);
   return html`<section class="verdict" aria-labelledby="headline">
     <h1 id="headline">${shape(TONE_SHAPES[stale ? "unknown" : tone])}${stale ? t("silent") : noBreak(title)}</h1>
     <p class="why">${stale ? t("was", { ago: duration(model.live.silentMs()), title }) : noBreak(why)}</p>
     ${!stale && html`<${Facts} status=${model.status} rows=${serviceFacts(model, hierarchy, history)} />`}
     <div class="actions">${targets.map(([node]) => html`<button type="button" class="btn" key=${node} onClick=${() => model.set({ dialog: { Box: Switchover, name: hierarchy.name, node } })}>${t("move", { node })}</button>`)}
-      ${model.isAdmin && !stale && !hierarchy.held && html`<button type="button" class="btn" key="stop" onClick=${() => model.set({ dialog: { Box: Stop, name: hierarchy.name } })}>${t("stop-it")}</button>`}
-      <button type="button" class="plain" onClick=${copySummary}>${t("summary")}</button></div>
+      ${canStop && !targets.length && Object.keys(hierarchy.nodes).length > 1 && html`<button type="button" class="btn" key="no-target" disabled>${t("move-nowhere")}</button>`}
+      <button type="button" class="plain" key="summary" onClick=${copySummary}>${t("summary")}</button>
+      ${canStop && html`<button type="button" class="btn last" key="stop" onClick=${() => model.set({ dialog: { Box: Stop, name: hierarchy.name } })}>${t("stop-it")}</button>`}</div>
     <${CommandResult} model=${model} /></section>`;
 }
 
@@ -101,7 +103,7 @@ function Cell({ onNode, stale }) {
 function role(status, hierarchy, node) {
   const standing = status.nodes.find((peer) => peer.name === node)?.standing ?? "never-heard";
   const onNode = hierarchy.nodes[node];
-  if (["lost", "left", "never-heard"].includes(standing)) return ["unknown", standing];
+  if (["lost", "left", "never-heard"].includes(standing)) return [{ lost: "osf", left: "isu" }[standing] ?? "unknown", standing];
   if (node === hierarchy.owner) return { running: ["isp", "runs"], starting: ["busy", "starts"], stopping: ["busy", "stops"] }[onNode.phase] ?? ["unknown", "owns"];
   return onNode.eligible ? ["osu", hierarchy.owner ? "fit" : "idle"] : ["isu", "unfit"];
 }
@@ -140,7 +142,8 @@ function ResourceMatrix({ model, hierarchy }) {
 export function Overview({ model }) {
   const { hierarchies } = model.status;
   const hierarchy = hierarchies.find((candidate) => candidate.name === model.service) ?? hierarchies[0];
-  if (!hierarchy) return html`<div class="pair"><section class="verdict"><h1 id="headline">${t(model.stale ? "silent" : "no-hierarchies")}</h1>${!model.stale && html`<${Facts} status=${model.status} />`}</section><${Advice} model=${model} /></div>`;
+  if (!hierarchy) return html`<div class="pair"><section class="verdict"><h1 id="headline">${t(model.stale ? "silent" : "no-hierarchies")}</h1>${!model.stale && html`<${Facts} status=${model.status} />`}
+    ${model.isAdmin && html`<p class="actions"><a href="#/configuration">${t("start-building")}</a></p>`}</section><${Advice} model=${model} /></div>`;
   const history = recentHistory(model, hierarchy);
   const { period } = history;
   const last = model.timelines.find((timeline) => timeline.hierarchy === hierarchy.name && (!period || (period.from <= timeline.start_time && timeline.start_time <= period.to)));

@@ -1,7 +1,7 @@
 // Dialogs that preview the predicted effect of a switchover, an upgrade or the loss of a node, and that confirm a stop.
 import { html, useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Bars, stepName } from "./bars.js";
-import { Command, Dialog } from "./dialog.js";
+import { Command, Dialog, withCode } from "./dialog.js";
 import { headlineProblem } from "./health.js";
 import { shape } from "./shapes.js";
 import { sh } from "./shell.js";
@@ -63,7 +63,7 @@ export function Predictions({ plan }) {
   return html`${plan.hierarchies.map((prediction) => html`<section key=${prediction.hierarchy}><h3>${prediction.hierarchy}</h3>
     ${prediction.out_ms || (prediction.before && !prediction.after) ? html`<${Prediction} plan=${prediction} />` : html`<p class="lead">${t("plan-no-outage")}</p>${prediction.steps.length > 0 && html`<${Bars} steps=${prediction.steps} total=${Math.max(...prediction.steps.map((step) => step.start_ms + step.length_ms))} totalLabel="in-all" expected /><${EstimatedSteps} steps=${prediction.steps} />`}`}</section>`)}
     ${plan.unready_target && html`<p class="remark" lang="en">${plan.unready_target}</p>`}
-    ${plan.remarks.length > 0 && html`<ul class="remarks" lang="en">${plan.remarks.map((remark) => html`<li key=${remark}>${remark}</li>`)}</ul>`}`;
+    ${plan.remarks.length > 0 && html`<ul class="remarks" lang="en">${plan.remarks.map((remark) => html`<li key=${remark}>${withCode(remark)}</li>`)}</ul>`}`;
 }
 
 export function Upgrade({ model }) {

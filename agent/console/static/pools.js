@@ -12,6 +12,7 @@ import { duration, t } from "./words.js";
 
 const BALANCERS = new Set(["haproxy"]);
 const STATES = { up: "isp", down: "osf", closing: "isu", draining: "isu", drained: "osu" };
+const FORWARD_MODES = new Set(["proxy", "nat", "direct"]);
 const DRAINED = new Set(["draining", "drained"]);
 
 export const hasPools = ({ status, instances }) => instances?.length > 0 || status.hierarchies.some((hierarchy) => hierarchy.resources.some(({ kit }) => BALANCERS.has(kit)));
@@ -51,6 +52,20 @@ const CLASS_COLUMNS = {
 const RequestClass = ({ requestClass }) => html`<tr><th scope="row">${requestClass.name || t("no-class")}</th>
   ${Object.entries(CLASS_COLUMNS).map(([textId, text]) => html`<${Labelled} key=${textId} textId=${textId}>${text(requestClass)}<//>`)}</tr>`;
 
+const GATEWAY_SHAPES = { serving: "isp", draining: "isu", excluded: "isu", down: "osf" };
+const Gateways = ({ gateways }) => html`<${Scrollable} label=${t("gateways")}><table class="facts servers stacked">${tableHead(["gateway", "state", "connections"])}<tbody>
+  ${Object.entries(gateways).map(([node, { state, why, connections }]) => html`<tr key=${node}><th scope="row">${noBreak(node)}</th>
+    <td>${shape(GATEWAY_SHAPES[state] ?? "unknown")} ${t(state in GATEWAY_SHAPES ? `gateway-${state}` : "unknown")}${why && html`<br /><span lang="en">${why}</span>`}</td><${Labelled} textId="connections">${connections ?? "–"}<//></tr>`)}</tbody></table><//>`;
+
+function Purge({ model, pool }) {
+  const submit = () => model.sendCommand("/v1/pools/purge", { pool });
+  return html`<${Dialog} model=${model} heading=${t("purge-it", { pool })} confirm=${{ text: t("purge"), submit }} cancelLabel=${t("go-on")}>
+    <p class="lead">${t("purge-means")}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage cache purge ${pool}`} /><//>`;
+}
+
+const Cache = ({ model, view: { pool, cache_mib: size, cache_hits: hits, cache_lookups: lookups } }) => html`<div class="leg"><span>${t("cache-state", { size, hits, lookups })}</span>
+  ${model.canOperate && html`<button type="button" class="btn" onClick=${() => model.set({ dialog: { Box: Purge, pool } })}>${t("purge")}…<span class="vh"> ${pool}</span></button>`}</div>`;
+
 /** Render a pool as the owner's load balancer reports it. A node that reports another state for a backend is listed next to that backend. */
 function Pool({ model, pool }) {
   const viewNode = pool.owner in pool.nodes ? pool.owner : Object.keys(pool.nodes)[0];
@@ -59,9 +74,11 @@ function Pool({ model, pool }) {
   if (!primaryView) return html`<section><h2>${pool.tag}</h2>${errors}</section>`;
   const others = (name) => Object.entries(pool.nodes).flatMap(([node, view]) => view.members.filter((member) => node !== viewNode && member.name === name && member.state !== primaryView.members.find((own) => own.name === name).state).map(({ state }) => ({ node, state })));
   const healthy = primaryView.members.filter(({ state }) => state === "up").length;
-  return html`<section><h2>${primaryView.pool}</h2><p>${pool.owner ? t("served-by", { node: pool.owner }) : t("served-by-nobody")} ${t("servers-work", { n: healthy, all: primaryView.members.length, waiting: primaryView.waiting })}</p>
+  return html`<section><h2>${primaryView.pool}</h2><p>${pool.owner ? t("served-by", { node: pool.owner }) : t("served-by-nobody")} ${t("servers-work", { n: healthy, all: primaryView.members.length, waiting: primaryView.waiting })} ${FORWARD_MODES.has(primaryView.forward) && t(`forward-${primaryView.forward}`)}</p>
     <${Scrollable} label=${primaryView.pool}><table class="facts servers stacked">${tableHead(["server", "state", "weight", "under-way", "answers-in", ...(model.canOperate ? ["drains"] : [])])}<tbody>
     ${primaryView.members.map((member) => html`<${Member} key=${member.name} model=${model} member=${member} others=${others(member.name)} />`)}</tbody></table><//>
+    ${Object.keys(primaryView.gateways).length > 0 && html`<${Gateways} gateways=${primaryView.gateways} />`}
+    ${primaryView.cache_mib > 0 && html`<${Cache} model=${model} view=${primaryView} />`}
     ${Object.entries(primaryView.rules).map(([name, on]) => html`<${Rule} key=${name} model=${model} name=${name} on=${on} />`)}
     ${primaryView.classes.length > 0 && html`<${Scrollable} label=${t("classes")}><table class="facts servers stacked">${tableHead(["class", ...Object.keys(CLASS_COLUMNS)])}<tbody>${primaryView.classes.map((requestClass) => html`<${RequestClass} key=${requestClass.name} requestClass=${requestClass} />`)}</tbody></table><//>`}
     ${errors}</section>`;

@@ -3,10 +3,11 @@
 import { html, useEffect, useRef, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Backups } from "./backups.js";
 import { Charts } from "./charts.js";
-import { Dialog, noBreak } from "./dialog.js";
+import { Command, Dialog, noBreak } from "./dialog.js";
 import { Maintenance } from "./maintenance.js";
 import { useReport } from "./report.js";
 import { STATE_SHAPES, shape } from "./shapes.js";
+import { sh } from "./shell.js";
 import { duration, moment, t } from "./words.js";
 
 const POLL_INTERVAL_MS = 3000;
@@ -54,6 +55,20 @@ function Parameters({ model, path, masked }) {
     ${error && html`<p role="status" lang="en">${error}</p>`}`;
 }
 
+/** Return the tags of the resources that depend on `tag`, directly or indirectly. */
+function dependents({ resources }, tag) {
+  const found = new Set([tag]);
+  for (const dependency of found) for (const resource of resources) if (resource.depends_on.includes(dependency)) found.add(resource.tag);
+  return [...found].slice(1);
+}
+
+function Restart({ model, hierarchy, tag }) {
+  const tags = dependents(hierarchy, tag);
+  const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(hierarchy.name)}/restart`, { tag });
+  return html`<${Dialog} model=${model} heading=${t("restart-it", { tag, node: hierarchy.owner })} confirm=${{ text: t("restart"), submit }} cancelLabel=${t("go-on-running")}>
+    <p class="lead">${t("restart-means", { tag })} ${tags.length > 0 && t("restart-dependents", { tags })}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage restart ${tag}`} /><//>`;
+}
+
 /** The dialog. Open it with `model.set({ dialog: { Box: ResourceDetails, tag } })`. */
 export function ResourceDetails({ model, tag }) {
   const path = `/v1/resources/${encodeURIComponent(tag)}`;
@@ -65,6 +80,7 @@ export function ResourceDetails({ model, tag }) {
   return html`<${Dialog} model=${model} heading=${tag} cancelLabel=${t("close")}><div class="resource">
     <p class="soft">${t("resource-of", { kit: resource.kit, name: hierarchy.name })} ${resource.depends_on.length > 0 && t("depends-on", { tags: resource.depends_on })}</p>
     <${Maintenance} model=${model} of=${hierarchy} />
+    ${model.isAdmin && hierarchy.owner && html`<p><button type="button" class="btn" disabled=${model.stale} onClick=${() => model.set({ dialog: { Box: Restart, hierarchy, tag } })}>${t("restart")}…</button></p>`}
     ${(error || model.stale) ? html`<p class="said" role="status">${t(report ? "details-stale" : "no-details")} ${error}</p>` : !report && html`<p class="lead">${t("asking")}</p>`}
     ${nodes.map(([node, activity]) => html`<${OnNode} key=${node} model=${model} resource=${resource} node=${node} activity=${activity} />`)}
     <${Backups} model=${model} hierarchy=${hierarchy} resource=${resource} />

@@ -2,9 +2,10 @@
 import { html } from "./vendor/htm-preact-3.1.1.js";
 import { Bars, Timeline } from "./bars.js";
 import { Charts } from "./charts.js";
-import { Command, Dialog, noBreak } from "./dialog.js";
-import { Configuration } from "./configuration.js";
+import { Command, Dialog, noBreak, withCode } from "./dialog.js";
+import { Configuration, fetchReport } from "./configuration.js";
 import { Events } from "./events.js";
+import { Form } from "./form.js";
 import { isReachable, pathState } from "./health.js";
 import { CommandResult } from "./overview.js";
 import { NodeLoss, Upgrade } from "./plan.js";
@@ -60,15 +61,40 @@ function Force({ model, mirror, node }) {
     <p class="lead">${t("force-means", { node })}${lose.length > 0 && ` ${t("force-loses", { nodes: lose })}`}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage mirror force ${mirror.tag} ${node}`} /><//>`;
 }
 
+/** Create the first replica of a mirror. The agent refuses a disk that is not blank. */
+function Create({ model, mirror, node }) {
+  const fields = [{ key: "mkfs", label: t("filesystem"), help: t("filesystem-help"), value: "xfs", choices: ["xfs", "ext4"] }];
+  const submit = async ({ mkfs }) => {
+    const { accepted, text, error } = await fetchReport(model, `/v1/mirrors/${encodeURIComponent(mirror.tag)}/create`, { node, mkfs: mkfs || null });
+    return accepted ? model.showResult(text) : { error: error ?? text };
+  };
+  return html`<${Form} model=${model} heading=${t("create-it", { tag: mirror.tag, node })} fields=${fields} submit=${submit} confirm=${{ text: t("create"), requiredText: node }}>
+    <p class="lead">${t("create-means", { node, disk: mirror.nodes[node].details?.disk.path })}</p><//>`;
+}
+
+function Begin({ model, mirror, node }) {
+  const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(mirror.tag)}/begin`, { node });
+  return html`<${Dialog} model=${model} heading=${t("begin-it", { name: mirror.hierarchy, node })} confirm=${{ text: t("begin"), submit }} cancelLabel=${t("go-on")}><p class="lead">${t("begin-means", { node })}</p><//>`;
+}
+
+/** Return the actions for the replica on `node`, as [catalogue id, dialog]. A mirror without in-sync replicas is new. */
+function replicaActions(mirror, node) {
+  const { in_sync: isInSync, holds, details } = mirror.nodes[node];
+  if (node === mirror.owner || (!mirror.in_sync.length && details?.job?.state === "running")) return [];
+  if (mirror.in_sync.length) return [...(isInSync ? [] : [["force", Force]]), ["wipe", Wipe]];
+  return [...(holds === "whole" ? [["begin", Begin], ["force", Force]] : [["create", Create]]), ["wipe", Wipe]];
+}
+
 function Mirror({ model, mirror }) {
   const views = legViews(model, mirror);
   const isConfirmed = (node) => !model.mirrorsOutdated && !mirror.nodes[node].trouble;
-  const buttons = (node, onNode) => [["force", Force], ["wipe", Wipe]].filter(([textId]) => node !== mirror.owner && !(textId === "force" && onNode.in_sync)).map(([textId, Box]) => html`<button type="button" class="btn" key=${textId} onClick=${() => model.set({ dialog: { Box, mirror, node } })}>${t(textId)}…<span class="vh"> ${node}</span></button>`);
+  const buttons = (node) => replicaActions(mirror, node).map(([textId, Box]) => html`<button type="button" class="btn" key=${textId} onClick=${() => model.set({ dialog: { Box, mirror, node } })}>${t(textId)}…<span class="vh"> ${node}</span></button>`);
   return html`<section><h2>${mirror.tag}</h2><${Scrollable} label=${mirror.tag}><table class="facts"><thead><tr><th scope="col">${t("node")}</th><th scope="col">${t("copy-of")}</th><th scope="col">${t("disk")}</th></tr></thead><tbody>
     ${Object.entries(mirror.nodes).map(([node, onNode]) => html`<tr key=${node}><th scope="row">${noBreak(node)}</th><td>${shape(onNode.in_sync ? (isConfirmed(node) ? "isp" : "unknown") : "isu")} ${replicaText(mirror, node, onNode.in_sync)}</td>
-      <td><div class="row"><span lang="en">${onNode.details?.disk.path || onNode.trouble}${onNode.details?.size_bytes ? `, ${bytes(onNode.details.size_bytes)}` : ""}</span>${model.isAdmin && buttons(node, onNode)}</div></td></tr>`)}</tbody></table><//>
+      <td><div class="row"><span lang="en">${onNode.details?.disk.path || onNode.trouble}${onNode.details?.size_bytes ? `, ${bytes(onNode.details.size_bytes)}` : ""}</span>${model.isAdmin && buttons(node)}</div>
+        ${onNode.details?.job && onNode.details.job.state !== "done" && html`<p>${shape(onNode.details.job.state === "failed" ? "osf" : "busy")} <span lang="en">${onNode.details.job.verb} ${withCode(onNode.details.job.text)}</span></p>`}</td></tr>`)}</tbody></table><//>
     ${views.map((view) => html`<${Leg} key=${view.leg.node} model=${model} tag=${mirror.tag} ...${view} />`)}
-    ${mirror.remarks.map((remark) => html`<p class="remark" lang="en" key=${remark}>${remark}</p>`)}</section>`;
+    ${mirror.remarks.map((remark) => html`<p class="remark" lang="en" key=${remark}>${withCode(remark)}</p>`)}</section>`;
 }
 
 export const Data = ({ model }) => html`<h1 class="screen">${t("data")}</h1><div class="body"><${CommandResult} model=${model} />
@@ -101,6 +127,6 @@ export function Nodes({ model }) {
     ${status.nodes.flatMap((node) => node.paths.map((path) => html`<tr key=${node.name + path.name}><td>${node.name}</td><th scope="row">${path.name}</th><td>${shape(PATH_SHAPES[pathState(node, path)])} ${t(`path-is-${pathState(node, path)}`)}</td><td>${path.rtt_ms === null ? "–" : t("ms", { n: path.rtt_ms.toFixed(1) })}</td><td>${path.loss_percent === null ? "–" : `${Math.round(path.loss_percent)} %`}</td><td>${path.local} → ${path.remote}</td></tr>`))}</tbody></table><//>
     <${Charts} model=${model} metrics=${["rtt"]} />
     ${Object.keys(votes).length > 0 && html`<h2>${t("votes")}</h2><ul class="votes">${Object.entries(votes).map(([voter, vote]) => html`<li key=${voter}>${voter} → ${vote.candidate ?? "–"}, ${t("term", { n: vote.term })}</li>`)}</ul>`}
-    ${warnings.length > 0 && html`<h2>${t("warnings")}</h2><ul class="remarks" lang="en">${warnings.map((warning) => html`<li key=${warning}>${shape("isu")} ${warning}</li>`)}</ul>`}
-    ${notes.length > 0 && html`<h2>${t("notes")}</h2><ul class="remarks soft" lang="en">${notes.map((note) => html`<li key=${note}>${note}</li>`)}</ul>`}</div>`;
+    ${warnings.length > 0 && html`<h2>${t("warnings")}</h2><ul class="remarks" lang="en">${warnings.map((warning) => html`<li key=${warning}>${shape("isu")} ${withCode(warning)}</li>`)}</ul>`}
+    ${notes.length > 0 && html`<h2>${t("notes")}</h2><ul class="remarks soft" lang="en">${notes.map((note) => html`<li key=${note}>${withCode(note)}</li>`)}</ul>`}</div>`;
 }

@@ -24,8 +24,10 @@ from agent.services.hosts.messages import (
     PrepareMirror,
     Retire,
     Revert,
+    Survey,
 )
 from agent.services.hosts.record import load_record, move_journal_path, save_record
+from agent.system.devices import list_devices
 from recovery_kits.systemd import guard
 from recovery_kits.systemd.unit import QUERY_ERRORS
 
@@ -37,8 +39,8 @@ def execute(request: HostRequest, state_dir: Path) -> HostReport:
         match request:
             case Inspect():
                 return _inspect(request, state_dir)
-            case ListDisks():
-                return HostReport(free_disks=mirror_setup.list_free_disks())
+            case ListDisks() | Survey():
+                return _survey(request)
             case PrepareMirror():
                 _prepare_mirror(request, state_dir)
             case Prepare():
@@ -62,6 +64,13 @@ def _require_application_units(request: HostRequest) -> None:
     for unit in request.units:
         if system.is_system_unit(unit):
             raise HostError(f"{unit} is needed on every node", "name only the application's own units")
+
+
+def _survey(request: ListDisks | Survey) -> HostReport:
+    disks = mirror_setup.list_free_disks()
+    if isinstance(request, ListDisks):
+        return HostReport(free_disks=disks)
+    return HostReport(free_disks=disks, unit_names=system.list_services(), devices=list_devices())
 
 
 def _inspect(request: Inspect, state_dir: Path) -> HostReport:

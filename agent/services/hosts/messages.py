@@ -46,6 +46,10 @@ class ListDisks(Request, frozen=True, kw_only=True, tag="list-disks"):
     """A request to list the EBS volumes that hold no recognised data. An agent of 0.4.0 rejects it."""
 
 
+class Survey(Request, frozen=True, kw_only=True, tag="survey"):
+    """A request to list the units, network devices and free disks. An agent of 0.4.0 rejects it."""
+
+
 class PrepareMirror(Request, frozen=True, kw_only=True, tag="prepare-mirror"):
     """A request to create the mirror's mount point, and to keep mdadm from assembling the mirror."""
 
@@ -82,7 +86,7 @@ class Delegate(Request, frozen=True, kw_only=True, tag="delegate"):
     keep_address: bool = False
 
 
-HostRequest = Inspect | ListDisks | PrepareMirror | Prepare | Revert | Retire | Delegate
+HostRequest = Inspect | ListDisks | Survey | PrepareMirror | Prepare | Revert | Retire | Delegate
 
 
 class UnitState(msgspec.Struct, frozen=True, kw_only=True):
@@ -120,7 +124,9 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     record: HostRecord = msgspec.field(default_factory=HostRecord)
     units: dict[str, UnitState] = {}
     disk: DiskState | None = None
-    free_disks: list[DiskState] = []  # The result of `ListDisks`.
+    free_disks: list[DiskState] = []  # The result of `ListDisks` and `Survey`.
+    unit_names: list[str] = []  # The applications' services, for `Survey`.
+    devices: dict[str, list[str]] = {}  # The IP addresses of each network device, for `Survey`.
     # The path to which `Prepare` would move each inspected directory. An agent of 0.4.0 reports none.
     places: dict[str, str] = {}
     host_name: str = ""  # The name of the inspected host. An agent of 0.4.0 reports none.

@@ -18,6 +18,7 @@ from recovery_kits.systemd.unit import query_unit
 
 TIMEOUT_S = 3_600.0  # A large database can take this long to shut down, or to be flushed to disk.
 MAX_ACCOUNTS = 1_000  # Of each kind.
+MAX_UNITS = 2_000
 ENABLED = frozenset({"enabled", "enabled-runtime"})
 POSTGRESQL_CONFIGS = Path("/etc/postgresql")
 _DEBIAN_POSTGRESQL = re.compile(r"postgresql@([^-]+)-(.+)\.service")
@@ -86,6 +87,16 @@ def show_unit(unit: str) -> dict[str, str]:
     """Return the main properties of a unit. A property that the unit lacks is an empty string."""
     output = systemctl("show", f"--property={','.join(_PROPERTIES)}", "--", unit)
     return dict.fromkeys(_PROPERTIES, "") | dict(line.partition("=")[::2] for line in output.splitlines())
+
+
+def list_services() -> list[str]:
+    """Return the installed and the loaded services that a resource could manage, or none without systemd."""
+    names = set[str]()
+    with suppress(HostError):
+        for command in ("list-unit-files", "list-units"):  # Only the latter lists the instances of templates.
+            output = systemctl(command, "--type=service", "--all", "--plain", "--no-legend")
+            names.update(re.findall(r"(?m)^(\S*[^@\s]\.service) +(?!not-found|masked)\S", output))
+    return sorted(name for name in names if not is_system_unit(name))[:MAX_UNITS]
 
 
 def is_running(unit: str) -> bool:

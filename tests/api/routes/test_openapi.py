@@ -58,7 +58,7 @@ def test_console_socket_hides_or_forbids_privileged_routes(console: Path) -> Non
         for method, target in (
             ("POST", "/v1/depart"),
             ("POST", "/v1/config/reload"),
-            ("POST", "/v1/mirrors/mirror-dir1/create"),
+            ("POST", "/v1/mirrors/mirror-dir1/convert"),
         ):
             assert api_request(socket_path, method, target)[0] == 404, target
         _, told = api_request(socket_path, "GET", "/v1/console")
@@ -69,6 +69,11 @@ def test_console_socket_hides_or_forbids_privileged_routes(console: Path) -> Non
             ("GET", "/v1/config/changes/{change}"),
             ("POST", "/v1/config/apply"),
             ("POST", "/v1/config/plan"),
+            ("POST", "/v1/config/form"),
+            ("POST", "/v1/config/edit"),
+            ("GET", "/v1/config/hosts"),
+            ("POST", "/v1/mirrors/mirror-dir1/create"),
+            ("POST", "/v1/mirrors/mirror-dir1/begin"),
             ("POST", "/v1/drills"),
             ("POST", "/v1/drills/report"),
             ("POST", "/v1/mirrors/mirror-dir1/wipe"),

@@ -1,0 +1,423 @@
+"""Describes the keys of a comm path, a hierarchy or a resource as a form, and writes a form to the text.
+
+The text is a draft, which may be invalid as a whole. Only the validation of the edited text judges a value.
+
+Invariants:
+- A value is written as a TOML value of its field's type, or else as a string. It is never parsed as TOML.
+- A key whose field is unchanged is not written, and a masked value is never written.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum, EnumMeta
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, get_args, get_origin
+
+import msgspec
+from msgspec.structs import replace
+
+from agent.config.aliases import aliases_of
+from agent.config.deletion import delete_hierarchy
+from agent.config.edit import with_nodes
+from agent.config.errors import ConfigError, Problem
+from agent.config.layout import find_tables
+from agent.config.load import parse
+from agent.config.model import Address, Config
+from agent.config.redaction import HIDDEN, redact, redact_toml
+from agent.config.reference import describe_parameter, describe_type, format_default
+from agent.config.resolve.resources import Kits
+from agent.config.schema import health_check
+from agent.config.schema.balancer_pools import Pool
+from agent.config.tables import HierarchyTable, Name, PathTable, ResourceTable
+from agent.config.toml.editor import ConfigEditError, TomlEditor
+from agent.config.toml.host_port import HostPort
+from agent.config.toml.positions import KeyPath, show_key
+from agent.config.toml.reader import Parameter, inner_table, parameters_of
+from agent.config.toml.values import Problems, convert, show, unwrap
+from agent.decoding import convert as convert_document
+
+NEW = "*"  # Stands for the name of a table that is being added, and is the key of the field for that name.
+Entry = str | list[str]  # The content of a field. An empty one means that the key is not set.
+
+
+class FormRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The request body to describe or submit the form of one table of a draft."""
+
+    text: str
+    table: list[str] = []  # Such as ["hierarchy", "app", "resource", "*"]. If empty, nothing is edited.
+    values: dict[str, Entry] = {}  # By the key of the field. Other keys of the table stay as they are.
+    extend_to: str = ""  # Selects the form that extends a hierarchy to this node.
+    delete: bool = False
+
+
+class FormField(msgspec.Struct, frozen=True, kw_only=True):
+    """One field of a form."""
+
+    key: str  # The dotted key within the table.
+    value: Entry  # A list for a list, and for a table of KEY=VALUE items.
+    required: bool = False
+    section: str = ""  # Empty for the main fields, otherwise "options", "resource", "health-check" or "node".
+    node: str = ""  # The only node to which the value applies.
+    help: str = ""
+    expected: str = ""
+    default: str = ""
+    choices: list[str] | None = None
+    suggest: str = ""  # The kind of host object that the value names. See `Parameter.suggest`.
+    secret: bool = False  # Reports would mask the value.
+
+
+class DraftResource(msgspec.Struct):
+    """The kit, the dependencies and the overrides of a resource in a draft."""
+
+    kit: str = ""
+    depends_on: list[str] = []
+    node: dict[str, dict[str, Any]] = {}
+
+
+class DraftHierarchy(msgspec.Struct):
+    """The nodes and the resources of a hierarchy in a draft, and its references to other hierarchies."""
+
+    nodes: list[str] = []
+    after: list[str] = []
+    waits_for: list[str] = []
+    avoid: list[str] = []
+    resource: dict[str, DraftResource] = {}
+
+
+class DraftCluster(msgspec.Struct):
+    """The nodes of a draft that run no hierarchies."""
+
+    witnesses: list[str] = []
+    workers: list[str] = []
+
+
+class Outline(msgspec.Struct):
+    """The tables of a draft that have forms, with the keys whose types an edit relies on."""
+
+    cluster: DraftCluster = msgspec.field(default_factory=DraftCluster)
+    comm_path: dict[str, dict[str, str | int]] = {}
+    hierarchy: dict[str, DraftHierarchy] = {}
+
+
+class Draft(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of submitting a form. If a field has an error, the text is the submitted one."""
+
+    text: str
+    errors: dict[str, str] = {}  # By the key of the field.
+    problems: list[Problem] = []  # The other errors of the text.
+    outline: Outline
+    runners: list[str]  # The nodes that may run hierarchies.
+    diff: list[str] = []  # The differences from the active configuration, as the lines of a unified diff.
+
+
+class _Slot(NamedTuple):
+    """A field with the key path and the type of its value."""
+
+    field: FormField
+    path: KeyPath
+    hint: Any
+
+
+class Form:
+    """The form that a request selects. The methods block, and raise ConfigEditError for a bad request."""
+
+    def __init__(self, request: FormRequest, kits: Kits) -> None:
+        self._request, self._kits, self._table = request, kits, tuple(request.table)
+        self._document, self._outline = _read(request.text)
+        self._masked = tomllib.loads(redact_toml(request.text, kits))
+        self._is_new = self._table[-1:] == (NEW,)
+        fixed = parameters_of(PathTable)
+        paths = self._outline.comm_path.values()
+        self._nodes = [*{node: None for addresses in paths for node in addresses if node not in fixed}]
+        cluster = self._outline.cluster
+        self._runners = [node for node in self._nodes if node not in (*cluster.witnesses, *cluster.workers)]
+        existing = self._table[:-2] if self._is_new else self._table
+        if not isinstance(_lookup(self._document, existing), dict):
+            raise ConfigEditError(f"the configuration has no table {show_key(existing)}")
+        self._slots = list(self._build_slots())
+
+    def fields(self) -> list[FormField]:
+        """Return the fields, with the main ones first."""
+        return sorted((slot.field for slot in self._slots), key=lambda field: bool(field.section))
+
+    def submit(self, active: Config) -> Draft:
+        """Write the request's values to its text, or delete its table, and validate the result."""
+        request, table = self._request, self._table
+        if self._is_new:
+            table = (*table[:-1], str(request.values.get(NEW, "")))
+        unchanged = Draft(text=request.text, outline=self._outline, runners=self._runners)
+        if errors := dict(self._check_entries(table)):
+            return replace(unchanged, errors=errors)
+        text = self._delete() if request.delete and table and not self._is_new else self._write(table)
+        problems = _validate(text, self._kits, active)
+        for slot in () if request.delete else self._slots:
+            keys = [show_key((*table, *slot.path))]
+            if slot.field.node and slot.field.required and not request.values.get(slot.field.key):
+                keys.append(show_key((*table, slot.path[-1])))  # It is reported there if no node has the key.
+            if slot.path == ("depends_on",):  # A cycle may be reported at any of its resources.
+                keys += [problem.key for problem in problems if problem.key.endswith(".depends_on")]
+            is_table = get_origin(unwrap(slot.hint)[0][0]) is Mapping
+            if found := [
+                problem.message
+                for problem in problems
+                if problem.key in keys or (is_table and problem.key.startswith(f"{keys[0]}."))
+            ]:
+                errors[slot.field.key] = "\n".join(found)
+        if errors:
+            return replace(unchanged, errors=errors)
+        diff = list(difflib.unified_diff(active.text.splitlines(), text.splitlines(), n=2, lineterm=""))
+        return replace(unchanged, text=text, problems=problems, outline=_read(text)[1], diff=diff[2:])
+
+    def _check_entries(self, table: KeyPath) -> Iterator[tuple[str, str]]:
+        """Yield the key and the error of each field whose entry cannot be written."""
+        if self._is_new:
+            convert(Name, table[-1], (), problems := Problems({}))
+            yield from ((NEW, problem.message) for problem in problems.sorted())
+            if _lookup(self._document, table) is not None:
+                yield NEW, f"{show(table[-1])} already exists. Choose another name."
+        slots = {slot.field.key: slot for slot in self._slots}
+        for key, entry in self._request.values.items():
+            if key not in slots or type(entry) is not type(slots[key].field.value):
+                raise ConfigEditError(f"the form has no field {show(key)} that takes {show(entry)}")
+            is_table = get_origin(unwrap(slots[key].hint)[0][0]) is Mapping
+            if HIDDEN in str(entry) and entry != slots[key].field.value:
+                yield key, f"{HIDDEN} stands for a masked value. Enter the value itself."
+            elif is_table and not all("=" in item for item in entry):
+                yield key, "write each item as KEY=VALUE"
+
+    def _write(self, table: KeyPath) -> str:
+        editor, values = TomlEditor(self._request.text), self._request.values
+        if self._is_new:
+            editor.add_table(table)
+        for field, path, hint in self._slots:
+            entry, before = values.get(field.key, field.value), _lookup(editor.values, (*table, *path))
+            if field.key != NEW and entry != _to_entry(before, hint):
+                _update(editor, (*table, *path), _from_entry(entry, hint, before), keep=len(table))
+        if len(table) == 2 and table[0] == "hierarchy" and (nodes := values.get("nodes")):
+            return with_nodes(editor.text(), str(table[1]), nodes)  # This deletes obsolete overrides.
+        return editor.text()
+
+    def _delete(self) -> str:
+        editor, table = TomlEditor(self._request.text), self._table
+        if len(table) == 2 and table[0] == "hierarchy":
+            delete_hierarchy(editor, table[1])
+            return editor.text()
+        _update(editor, table, None, keep=len(table) - 2)
+        resources = self._outline.hierarchy[table[1]].resource if len(table) == 4 else {}
+        for tag, resource in resources.items():
+            if table[3] in resource.depends_on and tag != table[3]:
+                # The dependent inherits the dependencies, which keeps the start order of the other resources.
+                tags = dict.fromkeys([*resource.depends_on, *resources[table[3]].depends_on])
+                remaining = [other for other in tags if other != table[3]]
+                _update(editor, (*table[:3], tag, "depends_on"), remaining or None, keep=4)
+        return editor.text()
+
+    def _build_slots(self) -> Iterator[_Slot]:
+        if self._is_new:
+            yield _Slot(FormField(key=NEW, value="", required=True), (NEW,), str)
+        match self._table:
+            case ():
+                return
+            case ("comm_path", _):
+                for node in self._nodes:
+                    address = Parameter(node, node, Address, required=True, default=None, description="")
+                    yield self._slot((node,), address, node=node, suggest="address")
+                yield from self._slots_of(PathTable, ())
+            case ("hierarchy", name) if self._request.extend_to and not self._is_new:
+                yield from self._extension_slots(self._outline.hierarchy[name], self._request.extend_to)
+            case ("hierarchy", name):
+                others = [other for other in self._outline.hierarchy if other != name]
+                tags = list(self._outline.hierarchy.get(name, DraftHierarchy()).resource)
+                choices = {"nodes": self._runners, **dict.fromkeys(("after", "waits_for", "avoid"), others)}
+                choices |= dict.fromkeys(("probe_exclude", "probe_include"), tags)
+                for slot in self._slots_of(HierarchyTable, ()):
+                    yield _change(slot, choices=choices.get(slot.field.key, slot.field.choices))
+            case ("hierarchy", name, "resource", tag):
+                yield from self._resource_slots(self._outline.hierarchy[name], tag)
+            case _:
+                raise ConfigEditError(f"the table {show_key(self._table)} has no form")
+
+    def _resource_slots(self, hierarchy: DraftHierarchy, tag: str) -> Iterator[_Slot]:
+        kind = str(self._request.values.get("kit", "")) if self._is_new else hierarchy.resource[tag].kit
+        kit = self._kits.get(kind)
+        kit_slot, dependencies, *common = self._slots_of(ResourceTable, (), "resource")
+        if self._is_new:
+            summary = kit.summary if kit else ""
+            yield _change(kit_slot, section="", required=True, choices=list(self._kits), help=summary)
+        if kit is None:
+            return
+        shared, overrides = list(self._slots_of(kit.Parameters, ())), list[_Slot]()
+        # No two nodes have the same disk, so the form asks for each node's.
+        per_node = [slot.path for slot in shared if slot.field.suggest == "disk" and not slot.field.value]
+        for node in hierarchy.nodes:
+            for slot in self._slots_of(kit.Parameters, ("node", node), "node", node=node):
+                parameter = parameters_of(kit.Parameters).get(str(slot.path[2]))
+                if slot.path[2:] in per_node:
+                    yield _change(slot, section="", required=parameter is not None and parameter.required)
+                elif slot.field.value or parameter is None or not parameter.same_on_all_nodes:
+                    overrides.append(slot)
+        for slot in shared:
+            # The shared value is optional if the nodes have their own.
+            is_overridden = any(other.path[2:] == slot.path and other.field.value for other in overrides)
+            if slot.path not in per_node:
+                yield _change(slot, required=slot.field.required and not is_overridden)
+        yield _change(
+            dependencies, section="", choices=[other for other in hierarchy.resource if other != tag]
+        )
+        yield from common
+        yield from self._slots_of(health_check.HealthCheckTable, (health_check.KEY,), health_check.KEY)
+        yield from overrides
+
+    def _extension_slots(self, hierarchy: DraftHierarchy, node: str) -> Iterator[_Slot]:
+        """Yield the hierarchy's nodes with `node` added, and for `node` each key that another overrides."""
+        nodes = next(self._slots_of(HierarchyTable, ()))
+        yield _change(nodes, value=[*dict.fromkeys([*hierarchy.nodes, node])], choices=self._runners)
+        for tag, resource in hierarchy.resource.items():
+            table = _lookup(self._document, (*self._table, "resource", tag))
+            overridden = {key for override in resource.node.values() for key in override}
+            if (kit := self._kits.get(resource.kit)) is not None:
+                for slot in self._slots_of(kit.Parameters, ("resource", tag, "node", node), node=node):
+                    if (key := slot.path[4]) in overridden:
+                        parameter = parameters_of(kit.Parameters).get(str(key))
+                        is_needed = parameter is not None and parameter.required and key not in table
+                        yield _change(slot, section="", required=is_needed)
+
+    def _slots_of(
+        self, cls: type[Any], prefix: KeyPath, section: str = "", node: str = ""
+    ) -> Iterator[_Slot]:
+        """Yield a slot for each key of the dataclass `cls` and of its nested tables, below `prefix`."""
+        aliases = aliases_of(cls)
+        for key, parameter in parameters_of(cls).items():
+            is_spelled = _lookup(self._document, (*self._table, *prefix, key)) is not None
+            path, inner = (*prefix, key if is_spelled else aliases.get(key, key)), inner_table(parameter.hint)
+            if inner is not None and inner not in (Pool, HostPort):
+                yield from self._slots_of(inner, path, section or "options", node)
+            else:
+                required = parameter.required and not (prefix or section)
+                shown_in = "" if required else section or "options"
+                yield self._slot(path, parameter, required=required, section=shown_in, node=node)
+
+    def _slot(self, path: KeyPath, parameter: Parameter, **changes: Any) -> _Slot:
+        where, hint = (*self._table, *path), parameter.hint
+        value = _lookup(self._document, where)
+        choices = [_to_text(choice) for choice in _choices_of(hint)] or None
+        if inner_table(hint) is Pool:
+            choices = [str(pool[-1]) for pool, _ in find_tables(self._document, "pool.*")]
+        field = FormField(
+            key=show_key(path),
+            value=_to_entry(value, hint),
+            required=parameter.required,
+            help=describe_parameter(parameter),
+            expected=describe_type(parameter),
+            default=format_default(parameter),
+            choices=choices,
+            suggest=parameter.suggest,
+            secret=_lookup(self._masked, where) != value,
+        )
+        return _Slot(replace(field, **changes), path, hint)
+
+
+def _change(slot: _Slot, **changes: Any) -> _Slot:
+    return slot._replace(field=replace(slot.field, **changes))
+
+
+def _read(text: str) -> tuple[dict[str, Any], Outline]:
+    try:
+        document = tomllib.loads(text)
+        return document, convert_document(document, Outline)
+    except (ValueError, RecursionError) as error:
+        raise ConfigEditError(f"the text is not a configuration: {error}") from error
+
+
+def _validate(text: str, kits: Kits, active: Config) -> list[Problem]:
+    try:
+        parse(text, Path(), kits, active.borne)
+    except ConfigError as error:
+        return [
+            Problem(found.line, found.key, redact(found.message, error.secrets)) for found in error.problems
+        ]
+    return []
+
+
+def _lookup(value: Any, path: KeyPath) -> Any:
+    """Return the value at a key path, or None if it is not set."""
+    for depth, key in enumerate(path):
+        if value is not None and not isinstance(value, dict):
+            raise ConfigEditError(f"{show_key(path[:depth])} is not a table")
+        value = None if value is None else value.get(key)
+    return value
+
+
+def _update(editor: TomlEditor, path: KeyPath, value: Any, *, keep: int) -> None:
+    """Set a key, or delete it for None. A deletion includes the emptied tables below the depth `keep`."""
+    before = _lookup(editor.values, path)
+    if isinstance(value, dict):
+        for key in {**value, **(before if isinstance(before, dict) else {})}:  # The deletions come last.
+            _update(editor, (*path, key), value.get(key), keep=keep)
+    elif value is None:
+        while len(path) > keep + 1 and len(_lookup(editor.values, path[:-1])) == 1:
+            path = path[:-1]
+        editor.delete(path)
+    elif isinstance(value, list) and isinstance(before, list):
+        editor.set_list(path, value)
+    elif value != before or type(value) is not type(before):
+        editor.set(path, value)
+
+
+def _item_type(hint: Any) -> Any:
+    """Return the type of the items of a list or a table, or `hint` itself if it is a scalar type."""
+    first = unwrap(hint)[0][0]
+    origin = get_origin(first)
+    return get_args(first)[origin is Mapping] if origin in (tuple, Mapping) else hint
+
+
+def _choices_of(hint: Any) -> Sequence[Any]:
+    """Return all values that a scalar or the items of a list can have, or nothing if the type is open."""
+    first, *others = unwrap(_item_type(hint))[0]
+    if others or get_origin(unwrap(hint)[0][0]) is Mapping:
+        return ()
+    if isinstance(first, EnumMeta):
+        return [member.value for member in list[Enum](first)]
+    return (True, False) if first is bool else get_args(first) if get_origin(first) is Literal else ()
+
+
+def _to_text(value: Any) -> str:
+    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _to_entry(value: Any, hint: Any) -> Entry:
+    if _item_type(hint) is hint:
+        return _to_text(value)
+    if isinstance(value, dict):
+        return [f"{key}={_to_text(item)}" for key, item in value.items()]
+    return [_to_text(item) for item in value] if isinstance(value, list) else []
+
+
+def _from_entry(entry: Entry, hint: Any, before: Any) -> Any:
+    """Convert the content of a field to a TOML value, or to None if it is empty."""
+    if not entry:
+        return None
+    if isinstance(entry, str):
+        return _from_text(entry, hint)
+    if get_origin(unwrap(hint)[0][0]) is tuple:
+        return [_from_text(item, _item_type(hint)) for item in entry]
+    # An unchanged item keeps its type, such as an integer where a string is also allowed.
+    known = {(key, _to_text(item)): item for key, item in before.items()} if isinstance(before, dict) else {}
+    pairs = (item.split("=", 1) for item in entry)
+    return {key: known.get((key, text), _from_text(text, _item_type(hint))) for key, text in pairs}
+
+
+def _from_text(text: str, hint: Any) -> Any:
+    types = unwrap(hint)[0]
+    if str not in types:
+        if {int, float} & set(types) and re.fullmatch(r"-?[0-9]{1,18}", text):
+            return int(text)
+        if float in types:
+            with suppress(ValueError):
+                return float(text)
+    return next((choice for choice in _choices_of(hint) if _to_text(choice) == text), text)

@@ -1,0 +1,131 @@
+// The Configuration screen. Its forms edit a draft of the configuration's text, which is then previewed and applied as a whole.
+// The agent describes each form, makes each edit and validates it. The draft may hold secrets, so it is never stored.
+import { html, useEffect, useRef, useState } from "./vendor/htm-preact-3.1.1.js";
+import { ChangePlan, applyAndFollow, fetchReport, isApplicable, planChange } from "./configuration.js";
+import { Dialog, noBreak, withCode } from "./dialog.js";
+import { Form } from "./form.js";
+import { CommandResult } from "./overview.js";
+import { shape } from "./shapes.js";
+import { Labelled, Scrollable, tableHead } from "./table.js";
+import { t } from "./words.js";
+
+const NEW = "*"; // Stands for the name of a new table.
+
+export const hasDraft = ({ draft }) => Boolean(draft?.base) && draft.text !== draft.base.text;
+
+/** Start a draft from the active configuration. With `keepEdits`, a draft that would lose an edit is only checked for being outdated. */
+async function loadDraft(model, { keepEdits = false } = {}) {
+  const base = await fetchReport(model, "/v1/config");
+  const draft = base.error ? base : await fetchReport(model, "/v1/config/edit", { text: base.text });
+  const current = model.draft;
+  const isKept = keepEdits && current?.base && current.text !== base.text && (hasDraft(model) || model.dialog);
+  if (!isKept) model.set({ draft: draft.error ? draft : { ...draft, base } });
+  else if (!base.error) model.set({ draft: { ...current, isOutdated: base.text !== current.base.text } });
+}
+
+/** Return the [value, note] pairs that the nodes offer for a field. */
+function suggestions(hosts, { suggest, node }) {
+  const offers = ({ unit_names: units, devices, free_disks: disks }) => ({
+    unit: units.map((unit) => [unit, ""]),
+    device: Object.entries(devices).map(([device, addresses]) => [device, addresses.join(" ")]),
+    address: Object.entries(devices).flatMap(([device, addresses]) => addresses.map((address) => [address, device])),
+    disk: disks.map((disk) => [disk.path, t(disk.is_blank ? "disk-blank" : "disk-unrecognised", { n: Math.round(disk.size_bytes / 2 ** 30) })]),
+  }[suggest] ?? []);
+  const notes = new Map();
+  for (const [name, host] of Object.entries(hosts).filter(([name]) => !node || name === node)) {
+    for (const [value, note] of offers(host)) notes.set(value, [...notes.get(value) ?? [], node ? note : `${name} ${note}`.trim()]);
+  }
+  return [...notes].map(([value, texts]) => [value, texts.join(t("comma"))]);
+}
+
+/** The form for one table of the draft. `request` selects it, and `described` are its fields. */
+function TableForm({ model, heading, lead, request, described, only }) {
+  const [fields, setFields] = useState(described);
+  const chosenKit = useRef("");
+  const body = { text: model.draft.text, ...request };
+  const chooseKit = async (kit) => {
+    chosenKit.current = kit;
+    const response = await fetchReport(model, "/v1/config/form", { ...body, values: { kit } });
+    if (chosenKit.current === kit) setFields(response.error ? described : response);
+  };
+  const submit = async (values) => {
+    const draft = await fetchReport(model, "/v1/config/edit", { ...body, values });
+    if (draft.error || Object.keys(draft.errors).length) return draft;
+    model.set({ draft: { ...model.draft, ...draft } });
+    if (request.delete) setTimeout(() => document.getElementById("draft").focus()); // The button that opened the dialog is gone.
+    return null;
+  };
+  const shown = fields.filter(({ key }) => !only || key === only).map((field) => ({
+    ...field,
+    ...(field.key === NEW && { label: t(request.table.length > 2 ? "field-tag" : "field-name") }),
+    ...(field.key === "kit" && { onChange: chooseKit }),
+    ...(field.suggest && { suggestions: suggestions(model.hosts ?? {}, field) }),
+    group: field.section && t(`section-${field.section}`, field),
+  }));
+  return html`<${Form} model=${model} heading=${heading} fields=${shown} submit=${submit} confirm=${{ text: t(request.delete ? "delete-from-draft" : "save-to-draft") }}>${lead && html`<p class="lead">${noBreak(lead)}</p>`}<//>`;
+}
+
+/** Render a button that opens a form. `name` tells a screen reader which object the button belongs to. */
+function FormButton({ model, label, name, kind = "plain", ...dialog }) {
+  const open = async () => {
+    const described = dialog.request.delete ? [] : await fetchReport(model, "/v1/config/form", { text: model.draft.text, ...dialog.request });
+    if (described.error) model.showResult(described.error);
+    else if (!model.dialog) model.set({ dialog: { Box: TableForm, ...dialog, described } });
+  };
+  return html`<button type="button" class=${kind} aria-haspopup="dialog" onClick=${open}>${label}…${name && html`<span class="vh"> ${name}</span>`}</button>`;
+}
+
+const EditAndDelete = ({ model, table, name = table.at(-1), means, children }) => html`<div class="row links">
+  <${FormButton} model=${model} label=${t("edit")} name=${name} heading=${t("edit-it", { name })} request=${{ table }} />${children}
+  <${FormButton} model=${model} label=${t("delete")} name=${name} heading=${t("delete-it", { name })} lead=${t(means, { name })} request=${{ table, delete: true }} /></div>`;
+
+const Add = ({ model, textId, table, name }) => html`<p class="add"><${FormButton} model=${model} kind="btn" label=${t(textId)} name=${name} heading=${t(textId)} request=${{ table: [...table, NEW] }} /></p>`;
+
+function Hierarchy({ model, name, hierarchy }) {
+  const table = ["hierarchy", name];
+  const resources = Object.entries(hierarchy.resource);
+  const row = ([tag, { kit, depends_on: dependencies }]) => html`<tr key=${tag}><th scope="row">${tag}</th><${Labelled} textId="kit">${kit}<//><${Labelled} textId="dependencies">${dependencies.join(t("comma")) || "–"}<//>
+    <td><${EditAndDelete} model=${model} table=${[...table, "resource", tag]} means="delete-resource-means">
+      <${FormButton} model=${model} label=${t("dependencies")} name=${tag} heading=${t("dependencies-of", { tag })} request=${{ table: [...table, "resource", tag] }} only="depends_on" /><//></td></tr>`;
+  return html`<section><h3>${name}</h3><p class="soft">${t("runs-on", { nodes: hierarchy.nodes })}</p>
+    <${EditAndDelete} model=${model} table=${table} means="delete-hierarchy-means">${model.draft.runners.filter((node) => !hierarchy.nodes.includes(node)).map((node) =>
+      html`<${FormButton} key=${node} model=${model} label=${t("extend-to", { node })} name=${name} heading=${t("extend-it", { name, node })} lead=${t("extend-means", { node })} request=${{ table, extend_to: node }} />`)}<//>
+    ${resources.length > 0 && html`<${Scrollable} label=${name}><table class="facts stacked">${tableHead(["resource", "kit", "dependencies", "drains"])}<tbody>${resources.map(row)}</tbody></table><//>`}
+    <${Add} model=${model} textId="add-resource" name=${name} table=${[...table, "resource"]} /></section>`;
+}
+
+function Review({ model }) {
+  const [{ text, base, diff }] = useState(model.draft);
+  const [plan, setPlan] = useState(null);
+  useEffect(() => { planChange(model, text).then(setPlan); }, []);
+  const submit = () => applyAndFollow(model, { text, instead_of: base.text_digest }).then(() => loadDraft(model, { keepEdits: true }));
+  return html`<${Dialog} model=${model} heading=${t("review")} confirm=${{ text: t("apply"), submit, disabled: !isApplicable(plan) }} cancelLabel=${t("keep-editing")}>
+    <${ChangePlan} plan=${plan} /><h3>${t("changed-lines")}</h3>
+    <pre class="diff" tabindex="0" role="region" aria-label=${t("changed-lines")} lang="en">${diff.map((line) => html`<${{ "+": "ins", "-": "del" }[line[0]] ?? "span"}>${line.startsWith("@@") ? "⋯" : line}${"\n"}<//>`)}</pre><//>`;
+}
+
+const Discard = ({ model }) => html`<${Dialog} model=${model} heading=${t("discard-edits")} confirm=${{ text: t("discard"), submit: () => loadDraft(model) }} cancelLabel=${t("keep-editing")} />`;
+
+function DraftState({ model }) {
+  const { problems, isOutdated } = model.draft;
+  const isEdited = hasDraft(model);
+  return html`<div class="draft" id="draft" tabindex="-1"><div class="row"><span role="status">${isOutdated && html`${shape("isu")} `}${t(isOutdated ? "draft-outdated" : isEdited ? "draft-edited" : "draft-unchanged")}</span>
+    <button type="button" class="btn main" disabled=${!isEdited} onClick=${() => model.set({ dialog: { Box: Review } })}>${t("review")}…</button>
+    <button type="button" class="btn" disabled=${!isEdited && !isOutdated} onClick=${() => model.set({ dialog: { Box: Discard } })}>${t("discard")}…</button></div>
+    <ul class="remarks" lang="en">${problems.map(({ key, message }) => html`<li key=${key + message}>${shape("isu")} <code>${key}</code> ${withCode(message)}</li>`)}</ul><${CommandResult} model=${model} /></div>`;
+}
+
+export function Build({ model }) {
+  const { draft, isAdmin } = model;
+  useEffect(() => { if (isAdmin) loadDraft(model, { keepEdits: true }); }, [model.status.config_digest]);
+  useEffect(() => { if (isAdmin) fetchReport(model, "/v1/config/hosts").then((hosts) => { if (!hosts.error) model.set({ hosts }); }); }, []);
+  const heading = html`<h1 class="screen">${t("configuration")}</h1>`;
+  if (!isAdmin || !draft?.base) return html`${heading}<p class="body soft">${isAdmin ? draft?.error ?? t("asking") : t("configuration-needs-role")}</p>`;
+  const path = ([name, { priority, port, ...addresses }]) => html`<tr key=${name}><th scope="row">${name}</th><${Labelled} textId="priority">${priority}<//>
+    <${Labelled} textId="from-to">${Object.entries(addresses).map((pair) => pair.join(" ")).join(t("comma"))}<//><td><${EditAndDelete} model=${model} table=${["comm_path", name]} means="delete-path-means" /></td></tr>`;
+  return html`${heading}<div class="body build"><${DraftState} model=${model} />
+    <h2>${t("hierarchies")}</h2>${Object.entries(draft.outline.hierarchy).map(([name, hierarchy]) => html`<${Hierarchy} key=${name} model=${model} name=${name} hierarchy=${hierarchy} />`)}
+    <${Add} model=${model} textId="add-hierarchy" table=${["hierarchy"]} />
+    <h2>${t("paths")}</h2><${Scrollable} label=${t("paths")}><table class="facts stacked">${tableHead(["path", "priority", "from-to", "drains"])}<tbody>${Object.entries(draft.outline.comm_path).map(path)}</tbody></table><//>
+    <${Add} model=${model} textId="add-path" table=${["comm_path"]} /></div>`;
+}
