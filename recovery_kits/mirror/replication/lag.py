@@ -3,8 +3,8 @@
 In sync mode no relay holds acknowledged writes, so there is normally nothing to track.
 
 Invariants:
-- From before a leg is connected until its new relay's write record is valid, the target is marked as needing
-  a full resync.
+- From before a leg is connected until its new relay's write record covers all that the target lacks, the
+  target is marked as needing a full resync.
 - When md completes a resync, the replica is in sync only after the relay has delivered every write that it
   had accepted by then.
 """
@@ -106,12 +106,14 @@ class LagTracker:
         return self._relay_directory
 
     async def before_connect(self) -> None:
-        """Mark an async target as needing a full resync while its leg is being attached.
+        """Record what an async target lacks if the attachment of its leg is interrupted.
 
-        The new relay's write record starts empty, so it does not cover the writes that the previous relay
-        lost.
+        The new relay's write record starts empty. If the previous relay has lost writes, that record does not
+        cover them, so the target is marked as needing a full resync.
         """
-        if self._relay_directory is not None:
+        if self._relay_directory is not None and self.is_delivered():
+            await self._unsent.use_record(self._node, self._relay_directory)
+        elif self._relay_directory is not None:
             await self._unsent.require_full_resync(self._node)
 
     async def after_attach(self) -> None:

@@ -6,8 +6,8 @@ relay, and the directory of each relay's write record. The write records are und
 reboot.
 
 Invariants:
-- A target is marked as needing a full resync before its leg is connected. The mark is lifted only when a
-  write record covers the unsent writes, or when the relay has exited after delivering everything.
+- A target is recorded before its leg is connected. It counts as needing a full resync unless a write record
+  covers its unsent writes, or the relay has exited after delivering everything.
 - A state file that names another local leg is ignored. A full resync gives a leg a new UUID.
 """
 

@@ -92,6 +92,10 @@ class FakeUnsent:
     def create_relay_directory(self, _node: str) -> Path:
         return Path("/nowhere")
 
+    def unsent_regions(self, node: str) -> list[tuple[int, int]] | None:
+        chunks = self.nodes.get(node, Chunks())
+        return None if chunks is None else [(0, 0)] * len(chunks)
+
     def unsent_chunks(self, node: str, _data_offset_bytes: int, _chunk_bytes: int) -> Chunks | None:
         return self.nodes.get(node, Chunks())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -36,6 +37,24 @@ async def test_resync_includes_unsent_chunks_after_relay_dies(world: World) -> N
         assert world.chunks is not None
         assert Chunks(((3, 4), (9, 9))) - world.chunks == Chunks()
         assert world.unsent.updates == ["everything", "known"]
+
+
+@pytest.mark.parametrize(("unsent", "then"), [({}, "re-add nbd0"), ({"db-02": UNSENT_CHUNKS}, "add nbd0")])
+@on_loop
+async def test_interrupted_attachment_costs_full_resync_only_if_relay_had_lost_writes(
+    world: World, monkeypatch: pytest.MonkeyPatch, unsent: dict[str, Chunks | None], then: str
+) -> None:
+    async def time_out(_legs: int) -> None:
+        raise asyncio.CancelledError
+
+    world.image, world.leg, world.index, world.unsent.nodes = DiskLeg().image(), None, None, dict(unsent)
+    async with reporting_to_voters(world.in_sync_set):
+        with monkeypatch.context() as patch, pytest.raises(asyncio.CancelledError):
+            patch.setattr(world, "set_raid_disks", time_out)
+            await world.run_steps(10)
+        world.index = None
+        await world.run_steps(10)
+        assert world.actions == ["connect", "disconnect", "connect", then]
 
 
 @on_loop
