@@ -19,7 +19,7 @@ from recovery_kits.mirror.fine.mapper import Segment
 
 PAGE, SECTOR, SLOT_BYTES = 4096, 512, 1 << 20
 PAGE_SECTORS = PAGE // SECTOR
-_READ_TRIES, _READ_PAUSE_S = 10, 0.02
+_READ_TRIES, _READ_PAUSE_S = 100, 0.02  # The pauses outlast a change of every page.
 _ONES = b"\xff" * PAGE
 
 
