@@ -90,3 +90,17 @@ def test_filesystem_converted_on_newer_kernel_moves_to_older_kernel(mixed: Mirro
     stop(mixed, NEW)
     assert read_image(mixed.lab.disk(OLD)).superblock.block_bytes == 0
     assert take_over(mixed, OLD, NEW) == [NEW]
+
+
+def test_newer_kernel_creates_fine_bitmap_and_keeps_it_through_full_resync(mixed: MirrorLab) -> None:
+    """With KAGE_KERNEL set to Linux 6.18.15, this covers a kernel that hides `bitmap/location`."""
+    mixed.dead_after_ms = 30_000  # The emulated guest is slow.
+    initialize(mixed, "create")
+    mixed.wait_requested_set(NEW, NODES)
+    assert mixed.leg(NEW)["last_resync"]["kind"] == "full"
+    assert mixed.call(NEW, "details")["bitmap"]["fine"]
+    mixed.lab.guests[NEW].shell(f"mkfs.ext4 -q /dev/md/dir1; mount /dev/md/dir1 {MOUNT}")
+    stop(mixed, NEW)
+    assert take_over(mixed, OLD, NEW) == [NEW]
+    assert mixed.leg(OLD)["last_resync"]["kind"] == "union"
+    assert mixed.call(OLD, "details")["bitmap"]["wrapped"]

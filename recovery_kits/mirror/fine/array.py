@@ -186,16 +186,18 @@ class FineArray(Array):
 
         for name in working_legs(state):
             await self._blocking.run(partial(write_header, name))
+        location = f"+{(start - SUPERBLOCK_AT) // SECTOR}"
         try:
-            await self._write_when_idle("bitmap/location", f"+{(start - SUPERBLOCK_AT) // SECTOR}")
-        except (
-            FileNotFoundError
-        ):  # Some kernels from 6.18 to 7.0 drop the attribute together with the bitmap.
-            self._log("this kernel cannot create a fine bitmap, so the mirror now has a coarse one")
+            await self._write_when_idle("bitmap/location", location)
+        except FileNotFoundError:
+            # Some kernels from 6.18 to 7.0, and their backports, drop the attribute when mdadm removes the
+            # bitmap. It returns with any bitmap, and stays if that one is removed through the attribute.
             coarse = max(
                 geometry.default_chunk_bytes(size_bytes), await self.min_chunk_bytes(size_bytes, fine=False)
             )
             await self._create_bitmap(coarse, size_bytes)
+            await self._write_when_idle("bitmap/location", "none")
+            await self._write_when_idle("bitmap/location", location)
 
     async def _write_when_idle(self, attribute: str, value: str) -> None:
         for _ in range(_BUSY_TRIES):
