@@ -124,6 +124,7 @@ class LegController:
         self._slot: int | None = None
         self._resync_kind = UNION  # The kind of the last resync that was started and not completed.
         self._array_state: ArrayState | None = None
+        self._unused_seeds = dict[int, asyncio.Future[bytes]]()  # By disk size, until md gets the leg.
         self._handover_attempts_left = 0
         self._return_schedule = ReturnSchedule()
         self._copy_start = (Instant(0), 0)  # When this agent started a copier, and the bytes left then.
@@ -572,17 +573,28 @@ class LegController:
         """Make a blank disk a leg that needs only the written chunks, and return whether that is possible."""
         is_blank = isinstance(remote, NoLeg) and remote.kind is NoLegKind.BLANK
         fits = session.size_bytes >= local.superblock.data_offset_bytes + local.superblock.size_bytes
-        if not (is_blank and fits and local.can_seed) or self.full_resync_requested:
+        can_seed = local.can_seed or session.size_bytes in self._unused_seeds
+        if not (is_blank and fits and can_seed) or self.full_resync_requested:
             return False
         require_same_sectors(remote, await self._context.array.sector_bytes(), session.sector_bytes)
         await self._probe(session)
         self._context.queue.acquire(self.node, full=False)  # This also keeps other targets from the slot.
-        seed, end = await self._context.array.take_seed(session.size_bytes), SUPERBLOCK_AT + SUPERBLOCK_BYTES
+        seed, end = await self._take_seed(session.size_bytes), SUPERBLOCK_AT + SUPERBLOCK_BYTES
         if seed[end:]:  # A disk with only the bitmap still counts as blank.
             await session.write(end, seed[end:])
         await session.write(0, seed[:end])
         self._context.log(f"{self.node}: the mirror is new, so only the written chunks are copied")
         return True
+
+    async def _take_seed(self, disk_bytes: int) -> bytes:
+        """Return the seed of an interrupted attachment, or a new one. Each slot provides only one seed."""
+        if disk_bytes not in self._unused_seeds:
+            self._unused_seeds[disk_bytes] = asyncio.ensure_future(self._context.array.take_seed(disk_bytes))
+        try:
+            return await asyncio.shield(self._unused_seeds[disk_bytes])
+        except OSError:
+            del self._unused_seeds[disk_bytes]
+            raise
 
     async def _read_local_leg(self) -> Leg:
         """Read the superblock and bitmap of this node's leg.
@@ -630,6 +642,7 @@ class LegController:
 
     async def _add(self, local: Leg, to_copy: Chunks | FullResync, progress: Progress) -> None:
         array = self._context.array
+        self._unused_seeds.clear()
         await array.set_raid_disks(1 + len(self._context.spec.peers))
         self.progress, self._resync_kind = progress, progress.kind
         if isinstance(to_copy, FullResync):

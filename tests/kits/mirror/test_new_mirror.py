@@ -15,9 +15,10 @@ from recovery_kits.mirror.md.leg import read_leg
 from recovery_kits.mirror.md.rejoin import chunks_to_resync
 from recovery_kits.mirror.md.superblock import as_new_leg
 from recovery_kits.mirror.replication import equalizer
-from tests.kits.mirror.controller_harness import SPEC
+from tests.kits.mirror.controller_harness import SPEC, FakeSession, World
 from tests.kits.mirror.kit_harness import RUNNING, member
 from tests.kits.mirror.legs import DEVICES, MIB, DiskLeg, Image
+from tests.kits.mirror.voters import reporting_to_voters
 from tests.support.waiting import on_loop
 
 FIRST = DiskLeg(number=0, device=DEVICES[0], roles=[0, 0xFFFF], cleared=0, dirty=[3, 4])
@@ -50,6 +51,35 @@ async def test_seeded_leg_is_incomplete_and_needs_only_written_chunks():
     assert (seeded.superblock.slot, seeded.superblock.is_recovering) == (1, True)
     assert seeded.superblock.write_mostly
     assert chunks_to_resync(first, seeded) == Chunks(((3, 4),))
+
+
+@on_loop
+async def test_interrupted_attachment_passes_its_seed_on_until_md_has_used_it(monkeypatch):
+    world, image, is_taken = World(monkeypatch), FIRST.image(), asyncio.Event()
+    world.leg = world.index = None
+    world.image, notes = bytes(len(image)), [NEW]
+    world.local_leg = SimpleNamespace(image=lambda: with_note(image, notes[-1]))
+
+    async def take_seed(disk_bytes):
+        notes.append(replace(NEW, unused_slots=0))
+        is_taken.set()
+        await asyncio.sleep(0)
+        return image[:4096] + as_new_leg(image[4096:8192], 1, disk_bytes) + image[8192:]
+
+    async def write(session, offset, content):
+        session._content = session._content[:offset] + content + session._content[offset + len(content) :]
+
+    world.take_seed = take_seed
+    monkeypatch.setattr(FakeSession, "write", write, raising=False)
+    async with reporting_to_voters(world.in_sync_set):
+        attempt = asyncio.create_task(world.run_steps(10))
+        await is_taken.wait()
+        attempt.cancel()
+        await world.run_steps(10)
+        assert (world.actions, world.chunks) == (["connect", "re-add nbd0"], Chunks(((3, 4),)))
+        world.leg = world.index = None  # The disk is blank again.
+        await world.run_steps(10)
+        assert world.actions[2:] == ["connect", "add nbd0"]
 
 
 class Mirror:
