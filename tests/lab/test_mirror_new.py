@@ -104,17 +104,21 @@ def test_target_takes_over_right_after_first_resync_and_finishes_equalizing(crea
 
 
 def test_three_nodes_continue_equalizing_after_switchover_that_copies_nothing(create):
+    def read_percent(node):
+        return mirror.call(node, "details")["equalized_percent"]
+
     nodes = (*NODES, "db-03")
     with create(nodes, 96, resync_limit=2 * MIB) as mirror:
         for node in nodes[1:]:
             assert mirror.wait_leg(SOURCE, "in-sync", node=node)["last_resync"]["kind"] == "union"
-        poll_until(lambda: mirror.call(SOURCE, "details")["equalized_percent"], TIMEOUT_S, "it has advanced")
+        poll_until(lambda: read_percent(SOURCE), TIMEOUT_S, "it has advanced")
         assert mirror.control(SOURCE, "rebuild-bitmap")
         assert mirror.wait_job(SOURCE)["state"] == "done"
         switch_over(mirror, SOURCE, TARGET)
         for node in (SOURCE, "db-03"):
             assert mirror.wait_leg(TARGET, "in-sync", node=node)["last_resync"]["bytes"] == 0
-        assert 0 < mirror.call(TARGET, "details")["equalized_percent"] < 100
+        poll_until(lambda: read_percent(TARGET) is not None, TIMEOUT_S, "the new source has read the note")
+        assert 0 < read_percent(TARGET) < 100
         assert_verified(mirror, TARGET)
 
 
