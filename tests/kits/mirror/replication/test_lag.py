@@ -49,9 +49,10 @@ async def test_interrupted_attachment_costs_full_resync_only_if_relay_had_lost_w
 
     world.image, world.leg, world.index, world.unsent.nodes = DiskLeg().image(), None, None, dict(unsent)
     async with reporting_to_voters(world.in_sync_set):
-        with monkeypatch.context() as patch, pytest.raises(asyncio.CancelledError):
+        with monkeypatch.context() as patch:
             patch.setattr(world, "set_raid_disks", time_out)
-            await world.run_steps(10)
+            with pytest.raises(asyncio.CancelledError):
+                await world.run_steps(10)
         world.index = None
         await world.run_steps(10)
         assert world.actions == ["connect", "disconnect", "connect", then]
