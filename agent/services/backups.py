@@ -130,7 +130,7 @@ class BackupSchedule:
                 progress.held_time = context.clock.time()
             if (duties := self._duties(name)) != progress.duties:
                 # The pass waits for the next tick, because roles change quickly during a start or a move.
-                progress.duties, progress.next_pass = duties, 0.0
+                progress.duties, progress.next_pass, progress.test_error = duties, 0.0, ""
             elif duties and context.clock.time() >= progress.next_pass:
                 await self._run_pass(socket, name, duties)
 

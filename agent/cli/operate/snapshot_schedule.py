@@ -4,7 +4,8 @@ A pass derives what is due from EC2's list of snapshots, so any node can continu
 
 Invariants:
 - A pass counts and deletes only the snapshots that the schedule has made for this cluster, and no held one.
-- At most one backup and one copy are in progress, and retention spares the original of that copy.
+- At most one backup and one copy are in progress. Retention spares the original of that copy as long as the
+  second region responds, and the last backup that has passed its test as long as newer ones fail theirs.
 - A failure in the second region affects neither the backups nor their retention.
 """
 
@@ -23,7 +24,7 @@ from agent.aws import AwsError, AwsSession
 from agent.cli.operate.mirror_snapshot import back_up, mirrors_of, volumes_in_use
 from agent.cli.operate.snapshot_catalogue import Catalogue, read_catalogue
 from agent.cli.operate.snapshot_copies import start_copy
-from agent.cli.operate.snapshot_retention import SCHEDULED, Snapshot, plan_retention
+from agent.cli.operate.snapshot_retention import HOLD, SCHEDULED, WHOLE, Snapshot, plan_retention
 from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, open_session
 from agent.cli.ui.terminal import print_json_line
 from agent.config.load import parse
@@ -84,17 +85,22 @@ class SchedulePass:
             await self._list(remote, "copy")
 
     async def _discard_failed(self, aws: AwsSession, catalogue: Catalogue, step: Step) -> None:
-        """Report and delete the snapshots that EBS could not finish, which nothing can use."""
+        """Delete the snapshots that EBS or an earlier pass could not finish, and report the former."""
         for snapshot in self._own(catalogue, step):
             if snapshot.state == "error":
                 reason = snapshot.error or "EBS gives no reason"
                 self._report.errors[step] = f"{snapshot.id} in {catalogue.region} has failed: {reason}"
                 await Ec2Snapshots(aws).delete(snapshot.id)
+            elif snapshot.state == "completed" and not snapshot.tags.keys() & {WHOLE, HOLD}:
+                await Ec2Snapshots(aws).delete(snapshot.id)
 
     async def _prune(self, aws: AwsSession, catalogue: Catalogue, step: Step, keep: int) -> None:
         tags, own = [mirror.tag for mirror in self._mirrors], self._own(catalogue, step)
         retention = plan_retention(catalogue.members, tags, self._volumes, keep, applies_to=own.__contains__)
-        expired = [snapshot for snapshot in reversed(retention.expired) if snapshot not in self._spared]
+        tested = [item for item in catalogue.backups if item.scheduled and item.tested_time]
+        passed = [item for item in tested if item.test_passed and not tested[0].test_passed]
+        spared = self._spared.union(*(item.snapshots.values() for item in passed[:1]))
+        expired = [snapshot for snapshot in reversed(retention.expired) if snapshot not in spared]
         for snapshot in expired:  # The oldest goes first, because newer ones link it to this cluster.
             await Ec2Snapshots(aws).delete(snapshot)
         if expired:

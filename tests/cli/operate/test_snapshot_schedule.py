@@ -16,6 +16,7 @@ from botocore.exceptions import ClientError
 from agent.api.client import AgentClient
 from agent.aws.setup import new_session
 from agent.cli.main import main
+from agent.cli.operate import snapshot_catalogue as catalogue
 from agent.cli.operate import snapshot_copies, snapshot_schedule
 from agent.cli.operate.snapshot_catalogue import read_catalogue
 from agent.cli.operate.snapshot_volumes import SnapshotError, open_session
@@ -127,6 +128,34 @@ def test_pending_backup_delays_the_next_and_a_failed_one_is_reported_and_replace
     assert schedule.states() == [["pending", "incomplete", "complete"]]
     snapshots.finish(REGION)
     assert schedule.states() == [["complete"]]
+
+
+def test_snapshots_that_cannot_be_tagged_do_not_accumulate(schedule):
+    schedule.configure()
+    schedule.scene.reports = {DATA: report(DATA)}
+    rule = Rule(operation="ec2:CreateTags", fault="error", status=403, code="UnauthorizedOperation")
+    schedule.scene.server.control.set_faults(rule)
+    assert all("backup" in schedule.run().errors for _ in range(3))
+    assert schedule.states("watch") == [["incomplete"]]
+
+
+def test_last_backup_that_passed_its_test_is_kept_until_a_newer_one_passes(schedule):
+    def take(*, passed):
+        backup = schedule.run(after_s=DAY_S).backups["backup"][0]
+        marks = [{"Key": key, "Value": value} for key, value in catalogue.tested_tag(passed=passed).items()]
+        with schedule.ec2() as ec2:
+            ec2.create_tags(Resources=list(backup.snapshots.values()), Tags=marks)
+        return backup.id
+
+    def kept():
+        return [backup.id for backup in schedule.run().backups["backup"]]
+
+    schedule.configure(keep=1)
+    good = take(passed=True)
+    bad = take(passed=False)
+    assert kept() == [bad, good]
+    newest = take(passed=True)
+    assert kept() == [newest]
 
 
 def test_schedule_uses_the_owner_if_the_only_mirror_is_asynchronous(schedule):

@@ -115,13 +115,13 @@ def plan_backups(account: Account, site: Site, cluster: str, options: Namespace)
     if region == account.region:
         raise StepError(f"the cluster itself is in {region}", "name another region", exits.USAGE)
     volumes, in_sets = set[str](), set[str]()
-    for name, instance in account.instances({"instance-id": [node.instance for node in site.nodes]}).items():
+    for instance in account.instances({"instance-id": [node.instance for node in site.nodes]}).values():
         disks = {item["DeviceName"]: item["Ebs"]["VolumeId"] for item in instance["BlockDeviceMappings"]}
         disks.pop(instance["RootDeviceName"], None)
-        if not disks:
-            raise StepError(f"{name} has no data volume to back up", "attach the mirror's volume first")
         volumes.update(disks.values())
         in_sets.update(disks.values() if len(disks) > 1 else ())
+    if not volumes:
+        raise StepError("the cluster has no data volume to back up", "attach the mirror's volumes first")
     print_error(f"note: {BILLING}")
     restores = backup_permissions(cluster, [region] if region else [], options.restore_from)
     return [*volume_permissions(cluster, volumes, in_sets), *restores]
