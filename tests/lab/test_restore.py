@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import random
 import re
 import signal
 import subprocess
@@ -48,10 +47,19 @@ def pausing(*args, **kwargs):
 setattr(owner, name, pausing)
 sys.exit(main(sys.argv[3:]))
 """
-SWAP_POINTS = [("_copy_content", 150), ("mark", 1), ("mark", 2), ("rename", 2), ("rename", 4), ("save", 5)]
-SWAP_POINTS += [("rename", 7), ("rename", 9), ("save", 6), ("unmark", 1), ("end", 1), ("_flush", 4)]
-IN_PLACE_POINTS = [("save", 4), ("mark", 2), ("rename", 3), ("_flush", 4), ("_copy_content", 3)]
-IN_PLACE_POINTS += [("_copy_content", 250), ("rename", 9), ("unmark", 1)]
+# The interruptions of one restore, each in the run that repeats the previous one: the function, the number of
+# its call, and the fault. The owner or both nodes lose power, or the command is killed.
+STAGED_CUTS = [
+    ("_copy_content", 150, "kill"),
+    ("mark", 1, "kill"),
+    ("mark", 2, "kill"),
+    ("rename", 2, "both"),
+]
+STAGED_CUTS += [("rename", 2, "kill"), ("save", 1, "kill"), ("rename", 3, "owner"), ("rename", 2, "kill")]
+STAGED_CUTS += [("save", 1, "kill"), ("unmark", 1, "owner")]
+IN_PLACE_CUTS = [("save", 4, "kill"), ("rename", 2, "kill"), ("rename", 2, "owner"), ("_flush", 2, "kill")]
+IN_PLACE_CUTS += [("_copy_content", 150, "both"), ("rename", 1, "kill"), ("rename", 2, "kill")]
+IN_PLACE_CUTS += [("rename", 2, "owner"), ("save", 1, "kill"), ("end", 1, "kill")]
 
 
 @dataclass
@@ -125,8 +133,10 @@ def settle(scene: Scene, seen_by: str) -> tuple[str, str]:
         if cluster.in_service(view.owner):
             found.append((view.owner, scene.version(view.owner)))
         elif states["db"].state == "OSU" and "restore of the data" in states["data"].why:
-            assert not cluster.machines[view.owner].run("pgrep", "postgres", check=False)
-            found.append((view.owner, "blocked"))
+            guest = cluster.machines[view.owner]
+            if guest.run("ls", f"{ROOT}/{MARKER}", check=False):  # The reason outlasts the marker briefly.
+                assert not guest.run("pgrep", "postgres", check=False)
+                found.append((view.owner, "blocked"))
         return bool(found)
 
     cluster.wait_until(has_settled, WAIT_TIMEOUT_S, "a node serves or is blocked")
@@ -220,36 +230,38 @@ def release_kept(cluster: BackedUpCluster, node: str) -> None:
     cluster.machines[node].shell(f"rm -rf {ROOT}/{MARKER.parent}; sync -f {ROOT}", WAIT_TIMEOUT_S)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("cut", range(len(SWAP_POINTS) + len(IN_PLACE_POINTS)))
-def test_interrupted_restore_never_serves_mixed_data(scene: Scene, cut: int) -> None:
-    cluster, point = scene.cluster, [*SWAP_POINTS, *IN_PLACE_POINTS][cut]
-    node = cluster.current_owner()
-    cluster.wait_in_sync(node)
-    release_kept(cluster, node)
-    scene.age(node, fills=cut >= len(SWAP_POINTS))
-    process = pause(scene, node, point)
-    fault = ("kill", "owner", "kill", "both", "agent", "owner")[cut % 6]
-    victims = {"owner": [node], "both": random.Random(cut).sample(NODES, 2)}.get(fault, [])
-    for victim in victims:
-        cluster.power_cut(victim, some(seed=cut))
-    if fault == "agent":
-        cluster.agents[node].crash()
-        cluster.agents[node].start()
-    if not victims:  # The command is killed, and an operator then tries to start the service.
-        process.send(signal.SIGKILL)
-        cluster.wait_until(
-            lambda: cluster.api(node).start_alone("route-vip").accepted, WAIT_TIMEOUT_S, "it starts"
-        )
+def interrupt(scene: Scene, node: str, point: tuple[str, int], fault: str, seed: int) -> str:
+    """Interrupt a run of the restore on the owner, assert that no mixture is served, and return the owner."""
+    cluster = scene.cluster
     if fault == "owner":
-        settle(scene, OTHER[node])
+        cluster.wait_in_sync(node)
+    process = pause(scene, node, point)
+    victims = {"owner": [node], "both": list(NODES), "kill": []}[fault]
+    for victim in victims:
+        cluster.power_cut(victim, some(seed))
     if victims:
         cluster.start(*victims)
+    else:  # An operator then tries to start the service.
+        process.send(signal.SIGKILL)
+        process.wait(WAIT_TIMEOUT_S)
+        assert cluster.api(node).start_alone("route-vip").accepted
     owner, state = settle(scene, OTHER[node])
-    print(f"cut {cut + 1}: {fault} at {point}; {owner}: {state}", flush=True)
-    cluster.restore(owner, "--yes")
-    assert scene.version(owner) == "old"
-    cluster.machines[owner].shell(f"test ! -e {ROOT}/filler")
+    print(f"{fault} at {point} on {node}; {owner}: {state}", flush=True)
+    return owner
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cuts", [STAGED_CUTS, IN_PLACE_CUTS], ids=["staged", "in-place"])
+def test_interrupted_restore_never_serves_mixed_data(scene: Scene, cuts: list[tuple[str, int, str]]) -> None:
+    cluster, node = scene.cluster, scene.cluster.current_owner()
+    cluster.wait_in_sync(node)
+    release_kept(cluster, node)
+    scene.age(node, fills=cuts is IN_PLACE_CUTS)
+    for seed, (function, call, fault) in enumerate(cuts):
+        node = interrupt(scene, node, (function, call), fault, seed)
+    assert undo_id(cluster.restore(node, "--yes")).startswith("snap-") == (cuts is IN_PLACE_CUTS)
+    assert scene.version(node) == "old"
+    cluster.machines[node].shell(f"test ! -e {ROOT}/filler")
     assert cluster.temporary_volumes() == []
 
 

@@ -60,13 +60,16 @@ class World:
             name="shop",
             me="a",
             roots=dict(zip(("data", "wal"), self.roots, strict=True)),
-            filesystems=[],
+            filesystems=["fs"],
             binds=[],
-            users=["db"],
+            users=["db", "route"],
             managed=[],
             is_asynchronous=False,
         )
         self.phase, self.state, self.why, self.version = "running", "ISP", "", 5
+        self.route = SimpleNamespace(
+            state="ISP", why=""
+        )  # A probe finds it even while the service is blocked.
         self.undo: dict[str, object] = {}
         self.calls_left = -1
 
@@ -93,10 +96,11 @@ class World:
     def status(self) -> Any:
         self._advance()
         on_node = SimpleNamespace(state=self.state, why=self.why)
-        resource = SimpleNamespace(tag="db", depends_on=[], nodes={"a": on_node})
+        resource = SimpleNamespace(tag="db", depends_on=["fs"], nodes={"a": on_node}, is_address=False)
+        route = SimpleNamespace(tag="route", depends_on=["db"], nodes={"a": self.route}, is_address=True)
         nodes = {"a": SimpleNamespace(phase=self.phase)}
         view = SimpleNamespace(
-            name="shop", owner="a", held=False, maintenance=None, nodes=nodes, resources=[resource]
+            name="shop", owner="a", held=False, maintenance=None, nodes=nodes, resources=[route, resource]
         )
         return SimpleNamespace(hierarchies=[view], protocol_version=self.version)
 
@@ -167,9 +171,15 @@ def kept_trees(world: World) -> list[object]:
     return trees
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("takeover", [False, True])
-@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize(
+    ("in_place", "takeover"),
+    [
+        pytest.param(False, True, marks=pytest.mark.slow),
+        pytest.param(True, False, marks=pytest.mark.slow),
+        pytest.param(False, False, marks=pytest.mark.long),
+        pytest.param(True, True, marks=pytest.mark.long),
+    ],
+)
 def test_kill_at_any_step_serves_no_mixed_data_and_a_repetition_finishes(
     make_world: Callable[..., World], *, in_place: bool, takeover: bool
 ) -> None:

@@ -12,6 +12,7 @@ import asyncio
 import time
 import uuid
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -105,6 +106,8 @@ class Account:
 
     def attach(self, backup: Backup, purpose: Purpose) -> dict[str, Path]:
         """Create and attach a volume for each snapshot of a backup, and return each mirror's device."""
+        with suppress(AwsError, StepError):  # Killed commands must not use up the instance's attachments.
+            self.delete_abandoned(None, ["files"])
         layout = self._layout
         tags = {
             "Name": f"{self.cluster}: temporary copy of {backup.id}",

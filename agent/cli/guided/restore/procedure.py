@@ -1,8 +1,8 @@
 """Restores a backup over a hierarchy's data: plans it, stops the service, exchanges the files and starts it.
 
 Invariants:
-- No file moves until the markers are durable, every resource above the filesystems has stopped, and no other
-  process can write to them.
+- No file moves until the markers are durable, the resources that use the filesystems have stopped, and no
+  other process can write to them.
 - A failure before the first file moves returns the hierarchy to its earlier state. After that, the service
   stays stopped until a repeated command has finished the restore.
 - The application of a hierarchy that is out of service does not start on the old data.
@@ -232,10 +232,7 @@ class Restore:
         else:
             outage.begin(())
         if journal.phase is not Phase.STARTING:
-            if running := self._running(self._view()) & {*self._layout.users}:
-                raise StepError(
-                    f"{', '.join(sorted(running))} must not be running", "stop it, and repeat the command"
-                )
+            self._require_stopped(self._view())
             writers.require_none(list(map(str, exchange.roots)))
         if journal.phase is Phase.STOPPING and journal.in_place:
             journal = exchange.save(
@@ -243,6 +240,18 @@ class Restore:
             )
             self._account.await_backup(journal.undo)
         return exchange.replace_data(journal, self._base, self._line.update)
+
+    def _require_stopped(self, view: HierarchyView) -> None:
+        """Raise StepError if a user of the data runs. A route may still point here after a reboot."""
+        running = self._running(view) & {*self._layout.users}
+        for item in view.resources:
+            if (
+                item.tag in running
+                and not item.is_address
+                and {*item.depends_on} & {*self._layout.filesystems}
+            ):
+                hint = f"run `kage stop {self._name} --hierarchy`, and then the same command again"
+                raise StepError(f"{item.tag} is running, although its data is being replaced", hint)
 
     def _stop_service(self, journal: Journal, outage: Outage) -> Journal:
         self._require_stoppable()
