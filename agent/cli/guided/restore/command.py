@@ -14,7 +14,7 @@ import msgspec
 from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.aws import AwsError
+from agent.aws import AwsError, AwsFault
 from agent.cli import exits
 from agent.cli.guided.restore import copies, sandbox
 from agent.cli.guided.restore.account import Account
@@ -59,7 +59,8 @@ def restore(options: Namespace) -> int:
 
 
 def _as_step_error(error: Exception) -> StepError:
-    hint = _IAM_HINT if isinstance(error, AwsError) else getattr(error, "hint", "")
+    is_denied = isinstance(error, AwsError) and error.kind is AwsFault.AUTH
+    hint = _IAM_HINT if is_denied else getattr(error, "hint", "")
     return error if isinstance(error, StepError) else StepError(str(error), hint)
 
 
@@ -94,7 +95,8 @@ class _Command:
             with interrupt_on_signals():
                 return self._test() if options.test else self._mount() if options.to else self._restore()
         finally:
-            with _best_effort("a temporary volume remains, and is billed"):
+            hint = f"run: kage mirror restore {self._layout.name} --release"
+            with _best_effort("a temporary volume may remain, and is billed", hint):
                 self._clean_up()
 
     def _clean_up(self) -> None:
@@ -109,7 +111,7 @@ class _Command:
         try:
             report = procedure.run()
         finally:
-            with _best_effort("a backup remains exempt from retention"):
+            with _best_effort("a backup may remain exempt from retention", "delete its tag kagemusha:hold"):
                 for cluster in dict.fromkeys(procedure.held):
                     self._account.release_holds(cluster)
                 if procedure.stale_undo:
@@ -208,9 +210,9 @@ class _Command:
 
 
 @contextmanager
-def _best_effort(consequence: str) -> Iterator[None]:
-    """Report the failure of a cleanup, which must not hide the command's own result."""
+def _best_effort(consequence: str, hint: str) -> Iterator[None]:
+    """Report the failure of a cleanup, which must neither hide the result nor invite a second restore."""
     try:
         yield
     except (AwsError, SnapshotError, StepError) as error:
-        print_error(f"{consequence}: {error}", _as_step_error(error).hint)
+        print_error(f"{consequence}: {error}", hint)
