@@ -38,7 +38,7 @@ def mirror(
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start(timeout_s=300)
         print(lab.guests[FIRST].run("uname", "-r"))
-        mirror = MirrorLab(lab)
+        mirror = MirrorLab(lab, max_hot_pages=0)  # On the disk, a hot page would hide md's bits.
         mirror.dead_after_ms = 20_000
         mirror.set_up_without_resync()
         yield mirror
