@@ -57,7 +57,7 @@ STAGED_CUTS = [
 ]
 STAGED_CUTS += [("rename", 2, "kill"), ("save", 1, "kill"), ("rename", 3, "owner"), ("rename", 2, "kill")]
 STAGED_CUTS += [("save", 1, "kill"), ("unmark", 1, "owner")]
-IN_PLACE_CUTS = [("save", 4, "kill"), ("rename", 2, "kill"), ("rename", 2, "owner"), ("_flush", 2, "kill")]
+IN_PLACE_CUTS = [("save", 4, "kill"), ("rename", 2, "kill"), ("rename", 2, "owner"), ("flush", 2, "kill")]
 IN_PLACE_CUTS += [("_copy_content", 150, "both"), ("rename", 1, "kill"), ("rename", 2, "kill")]
 IN_PLACE_CUTS += [("rename", 2, "owner"), ("save", 1, "kill"), ("end", 1, "kill")]
 

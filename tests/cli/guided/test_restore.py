@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from argparse import Namespace
 from collections.abc import Callable
@@ -71,11 +72,11 @@ class World:
             state="ISP", why=""
         )  # A probe finds it even while the service is blocked.
         self.undo: dict[str, object] = {}
-        self.calls_left = -1
+        self.calls_left, self.is_flushed = -1, True
 
-    def run(self, backup: str | None = None) -> RestoreReport | None:
+    def run(self, backup: str | None = None, from_cluster: str | None = None) -> RestoreReport | None:
         options = Namespace(
-            socket=self.folder / "agent.sock", json=True, yes=True, backup=backup, from_cluster=None
+            socket=self.folder / "agent.sock", json=True, yes=True, backup=backup, from_cluster=from_cluster
         )
         return Restore(options, self, self.layout, self).run()  # type: ignore[arg-type]
 
@@ -108,7 +109,7 @@ class World:
         self.spend_call()
         assert self.phase == "running"
         assert above
-        self.state, self.why = "OSU", "stopped by an operator"
+        self.state, self.why, self.is_flushed = "OSU", "stopped by an operator", False
         return ACCEPTED
 
     def start_alone(self, _tag: str) -> AnswerReport:
@@ -117,8 +118,8 @@ class World:
         self._advance()
         return ACCEPTED
 
-    def choose(self, wanted: str | None, _cluster: str | None) -> Backup:
-        name = wanted or "snap-1"
+    def choose(self, wanted: str | None, cluster: str | None) -> Backup:
+        name = wanted or f"snap-{cluster or 1}"
         return Backup(
             id=name, hierarchy="shop", region="", taken_time=0, state="complete", snapshots={}, held=True
         )
@@ -128,6 +129,7 @@ class World:
 
     def begin_undo_backup(self, _client: object) -> str:
         assert self.state != "ISP"
+        assert self.is_flushed, "the snapshot lacks what the service wrote while it stopped"
         self.undo[name := f"snap-undo-{len(self.undo)}"] = read_tree(self.roots[0])
         return name
 
@@ -150,7 +152,8 @@ def make_world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[...,
     make()
     for name in CHANGES:
         monkeypatch.setattr(os, name, mortal(getattr(os, name)))
-    for owner, name in ((os, "fsync"), (host, "run"), (writers, "require_none"), (copies, "mount_copies")):
+    monkeypatch.setattr(host, "run", lambda *_: setattr(worlds[-1], "is_flushed", True))
+    for owner, name in ((os, "fsync"), (writers, "require_none"), (copies, "mount_copies")):
         monkeypatch.setattr(owner, name, lambda *_: None)
     for owner, name in ((Outage, "begin"), (Restore, "_await"), (procedure, "ignore_signals")):
         monkeypatch.setattr(owner, name, lambda *_: None)
@@ -226,7 +229,45 @@ def test_kept_data_undoes_a_restore(make_world: Callable[..., World]) -> None:
         world.run(first.undo)
 
 
-@pytest.mark.parametrize("cause", ["writer", "undo backup", "mixed backup", "old node", "not confirmed"])
+def test_interrupted_copy_neither_overrides_the_chosen_cluster_nor_keeps_its_hold(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = make_world()
+    with monkeypatch.context() as patch:
+        patch.setattr(exchange.Exchange, "stage", lambda *_: setattr(world, "calls_left", 0))
+        with pytest.raises(KilledError):
+            world.run()
+    world.calls_left = -1
+    assert world.run(from_cluster="osaka").backup == "snap-osaka"
+    options = Namespace(
+        socket=world.folder / "agent.sock", json=True, yes=True, backup=None, from_cluster=None
+    )
+    (restore := Restore(options, world, world.layout, world)).run()
+    assert restore.held == [None], "the backup already had a hold"
+
+
+def test_copy_that_fills_the_disk_is_deleted(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def fill(self: exchange.Exchange, *arguments: Any) -> None:
+        stage(self, *arguments)
+        monkeypatch.setattr(exchange, "replace_file", fail)
+        fail()
+
+    world, stage = make_world(), exchange.Exchange.stage
+    monkeypatch.setattr(exchange.Exchange, "stage", fill)
+    with pytest.raises(OSError, match="No space"):
+        world.run()
+    assert (world.state, read_tree(world.roots[0])) == ("ISP", world.new)
+    assert not any((root / WORK_DIRECTORY).exists() for root in world.roots)
+
+
+@pytest.mark.parametrize(
+    "cause", ["writer", "mounted inside", "undo backup", "mixed backup", "old node", "not confirmed"]
+)
 def test_failure_before_the_first_move_leaves_the_service_on_its_data(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
@@ -238,6 +279,9 @@ def test_failure_before_the_first_move_leaves_the_service_on_its_data(
     if place := (places | {"not confirmed": (Restore, "_confirm")}).get(cause):
         monkeypatch.setattr(*place, fail)
     world.version = 4 if cause == "old node" else 5
+    if cause == "mounted inside":
+        points = [*world.roots, world.roots[0] / "db/uploads"]
+        monkeypatch.setattr(exchange, "read_mounts", lambda: [SimpleNamespace(mount_point=p) for p in points])
     if cause == "mixed backup":
         (world.backup / WORK_DIRECTORY).mkdir()
         (world.backup / exchange.MIXED).touch()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.api.analysis.lookup import require_hierarchy
+from agent.api.analysis.lookup import require_hierarchy, stopped_resources
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.aws import AwsError, AwsFault
@@ -117,9 +117,13 @@ class _Command:
                 if procedure.stale_undo:
                     self._account.delete_undo_backup(procedure.stale_undo)
         if report is not None:
+            stopped = stopped_resources(require_hierarchy(self._client.status(), name))
+            for tag in stopped:
+                print_error(f"{tag} stays stopped, as it was before the restore", f"run: kage start {tag}")
+            state = "has" if stopped else "is in service with"
             self._print(
                 report,
-                f"{name} is in service with the data of {report.backup} ({report.downtime_s:.0f} s down).\n"
+                f"{name} {state} the data of {report.backup} ({report.downtime_s:.0f} s down).\n"
                 f"To undo the restore:         kage mirror restore {name} --backup {report.undo}\n"
                 f"To delete the former data:   kage mirror restore {name} --release --backup {report.undo}",
             )

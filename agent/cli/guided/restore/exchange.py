@@ -25,6 +25,7 @@ from typing import Any
 import msgspec
 
 from agent.cli.guided import host
+from agent.cli.guided.protect import writers
 from agent.cli.guided.protect.tree_copy import TreeCopy, copy_directory_attributes, measure
 from agent.cli.guided.restore.copies import DamagedBackupError, below
 from agent.cli.guided.restore.layout import Layout
@@ -33,6 +34,7 @@ from agent.decoding import decode_json
 from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
 from agent.system import leftovers
 from agent.system.atomic_file import replace_file
+from recovery_kits.filesystem.mounts import read_mounts
 
 MIXED = WORK_DIRECTORY / "mixed"  # A backup that contains this file was taken during an exchange.
 JOURNAL, STAGED = WORK_DIRECTORY / "journal.json", WORK_DIRECTORY / "staged"
@@ -98,7 +100,10 @@ class Exchange(ExitStack):
         path = next(
             (root / JOURNAL for root in self.roots if (root / JOURNAL).exists()), self.roots[0] / JOURNAL
         )
-        replace_file(path, msgspec.json.encode(journal))
+        content = msgspec.json.encode(journal)
+        # Abandoning a staged copy must need no free space, because that copy may have filled the disk.
+        if not (journal.phase is Phase.STAGING and path.exists() and path.read_bytes() == content):
+            replace_file(path, content)
         return journal
 
     @property
@@ -110,14 +115,14 @@ class Exchange(ExitStack):
         """Create a marker on every mirror, and return once it is durable."""
         for root in self.roots:
             replace_file(root / marker, b"")
-        self._flush()
+        self.flush()
 
     def unmark(self) -> None:
         """Allow the service to start."""
         for marker in (MIXED, MARKER):
             for root in self.roots:
                 (root / marker).unlink(missing_ok=True)
-        self._flush()
+        self.flush()
 
     def kept(self) -> list[str]:
         """Return the IDs of the replaced files that earlier restores have kept on all mirrors."""
@@ -134,6 +139,14 @@ class Exchange(ExitStack):
             if not os.path.lexists(below(base, source)):
                 text = f"the backup has no {source}, which the configuration mounts on {point}"
                 raise StepError(text, "select a newer backup, or copy single files with --to DIRECTORY")
+
+    def require_unused(self) -> None:
+        """Raise StepError if a process could write to the data, or another filesystem is mounted in it."""
+        writers.require_none(list(map(str, self.roots)))
+        for point in (Path(mount.mount_point) for mount in read_mounts()):
+            if point not in self.roots and any(map(point.is_relative_to, self.roots)):
+                text = f"{point} is mounted inside the data, and no backup has its files"
+                raise StepError(text, "unmount it, and run the same command again")
 
     def find_room(self, base: Path) -> tuple[int, bool]:
         """Return the size of the backup below `base`, and whether it fits only in place of the data."""
@@ -168,7 +181,7 @@ class Exchange(ExitStack):
         for root in self.roots:
             (root / WORK_DIRECTORY).mkdir(mode=0o700, exist_ok=True)
             TreeCopy(below(base, root), root / STAGED, report, skip=self._layout.excluded(root)).copy_idle()
-        self._flush()
+        self.flush()
 
     def replace_data(self, journal: Journal, base: Path, on_progress: Callable[[str], None]) -> Journal:
         """Exchange the files, or continue doing so. The service must be stopped, and the mirrors marked."""
@@ -178,18 +191,18 @@ class Exchange(ExitStack):
         if journal.phase is Phase.CLEARING:
             for root in self.roots:
                 self._move(root, root, root / WORK_DIRECTORY / journal.kept)
-            self._flush()
+            self.flush()
             journal = self.save(journal, phase=Phase.FILLING if journal.in_place else Phase.PLACING)
         if journal.phase is Phase.FILLING:
             for root in self.roots:
                 _delete(root / WORK_DIRECTORY / journal.kept)
-            self._flush()  # Until then, the filesystem may not reuse the space.
+            self.flush()  # Until then, the filesystem may not reuse the space.
             self.stage(base, on_progress)
             journal = self.save(journal, phase=Phase.PLACING)
         if journal.phase is Phase.PLACING:
             for root in self.roots:
                 self._move(root, root / _source(journal), root)
-            self._flush()
+            self.flush()
             journal = self.save(journal, phase=Phase.STARTING)
         return journal
 
@@ -204,21 +217,22 @@ class Exchange(ExitStack):
             if directory != STAGED and (root / directory).exists():  # A partial tree must lose its name.
                 _delete(root / STAGED)
                 (root / directory).rename(root / STAGED)
-        self._flush()
+        self.flush()
         for root in self.roots:
             _delete(root / STAGED)
         for root in self.roots:
             (root / JOURNAL).unlink(missing_ok=True)
             with suppress(OSError):  # The directory has kept files, or does not exist.
                 (root / WORK_DIRECTORY).rmdir()
-        self._flush()
+        self.flush()
         self.journal = None
 
     def _move(self, root: Path, source: Path, target: Path) -> None:
         fixed = {parent for path in self._layout.nested(root) for parent in path.parents}
         _move_entries(source, target, Path(), fixed=fixed, excluded=self._layout.excluded(root))
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Make everything that has been written to the mirrors' filesystems durable."""
         host.run("sync", "--file-system", "--", *map(str, self.roots))
 
 

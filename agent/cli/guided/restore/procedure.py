@@ -32,7 +32,6 @@ from agent.cli.common.goals import (
 )
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided.outage import REPETITION_VARIABLE, Outage
-from agent.cli.guided.protect import writers
 from agent.cli.guided.protect.storage import ASSUMED_BYTES_PER_S, RESTART_S
 from agent.cli.guided.restore import copies
 from agent.cli.guided.restore.account import RESTORING, Account
@@ -137,6 +136,9 @@ class Restore:
                 return Observation(reached=True)
             return Observation(blocker=in_service_on(self._layout.me)(view).blocker)
 
+        wanted, cluster = self._options.backup, self._options.from_cluster
+        if (wanted or cluster) and not str(wanted).startswith(KEPT_PREFIX):
+            self._account.choose(wanted, cluster)  # A mistyped name must start nothing.
         with self._lock_path.open("wb") as lock, ExitStack() as undo:
             fcntl.flock(lock, fcntl.LOCK_EX)
             undo.callback(self._take_out_of_service)
@@ -150,8 +152,10 @@ class Restore:
         """Select and mount the backup, have the plan confirmed, and return the journal that records it."""
         options, earlier = self._options, self._exchange.journal
         self.held = [earlier.from_cluster] if earlier else []
-        if earlier and options.backup in {None, earlier.backup}:
+        is_same_source = earlier and options.from_cluster in {None, earlier.from_cluster}
+        if earlier and is_same_source and options.backup in {None, earlier.backup}:
             wanted, cluster = earlier.backup, earlier.from_cluster
+            self._say(f"Continuing the interrupted restore of {wanted}.")
         else:
             wanted, cluster = options.backup, options.from_cluster
         if earlier and not self._is_untouched():
@@ -186,7 +190,8 @@ class Restore:
                 f"the restore of {journal.backup} is unfinished",
                 f"finish it first with: kage mirror restore {self._name}",
             )
-        self._say(f"Continuing an interrupted restore of {self._name}.")
+        if journal.phase is Phase.STARTING:
+            self._say("It has already replaced the data. This run only finishes it, and restores nothing.")
         if not journal.needs_backup:
             return journal
         name, description = self._mount_backup(wanted, cluster)
@@ -196,8 +201,8 @@ class Restore:
 
     def _mount_backup(self, wanted: str | None, cluster: str | None) -> tuple[str, str]:
         backup = self._account.choose(wanted, cluster)
+        self.held.append(cluster)  # A killed run may have left the hold.
         if not backup.held:
-            self.held.append(cluster)
             self._account.tag(backup, {HOLD: RESTORING})
         self._say(f"Reading {backup.id} through a temporary volume.")
         disks = self._account.attach(backup, "restore")
@@ -233,12 +238,14 @@ class Restore:
             outage.begin(())
         if journal.phase is not Phase.STARTING:
             self._require_stopped(self._view())
-            writers.require_none(list(map(str, exchange.roots)))
+            exchange.require_unused()
         if journal.phase is Phase.STOPPING and journal.in_place:
+            exchange.flush()  # The service's last writes may be only in the page cache.
             journal = exchange.save(
                 journal, undo=journal.undo or self._account.begin_undo_backup(self._client)
             )
             self._account.await_backup(journal.undo)
+            exchange.require_unused()  # The wait can take hours.
         return exchange.replace_data(journal, self._base, self._line.update)
 
     def _require_stopped(self, view: HierarchyView) -> None:
