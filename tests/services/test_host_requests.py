@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -12,7 +13,7 @@ import msgspec
 import pytest
 
 from agent.services.hosts import actions, system
-from agent.services.hosts.messages import Inspect, Prepare, Revert
+from agent.services.hosts.messages import HostReport, Inspect, Prepare, Revert, Survey
 from agent.services.hosts.mirror_setup import stable_name
 from agent.services.hosts.service import HOST, HostService
 
@@ -70,6 +71,30 @@ def test_agent_refuses_to_change_a_configured_unit(tmp_path: Path, kind: type[Pr
         HostService(context).submit(context.me, kind(hierarchy="other", units=["app.service"]))
     )
     assert report.error == "the unit app.service belongs to the resource web"
+
+
+@pytest.mark.parametrize(("slow", "other"), [(Survey, Prepare), (Prepare, Survey)])
+def test_survey_and_change_do_not_block_each_other(monkeypatch: pytest.MonkeyPatch, slow, other) -> None:
+    release, context = threading.Event(), Mock()
+    context.config.cluster.hierarchies = []
+
+    def execute(request: object, _state_dir: Path) -> HostReport:
+        if isinstance(request, slow):
+            release.wait()
+        return HostReport()
+
+    async def scenario() -> HostReport:
+        service = HostService(context)
+        abandoned = asyncio.create_task(service.submit(context.me, slow(hierarchy="app")))
+        await asyncio.sleep(0)
+        abandoned.cancel()  # The caller's timeout expires, and the thread continues.
+        return await service.submit(context.me, other(hierarchy="app"))
+
+    monkeypatch.setattr(actions, "execute", execute)
+    try:
+        assert asyncio.run(scenario()) == HostReport()
+    finally:
+        release.set()
 
 
 def test_unstable_disk_name_is_replaced_by_its_link_if_it_has_one(tmp_path: Path) -> None:

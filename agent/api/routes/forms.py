@@ -17,11 +17,9 @@ from agent.config.forms import Draft, Form, FormField, FormRequest
 from agent.config.toml.editor import ConfigEditError
 from agent.core.ids import NodeId
 from agent.services.hosts.messages import HostReport, Survey
-from agent.services.hosts.service import HostService
+from agent.services.hosts.service import SURVEY_TIMEOUT_S, HostService
 from agent.system.blocking import BlockingRunner
 from recovery_kits.registry import kits
-
-SURVEY_TIMEOUT_S = 10.0
 
 
 class FormEndpoints:

@@ -1,7 +1,7 @@
 """Passes the host requests of root on this node to the node that is to execute them.
 
 Invariants:
-- A node executes one request at a time, in a worker thread.
+- A node executes one request at a time, in a worker thread. A `Survey`, which only reads, does not count.
 - No request changes a unit that the node's active configuration manages, or reverts a directory that it does.
 """
 
@@ -16,10 +16,20 @@ from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.ids import NodeId
 from agent.reconfig.validation import PROTOCOL_VERSION
 from agent.runtime.context import ServiceContext
-from agent.services.hosts.messages import TIMEOUT_S, HostReport, HostRequest, Inspect, Prepare, Retire, Revert
+from agent.services.hosts.messages import (
+    TIMEOUT_S,
+    HostReport,
+    HostRequest,
+    Inspect,
+    Prepare,
+    Retire,
+    Revert,
+    Survey,
+)
 from agent.system.blocking import BlockingRunner
 
 FIRST_VERSION = 4  # The first protocol version with host requests and start guards.
+SURVEY_TIMEOUT_S = 10.0
 HOST = Method("host", json_of(cast("type[HostRequest]", HostRequest)), json_of(HostReport), TIMEOUT_S)
 
 
@@ -29,6 +39,7 @@ class HostService:
     def __init__(self, context: ServiceContext) -> None:
         self._context, self._lock = context, asyncio.Lock()
         self._runner = BlockingRunner("the host", timeout_s=TIMEOUT_S, max_pending=1)
+        self._survey_runner = BlockingRunner("the host", timeout_s=SURVEY_TIMEOUT_S, max_pending=2)
         context.rpc.register(HOST, self._handle)
 
     async def submit(self, node: NodeId, request: HostRequest) -> HostReport:
@@ -52,13 +63,15 @@ class HostService:
         return [node for node, version in versions.items() if version < FIRST_VERSION]
 
     async def _handle(self, request: HostRequest) -> HostReport:
-        async with self._lock:
-            if conflict := self._find_conflict(request):
-                return HostReport(error=conflict)
-            try:
+        try:
+            if isinstance(request, Survey):
+                return await self._survey_runner.run(lambda: self._execute(request))
+            async with self._lock:
+                if conflict := self._find_conflict(request):
+                    return HostReport(error=conflict)
                 return await self._runner.run(lambda: self._execute(request))
-            except OSError as error:
-                return HostReport(error=str(error.strerror or error))
+        except OSError as error:
+            return HostReport(error=str(error.strerror or error))
 
     def _execute(self, request: HostRequest) -> HostReport:
         # Most agents never get a request, so they need not load the kits that the actions use.
