@@ -116,11 +116,16 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Slot(NamedTuple):
-    """A field with the key path and the type of its value."""
+    """A field with the key path and the declaration of its value."""
 
     field: FormField
     path: KeyPath
-    hint: Any
+    parameter: Parameter
+
+    @property
+    def is_table(self) -> bool:
+        """Return whether the value is a table with arbitrary keys."""
+        return get_origin(unwrap(self.parameter.hint)[0][0]) is Mapping
 
 
 class Form:
@@ -161,11 +166,10 @@ class Form:
                 keys.append(show_key((*table, slot.path[-1])))  # It is reported there if no node has the key.
             if slot.path == ("depends_on",):  # A cycle may be reported at any of its resources.
                 keys += [problem.key for problem in problems if problem.key.endswith(".depends_on")]
-            is_table = get_origin(unwrap(slot.hint)[0][0]) is Mapping
             if found := [
                 problem.message
                 for problem in problems
-                if problem.key in keys or (is_table and problem.key.startswith(f"{keys[0]}."))
+                if problem.key in keys or (slot.is_table and problem.key.startswith(f"{keys[0]}."))
             ]:
                 errors[slot.field.key] = "\n".join(found)
         if errors:
@@ -184,20 +188,19 @@ class Form:
         for key, entry in self._request.values.items():
             if key not in slots or type(entry) is not type(slots[key].field.value):
                 raise ConfigEditError(f"the form has no field {show(key)} that takes {show(entry)}")
-            is_table = get_origin(unwrap(slots[key].hint)[0][0]) is Mapping
             if HIDDEN in str(entry) and entry != slots[key].field.value:
                 yield key, f"{HIDDEN} stands for a masked value. Enter the value itself."
-            elif is_table and not all("=" in item for item in entry):
+            elif slots[key].is_table and not all("=" in item for item in entry):
                 yield key, "write each item as KEY=VALUE"
 
     def _write(self, table: KeyPath) -> str:
         editor, values = TomlEditor(self._request.text), self._request.values
         if self._is_new:
             editor.add_table(table)
-        for field, path, hint in self._slots:
+        for field, path, parameter in self._slots:
             entry, before = values.get(field.key, field.value), _lookup(editor.values, (*table, *path))
-            if field.key != NEW and entry != _to_entry(before, hint):
-                _update(editor, (*table, *path), _from_entry(entry, hint, before), keep=len(table))
+            if field.key != NEW and entry != _to_entry(before, parameter.hint):
+                _update(editor, (*table, *path), _from_entry(entry, parameter.hint, before), keep=len(table))
         if len(table) == 2 and table[0] == "hierarchy" and (nodes := values.get("nodes")):
             return with_nodes(editor.text(), str(table[1]), nodes)  # This deletes obsolete overrides.
         return editor.text()
@@ -219,14 +222,13 @@ class Form:
 
     def _build_slots(self) -> Iterator[_Slot]:
         if self._is_new:
-            yield _Slot(FormField(key=NEW, value="", required=True), (NEW,), str)
+            yield _Slot(FormField(key=NEW, value="", required=True), (NEW,), _required(NEW, str))
         match self._table:
             case ():
                 return
             case ("comm_path", _):
                 for node in self._nodes:
-                    address = Parameter(node, node, Address, required=True, default=None, description="")
-                    yield self._slot((node,), address, node=node, suggest="address")
+                    yield self._slot((node,), _required(node, Address), node=node, suggest="address")
                 yield from self._slots_of(PathTable, ())
             case ("hierarchy", name) if self._request.extend_to and not self._is_new:
                 yield from self._extension_slots(self._outline.hierarchy[name], self._request.extend_to)
@@ -255,11 +257,12 @@ class Form:
         # No two nodes have the same disk, so the form asks for each node's.
         per_node = [slot.path for slot in shared if slot.field.suggest == "disk" and not slot.field.value]
         for node in hierarchy.nodes:
-            for slot in self._slots_of(kit.Parameters, ("node", node), "node", node=node):
-                parameter = parameters_of(kit.Parameters).get(str(slot.path[2]))
+            for slot in self._overridable_slots(kit.Parameters, ("node", node), node):
                 if slot.path[2:] in per_node:
-                    yield _change(slot, section="", required=parameter is not None and parameter.required)
-                elif slot.field.value or parameter is None or not parameter.same_on_all_nodes:
+                    yield _change(slot, section="", required=slot.parameter.required)
+                elif slot.field.value or not (
+                    slot.parameter.same_on_all_nodes or health_check.KEY in slot.path
+                ):
                     overrides.append(slot)
         for slot in shared:
             # The shared value is optional if the nodes have their own.
@@ -278,14 +281,23 @@ class Form:
         nodes = next(self._slots_of(HierarchyTable, ()))
         yield _change(nodes, value=[*dict.fromkeys([*hierarchy.nodes, node])], choices=self._runners)
         for tag, resource in hierarchy.resource.items():
-            table = _lookup(self._document, (*self._table, "resource", tag))
-            overridden = {key for override in resource.node.values() for key in override}
-            if (kit := self._kits.get(resource.kit)) is not None:
-                for slot in self._slots_of(kit.Parameters, ("resource", tag, "node", node), node=node):
-                    if (key := slot.path[4]) in overridden:
-                        parameter = parameters_of(kit.Parameters).get(str(key))
-                        is_needed = parameter is not None and parameter.required and key not in table
-                        yield _change(slot, section="", required=is_needed)
+            if (kit := self._kits.get(resource.kit)) is None:
+                continue
+            prefixes = [
+                ("resource", tag),
+                *(("resource", tag, "node", name) for name in (node, *resource.node)),
+            ]
+            tables = (self._overridable_slots(kit.Parameters, prefix, node) for prefix in prefixes)
+            for shared, slot, *others in zip(*tables, strict=True):
+                if any(other.field.value for other in others):
+                    yield _change(
+                        slot, section="", required=slot.parameter.required and not shared.field.value
+                    )
+
+    def _overridable_slots(self, parameters: type[Any], prefix: KeyPath, node: str) -> Iterator[_Slot]:
+        """Yield the slots of a kit's parameters and of the health check, which a node can override."""
+        yield from self._slots_of(parameters, prefix, "node", node)
+        yield from self._slots_of(health_check.HealthCheckTable, (*prefix, health_check.KEY), "node", node)
 
     def _slots_of(
         self, cls: type[Any], prefix: KeyPath, section: str = "", node: str = ""
@@ -319,7 +331,11 @@ class Form:
             suggest=parameter.suggest,
             secret=_lookup(self._masked, where) != value,
         )
-        return _Slot(replace(field, **changes), path, hint)
+        return _Slot(replace(field, **changes), path, parameter)
+
+
+def _required(key: str, hint: Any) -> Parameter:
+    return Parameter(key, key, hint, required=True, default=None, description="")
 
 
 def _change(slot: _Slot, **changes: Any) -> _Slot:

@@ -287,6 +287,30 @@ def test_extension_asks_for_the_values_that_differ_between_nodes():
     assert list(difflib.unified_diff(example.splitlines(), extended.splitlines())) == []
 
 
+OVERRIDES = """[hierarchy.other]
+nodes = ["a"]
+[hierarchy.other.resource.box]
+kit = "container"
+name = "box"
+image = "app:1"
+health-check = { check = "tcp", port = 80 }
+node.a = { stop_within = "20s", health-check.address = "10.0.0.1" }
+"""
+
+
+def test_extension_asks_for_an_overridden_health_check_and_a_key_in_its_older_spelling():
+    found = fields(["hierarchy", "other"], TEXT + OVERRIDES, extend_to="b")
+    keys = ["resource.box.node.b.stop_timeout", "resource.box.node.b.health-check.address"]
+    assert list(found) == ["nodes", *keys]
+
+
+def test_form_shows_the_health_check_keys_that_a_node_overrides():
+    found = fields(["hierarchy", "other", "resource", "box"], TEXT + OVERRIDES)
+    assert {key: item.value for key, item in found.items() if key.startswith("node.a.health-check")} == {
+        "node.a.health-check.address": "10.0.0.1"
+    }
+
+
 def test_resource_is_added_to_an_inline_table():
     text = (
         TEXT
