@@ -14,6 +14,7 @@ from tests.console.reference_cluster import (
     reference_cluster,
 )
 from tests.support.messages import english
+from tests.support.waiting import wait_until
 
 MARKUP = '<img src=x onerror="document.title=1"> "quoted" \\ # not a comment'
 
@@ -106,6 +107,60 @@ def test_text_stays_text_and_stale_draft_is_refused(cluster, browser):
     for text in cluster.files():
         resource = tomllib.loads(text)["hierarchy"]["app"]["resource"]["web"]
         assert (resource["info"], resource["check_failures"]) == (MARKUP, 5)
+
+
+APP = """[hierarchy.app]
+nodes = ["db-01"]
+[hierarchy.app.resource.web]
+kit = "generic"
+id = "web"
+node.db-01 = { restore = "/a", remove = "/b" }
+health-check = { check = "command", command = ["/bin/true", ""] }
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_form_neither_changes_other_values_nor_hides_an_error(cluster, browser):
+    window = ConsolePage(browser, cluster, "administrator")
+    page, user, held = window.page, Keyboard(window.page), {}
+    active = {"digest": "1", "text_digest": "old", "text": cluster.text + APP}
+    page.route("**/v1/config", lambda route: route.fulfill(json=active), times=1)
+    page.route("**/v1/config/plan", lambda route: route.fulfill(json={"hierarchies": [], "remarks": []}))
+    page.route("**/v1/config/apply", lambda route: route.abort())
+    window.go_to("configuration")
+    page.wait_for_selector("#draft")
+
+    # Another administrator's change is loaded while the form for the old text is still opening.
+    window.go_to("nodes")
+    page.route("**/v1/config", lambda route: held.update(config=route), times=1)
+    page.route("**/v1/config/form", lambda route: held.update(form=route), times=1)
+    window.go_to("configuration")
+    user.press(f"{user.text('edit')}… web")
+    wait_until(lambda: page.evaluate("true") and len(held) == 2)  # The call lets the routes' handlers run.
+    added = '[hierarchy.app.resource.added]\nkit = "systemd"\nunit = "added.service"\n'
+    held["config"].fulfill(json=active | {"text_digest": "new", "text": active["text"] + added})
+    page.get_by_role("rowheader", name="added").wait_for()
+    held["form"].continue_()
+    user.fill({"check_failures": 5})
+    user.confirm()
+    user.open("review")
+    with page.expect_request("**/v1/config/apply") as request:
+        user.confirm("apply")
+    sent = request.value.post_data_json
+    web = tomllib.loads(sent["text"])["hierarchy"]["app"]["resource"]["web"]
+    found = {"base": sent["instead_of"], "command": web["health-check"]["command"]}
+
+    user.open("edit", "app")
+    user.fill({"nodes": ["db-01", "db-02"]})
+    user.confirm()
+    user.open("dependencies", "web")
+    with page.expect_response("**/v1/config/edit"):
+        user.press(user.text("save-to-draft"))
+    page.wait_for_selector("form:not([aria-busy=true])")
+    found["shows_error"] = "restore" in page.inner_text("dialog")
+    page.close()
+    assert found == {"base": "old", "command": ["/bin/true", ""], "shows_error": True}
 
 
 @pytest.mark.long

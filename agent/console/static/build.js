@@ -38,11 +38,12 @@ function suggestions(hosts, { suggest, node }) {
   return [...notes].map(([value, texts]) => [value, texts.join(t("comma"))]);
 }
 
-/** The form for one table of the draft. `request` selects it, and `described` are its fields. */
-function TableForm({ model, heading, lead, request, described, only }) {
+/** The form for one table of the draft. `request` selects it, and `described` are its fields in the draft `source`.
+ * The edit keeps the base of that draft, so that a form can never undo a change that was loaded while it opened. */
+function TableForm({ model, heading, lead, request, source, described, only }) {
   const [fields, setFields] = useState(described);
   const chosenKit = useRef("");
-  const body = { text: model.draft.text, ...request };
+  const body = { text: source.text, ...request };
   const chooseKit = async (kit) => {
     chosenKit.current = kit;
     const response = await fetchReport(model, "/v1/config/form", { ...body, values: { kit } });
@@ -50,8 +51,10 @@ function TableForm({ model, heading, lead, request, described, only }) {
   };
   const submit = async (values) => {
     const draft = await fetchReport(model, "/v1/config/edit", { ...body, values });
-    if (draft.error || Object.keys(draft.errors).length) return draft;
-    model.set({ draft: { ...model.draft, ...draft } });
+    if (draft.error) return draft;
+    const errors = Object.entries(draft.errors);
+    if (errors.length) return { ...draft, error: errors.filter(([key]) => only && key !== only).map((pair) => pair.join(": ")).join(" ") };
+    model.set({ draft: { ...draft, base: source.base, isOutdated: model.draft.isOutdated || model.draft.base?.text !== source.base.text } });
     if (request.delete) setTimeout(() => document.getElementById("draft").focus()); // The button that opened the dialog is gone.
     return null;
   };
@@ -68,9 +71,10 @@ function TableForm({ model, heading, lead, request, described, only }) {
 /** Render a button that opens a form. `name` tells a screen reader which object the button belongs to. */
 function FormButton({ model, label, name, kind = "plain", ...dialog }) {
   const open = async () => {
-    const described = dialog.request.delete ? [] : await fetchReport(model, "/v1/config/form", { text: model.draft.text, ...dialog.request });
+    const source = model.draft;
+    const described = dialog.request.delete ? [] : await fetchReport(model, "/v1/config/form", { text: source.text, ...dialog.request });
     if (described.error) model.showResult(described.error);
-    else if (!model.dialog) model.set({ dialog: { Box: TableForm, ...dialog, described } });
+    else if (!model.dialog) model.set({ dialog: { Box: TableForm, ...dialog, source, described } });
   };
   return html`<button type="button" class=${kind} aria-haspopup="dialog" onClick=${open}>${label}…${name && html`<span class="vh"> ${name}</span>`}</button>`;
 }

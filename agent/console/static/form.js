@@ -49,7 +49,8 @@ export function Form({ model, heading, fields, confirm, submit, children }) {
   useEffect(() => { form.current.querySelector("[aria-invalid=true]")?.focus(); }, [JSON.stringify(errors)]);
   const entryOf = (field) => (Object.hasOwn(entries, field.key) && typeof entries[field.key] === typeof field.value ? entries[field.key] : field.value);
   const errorOf = (field) => (Object.hasOwn(errors, field.key) ? errors[field.key] : "");
-  const values = Object.fromEntries(fields.map((field) => [field.key, Array.isArray(field.value) ? entryOf(field).filter(Boolean) : entryOf(field)]));
+  // An edited list loses its empty rows. Any other list keeps its empty items, such as an argument of a command.
+  const values = Object.fromEntries(fields.map((field) => [field.key, Array.isArray(field.value) && entryOf(field) !== field.value ? entryOf(field).filter(Boolean) : entryOf(field)]));
   const onSubmit = async (event) => {
     event.preventDefault();
     if (isBusy) return;
