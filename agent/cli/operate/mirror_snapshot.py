@@ -17,7 +17,7 @@ import secrets
 import time
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
@@ -251,21 +251,25 @@ def _source_details(mirror: MirrorReport) -> MirrorDetails:
     return (source.details if source else None) or MirrorDetails()
 
 
-def _sync_state(mirror: MirrorReport, node: str) -> tuple[str | None, ResyncDetails | None] | None:
+def _sync_state(
+    mirror: MirrorReport, node: str, leg_states: Collection[str] = ("in-sync",)
+) -> tuple[str | None, ResyncDetails | None] | None:
     """Return the mirror's source and the last resync of a node's replica, or None if it is not in sync."""
     replica, leg = mirror.nodes.get(node), mirror.leg(node)
     # The mirror also runs while the application above it is stopped.
     is_running = mirror.in_service or _source_details(mirror).role == "source"
     if not is_running or replica is None or not replica.in_sync or replica.standing not in REACHABLE:
         return None
-    if node != mirror.owner and (leg is None or leg.state != "in-sync"):
+    if node != mirror.owner and (leg is None or leg.state not in leg_states or leg.percent is not None):
         return None
     return mirror.owner, leg.last_resync if leg else None
 
 
 def _stayed_in_sync(client: AgentClient, before: Sequence[MirrorReport], node: str) -> bool:
+    # A replica for which a write waits is consistent for as long as it stays in the in-sync set.
+    after = (_sync_state(client.mirror(old.tag), node, ("in-sync", "waiting")) for old in before)
     try:
-        return all(_sync_state(client.mirror(old.tag), node) == _sync_state(old, node) for old in before)
+        return all(state == _sync_state(old, node) for old, state in zip(before, after, strict=True))
     except ApiError:  # An unknown state is treated as out of sync.
         return False
 

@@ -158,6 +158,17 @@ def test_entire_set_is_deleted_if_one_mirror_falls_out_of_sync(
     assert scene.snapshots() == {}
 
 
+@pytest.mark.parametrize(("percent", "code"), [(None, 0), (10.0, 1)])
+def test_write_that_waits_for_the_replica_spoils_the_set_only_during_a_resync(
+    scene: SnapshotEnvironment, monkeypatch: pytest.MonkeyPatch, percent: float | None, code: int
+) -> None:
+    later = {DATA: report(DATA), LOG: report(LOG)}
+    later[LOG].nodes["db-01"].details.legs[0] = LegDetails(node="db-02", state="waiting", percent=percent)
+    monkeypatch.setattr(AgentClient, "mirror", lambda _, tag: later[tag])
+    scene.run(*SET, code=code)
+    assert bool(scene.snapshots()) == (percent is None)
+
+
 def test_set_is_deleted_if_an_unrelated_volume_is_attached_meanwhile(
     scene: SnapshotEnvironment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
