@@ -106,6 +106,7 @@ def test_block_that_keeps_changing_in_the_page_cache_does_not_block_the_copier()
         assert "discarded" not in rig.log
 
 
+@pytest.mark.long
 def test_bitmap_covers_recorded_writes_after_recorder_agent_and_source_die() -> None:
     with recorded_mirror() as rig:
         rig.wait_for_spare()

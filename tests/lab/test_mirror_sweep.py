@@ -42,6 +42,7 @@ def mirror(
         mirror.dead_after_ms = 20_000
         mirror.set_up_without_resync()
         yield mirror
+        print(*(driver.output for driver in mirror.drivers.values()), sep="\n")
 
 
 def write(mirror: MirrorLab, source: str, first_mib: int, end_mib: int) -> None:
