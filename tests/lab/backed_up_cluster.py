@@ -161,7 +161,13 @@ class BackedUpCluster(MirroredCluster):
 
     def serve_until(self, condition: Callable[[], object]) -> None:
         """Provide the data of snapshots and volumes until a condition holds."""
-        self.wait_until(lambda: self._serve() or condition(), WAIT_TIMEOUT_S, "the command gets that far")
+
+        def serve() -> object:
+            time.sleep(0.5)  # Fake AWS would otherwise take a core from the guests.
+            self._serve()
+            return condition()
+
+        self.wait_until(serve, WAIT_TIMEOUT_S, "the command gets that far")
 
     def finish(self, process: GuestProcess, code: int = 0) -> str:
         """Wait for a command to exit with `code`, and return its output."""

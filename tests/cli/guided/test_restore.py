@@ -217,11 +217,15 @@ def repeat_after_partial_marking(world: World) -> None:
         world.run()
 
 
-def test_kept_data_undoes_a_restore(make_world: Callable[..., World]) -> None:
-    world = make_world()
+def test_kept_data_undoes_a_restore(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world, said = make_world(), list[str]()
+    monkeypatch.setattr(Restore, "_say", lambda _, text: said.append(text))
     first = world.run()
     assert first
     second = world.run(first.undo)
+    assert f"has finished, and kept the data that it replaced as {first.undo}" in said[-1]
     assert second
     assert read_tree(world.roots[0]) == world.new
     assert [path.name for path in (world.roots[0] / WORK_DIRECTORY).iterdir()] == [second.undo]

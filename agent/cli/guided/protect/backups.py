@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from pathlib import Path
 
-from agent.aws import AwsError
+from agent.aws import AwsError, AwsFault
 from agent.cli import exits
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import Step, StepError
@@ -54,7 +54,8 @@ def _apply(cluster: Cluster, name: str, keys: dict[str, str]) -> None:
         asyncio.run(_verify_access(config, name, region))
     except AwsError as error:
         option = f"--copy-backups-to {region}" if region else "--with-backups"
-        raise StepError(str(error), f"on your workstation, repeat `kage aws setup` with {option}") from error
+        grant = f"on your workstation, repeat `kage aws setup` with {option}"
+        raise StepError(str(error), grant if error.kind is AwsFault.AUTH else "try again") from error
     cluster.change(edit)
 
 

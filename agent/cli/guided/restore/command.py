@@ -155,6 +155,8 @@ class _Command:
         if self._owner() == layout.me:
             raise StepError(f"{layout.name} is in service on this node", "run the test on a standby")
         backup = self._account.choose(options.backup, options.from_cluster)
+        if not options.json:
+            print_line(f"Testing {backup.id} through a temporary volume.")
         try:
             with copies.open_copies(self._account.attach(backup, "test"), self._cluster) as opened:
                 result, reason = sandbox.run_test(

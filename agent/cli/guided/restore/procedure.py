@@ -216,7 +216,11 @@ class Restore:
     def _confirm(self, source: str, steps: list[str]) -> None:
         roots = ", ".join(map(str, self._exchange.roots))
         title = f"All files of {self._name} ({roots}) will be replaced on every node with {source}."
-        plan = "\n  ".join([title, *steps])
+        earlier = [
+            f"An earlier restore has finished, and kept the data that it replaced as {name}."
+            for name in (self._exchange.kept() if self._is_untouched() else ())
+        ]
+        plan = "\n  ".join([title, *steps, *earlier])
         self._line.clear()
         if self._options.yes:
             self._say(plan)
