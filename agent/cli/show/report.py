@@ -20,8 +20,9 @@ _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
 
 def show_report(options: Namespace) -> int:
     """Run `kage report`: show the availability for a calendar month, by default the current month so far."""
-    since, until = _month_range(options.month or time.strftime("%Y-%m"))
-    if since > time.time():
+    now = time.time()
+    since, until = _month_range(options.month or time.strftime("%Y-%m", time.localtime(now)))
+    if since > now:
         print_error(f"cannot report on {options.month}: that month is in the future")
         return exits.USAGE
     report = AgentClient(options.socket).availability(HistoryQuery(since=since, until=until))
