@@ -274,6 +274,10 @@ def assert_denied(call, **parameters):
         call(**parameters)
 
 
+def await_available(ec2, volume):
+    ec2.get_waiter("volume_available").wait(VolumeIds=[volume], WaiterConfig={"Delay": 0, "MaxAttempts": 3})
+
+
 def test_role_can_use_only_temporary_volumes_and_only_its_own_snapshots(schedule):
     replica, _, unrelated = schedule.scene.volumes["db-01"]
     foreign = schedule.scene.ec2.create_snapshot(VolumeId=unrelated)["SnapshotId"]
@@ -284,8 +288,10 @@ def test_role_can_use_only_temporary_volumes_and_only_its_own_snapshots(schedule
     marked = {"TagSpecifications": [{"ResourceType": "volume", "Tags": marks}], **zone}
     with schedule.ec2() as ec2, schedule.ec2(SECOND) as remote:
         volume = ec2.create_volume(SnapshotId=own, **marked)["VolumeId"]
+        await_available(ec2, volume)
         ec2.attach_volume(VolumeId=volume, InstanceId=instance["InstanceId"], Device="/dev/sdz")
         ec2.detach_volume(VolumeId=volume, InstanceId=instance["InstanceId"], Device="/dev/sdz")
+        await_available(ec2, volume)
         ec2.delete_volume(VolumeId=volume)
         assert_denied(ec2.create_volume, SnapshotId=own, **zone)
         assert_denied(ec2.create_volume, SnapshotId=foreign, **marked)
