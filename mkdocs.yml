@@ -88,7 +88,7 @@ nav:
       - Operate a mirror: docs/how-to/operate-a-mirror.md
       - Back up mirrored data: docs/how-to/back-up-data.md
       - Restore mirrored data: docs/how-to/restore-data.md
-      - Recover in a second region: how-to/second-region.md
+      - Recover in a second region: docs/how-to/second-region.md
       - Monitor a cluster: docs/how-to/monitor.md
       - Use the web console: docs/how-to/console.md
       - Send notifications: docs/how-to/notifications.md
