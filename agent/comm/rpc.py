@@ -7,7 +7,8 @@ Invariants:
 - A request is retransmitted until it is answered or times out.
 - A handler runs once per call. Its reply is retained for retransmission until the caller's deadline, within
   a size bound per peer.
-- At most `MAX_CONCURRENT_REQUESTS` requests of one peer are handled at a time.
+- At most `MAX_CONCURRENT_REQUESTS` requests of one peer are handled at a time. The others are dropped, so a
+  caller queues its calls of one method instead of waiting for their retransmissions.
 - An undecodable request or a failing handler affects only that request.
 """
 
@@ -31,6 +32,7 @@ from agent.decoding import decode_json
 
 LIVENESS_POLL_S = 1.0  # How often a caller checks that the peer is still reachable.
 MAX_CONCURRENT_REQUESTS = 8
+MAX_CONCURRENT_CALLS = MAX_CONCURRENT_REQUESTS - 1  # For each peer and method. It leaves room for another.
 MIN_TRANSMISSIONS = 3  # The transmissions of a request are spread over its timeout.
 RETRANSMIT_S = 4.0  # The longest interval between two transmissions of a request.
 MIN_RETAINED_REPLIES = 8  # Retained even after their deadline, because a retransmission may be delayed.
@@ -140,6 +142,9 @@ class PeerRpc:
         # Random, so that a reply to the agent's previous run matches no call.
         self._number = secrets.randbits(32)
         self._caches = defaultdict[NodeId, _ReplyCache](_ReplyCache)
+        self._slots = defaultdict[tuple[NodeId, str], asyncio.Semaphore](
+            lambda: asyncio.Semaphore(MAX_CONCURRENT_CALLS)
+        )
         self._tasks: asyncio.TaskGroup | None = None
 
     def register(
@@ -209,13 +214,13 @@ class PeerRpc:
         )
 
     async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
-        if reason := self.unavailable_reason(peer):
-            raise PeerUnavailableError(reason)
         self._number += 1
         number, reply = self._number, asyncio.Future[bytes | None]()
         self._pending_calls[number] = peer, reply
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(timeout_s), self._slots[peer, topic]:
+                if reason := self.unavailable_reason(peer):
+                    raise PeerUnavailableError(reason)
                 while not reply.done():
                     self._comm.send_rpc(peer, RpcRequest(number=number, topic=topic, body=body))
                     await self._wait(peer, reply, min(timeout_s / MIN_TRANSMISSIONS, RETRANSMIT_S))

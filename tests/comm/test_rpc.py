@@ -202,3 +202,38 @@ async def test_call_all_separates_responses_from_failures() -> None:
     assert {peer: str(failure) for peer, failure in failures.items()} == {
         unreachable: "the node is unreachable"
     }
+
+
+@on_loop
+async def test_burst_of_calls_needs_no_retransmission_and_leaves_room_for_another_method() -> None:
+    """A node checks up to 100 hierarchies at once, each with a call of its own."""
+    other_method, release = replace(TEXT_METHOD, topic="other"), asyncio.Event()
+
+    async def wait_for_release(text: str) -> str:
+        await release.wait()
+        return text
+
+    async with connected_pair() as (wire, a, _, b):
+        b.register(TEXT_METHOD, wait_for_release)
+        b.register(other_method, upper)
+        words = list(map(str, range(100)))
+        burst = asyncio.gather(*(a.call(B, TEXT_METHOD, word) for word in words))
+        await until(lambda: wire.sent)
+        assert await a.call(B, other_method, "x") == "X"
+        release.set()
+        assert await burst == words
+        assert wire.sent == len(words) + 1
+
+
+@on_loop
+async def test_queued_calls_are_not_sent_to_a_peer_that_has_become_unreachable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rpc, "LIVENESS_POLL_S", 0.01)
+    async with connected_pair() as (wire, a, _, _):
+        wire.should_drop = lambda _message: True
+        burst = asyncio.gather(*(a.call(B, TEXT_METHOD, "x") for _ in range(20)), return_exceptions=True)
+        await until(lambda: wire.sent)
+        wire.rpc_unavailable_reason = lambda _peer: "the node is unreachable"
+        assert set(map(str, await burst)) == {"the node is unreachable"}
+        assert wire.sent == rpc.MAX_CONCURRENT_CALLS
