@@ -355,7 +355,7 @@ def test_commands_suggested_by_status_recreate_mirror_on_blank_disks(cluster: Mi
         cluster.machines[node].data.replace(DISK_MB[cluster.filesystem] << 20)
     cluster.start()
     seen_by = NODES[0]
-    named = re.compile(r"start again with an empty mirror: (kage .* (\S+))$", re.MULTILINE)
+    named = re.compile(r"start again with an empty mirror[^:]*: (kage .* (\S+))$", re.MULTILINE)
 
     def found() -> re.Match[str] | None:
         return named.search("\n".join(mirror_warnings(cluster.mirror(seen_by))))

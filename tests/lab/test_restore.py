@@ -266,6 +266,24 @@ def test_interrupted_restore_never_serves_mixed_data(scene: Scene, cuts: list[tu
 
 
 @pytest.mark.long
+def test_backup_is_restored_after_every_disk_has_become_blank(scene: Scene) -> None:
+    """Follow the remedy in docs/how-to/troubleshooting.md."""
+    cluster = scene.cluster
+    for node in NODES:
+        cluster.power_off(node)
+        data = cluster.machines[node].data
+        data.replace(data.image.stat().st_size)
+    cluster.start()
+    cluster.wait_connected(FIRST)
+    # The directory that the bind mount needs does not exist yet, so the start fails.
+    cluster.finish(cluster.spawn(FIRST, "create", TAG, FIRST, "--mkfs", cluster.filesystem), 1)
+    cluster.kage(FIRST, "stop", HIERARCHY)
+    name = cluster.status(FIRST).cluster
+    cluster.restore(FIRST, "--yes", "--from-cluster", name, "--backup", scene.backup)
+    assert scene.version(FIRST) == "old"
+
+
+@pytest.mark.long
 def test_replicas_end_equal(scene: Scene) -> None:
     cluster = scene.cluster
     cluster.wait_in_sync(cluster.current_owner())

@@ -11,6 +11,7 @@ from agent.core.policy.replica_rules import REPLICA_DEFECTS, RecoveryPlan, Repli
 
 SMALL_CHUNK_RATIO = 16  # Recommend a bitmap rebuild if the chunks are this many times smaller than preferred.
 LARGE_RESYNC_BYTES = 8 << 30  # A default EBS volume needs over a minute for this much.
+_START_EMPTY = "start again with an empty mirror, with --mkfs for a filesystem: "
 
 
 def mirror_warnings(mirror: MirrorReport) -> Iterator[str]:
@@ -156,7 +157,7 @@ def _recovery_instructions(mirror: MirrorReport, recovery: RecoveryPlan) -> Iter
         return
     newer_nodes = " or ".join(recovery.repair_first)
     problems = "; ".join(_describe_problem(copy, newer_nodes) for copy in reachable)
-    start_empty = "" if age or "force" in recovery.command else "start again with an empty mirror: "
+    start_empty = "" if age or "force" in recovery.command else _START_EMPTY
     command = f"{start_empty}{recovery.command}{age}"
     if not newer_nodes:
         yield f"{problems}; {command}"

@@ -46,7 +46,7 @@ class Catalogue:
 
         Raise SnapshotError if that is missing or incomplete.
         """
-        hint = "`kage mirror backups` lists the backups, and with --from-cluster those of another cluster"
+        hint = "`kage mirror backups` lists the backups, and with --from-cluster those of other volumes"
         subject = f"{self.hierarchy} of the cluster {self.cluster} in {self.region}"
         if wanted is None and self.is_ambiguous:
             text = f"the backups of {subject} come from unrelated volumes, so several clusters have that name"

@@ -20,6 +20,7 @@ from agent.core.ids import HierarchyId
 from agent.system.backup_view import Backup
 
 _HEADER = ("HIERARCHY", "BACKUP", "REGION", "TAKEN", "AGE", "STATE", "RETENTION", "LAST TEST")
+_NO_BACKUPS = "No backups were found. Those of replaced volumes appear only with --from-cluster."
 
 
 def list_backups(options: Namespace) -> int:
@@ -37,7 +38,7 @@ def list_backups(options: Namespace) -> int:
         print_json(backups)
     elif backups or not errors:
         grid = Grid([[Cell(text, "bold") for text in _HEADER], *map(_row, backups)])
-        Screen.for_stdout().show([grid if backups else Row([Cell("There are no backups.")])])
+        Screen.for_stdout().show([grid if backups else Row([Cell(_NO_BACKUPS)])])
     for text in dict.fromkeys(errors):
         print_error(text)
     return exits.REFUSED if errors else exits.OK

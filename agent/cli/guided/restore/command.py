@@ -202,7 +202,7 @@ class _Command:
                     )  # This also finishes an earlier attempt.
                 else:
                     released = name if self._account.delete_undo_backup(name) else None
-        text = f"Released {released}." if released else "There was nothing to release."
+        text = f"Released {released}." if released else "This node has nothing to release."
         self._print({"released": released}, text)
         return exits.OK
 
