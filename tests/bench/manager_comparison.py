@@ -21,6 +21,9 @@ from tests.machines.lab import NODES
 from tests.machines.machine import PATH, PROJECT
 
 SETTLE_S = 3.0  # The time that Kagemusha needs to report to the arbiter that its vote is no longer required.
+# A restarted node needs about twice `dead_after` to vote again, and to see the arbiter's vote expire. This
+# time suffices for the `conservative` preset.
+REJOIN_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -108,7 +111,7 @@ def _round(pairs: list[Pair], scenario: Scenario) -> list[float]:
             pair.roles()  # Let Kagemusha settle before the other clusters compete for CPU time.
     for pair in pairs:
         pair.roles()
-    time.sleep(SETTLE_S)
+    time.sleep(REJOIN_S if scenario.needs_reboot else SETTLE_S)
     return outages_s
 
 
