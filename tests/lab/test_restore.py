@@ -278,9 +278,9 @@ def test_backup_is_restored_after_every_disk_has_become_blank(scene: Scene) -> N
     # The directory that the bind mount needs does not exist yet, so the start fails.
     cluster.finish(cluster.spawn(FIRST, "create", TAG, FIRST, "--mkfs", cluster.filesystem), 1)
     cluster.kage(FIRST, "stop", HIERARCHY)
-    name = cluster.status(FIRST).cluster
-    cluster.restore(FIRST, "--yes", "--from-cluster", name, "--backup", scene.backup)
-    assert scene.version(FIRST) == "old"
+    node = cluster.mirror(FIRST).in_sync[0]  # The other node may have tried the start too.
+    cluster.restore(node, "--yes", "--from-cluster", cluster.status(node).cluster, "--backup", scene.backup)
+    assert scene.version(node) == "old"
 
 
 @pytest.mark.long
