@@ -14,6 +14,7 @@ from agent.api.analysis.lookup import find_hierarchy, require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import ReadyView, ShortfallView, StandbyView, StatusReport
+from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
 from agent.cli.common.config_files import describe_difference, differs_inside, summarize
 from agent.cli.common.polling import Observation, Waiter
@@ -64,7 +65,7 @@ def await_ready(options: Namespace) -> int:
         name = options.name and require_hierarchy(client.status(), options.name).name
         stale, is_advancing = list[str](), False
         for mirror in client.mirrors():
-            for node in mirror.nodes if mirror.in_service and name in {None, mirror.hierarchy} else ():
+            for node in mirror.nodes if _may_be_running(mirror) and name in {None, mirror.hierarchy} else ():
                 key, leg = (mirror.tag, node), mirror.leg(node)
                 if node in mirror.in_sync and (node == mirror.owner or (leg and leg.state == "in-sync")):
                     continue
@@ -90,6 +91,13 @@ def await_ready(options: Namespace) -> int:
         hint = "`kage ready` and `kage mirror status` show the cause"
         print_error(f"no progress for {format_seconds(STALL_TIMEOUT_S)}: {last.text}", hint)
     return code if result.reached else exits.REFUSED
+
+
+def _may_be_running(mirror: MirrorReport) -> bool:
+    """Return False only if a mirror is known to be stopped. It also runs while its application is down."""
+    if (owner := mirror.nodes.get(mirror.owner or "")) is None:
+        return False
+    return mirror.in_service or owner.details is None or owner.details.role == "source"
 
 
 def _is_ready(report: Sequence[ReadyView]) -> bool:

@@ -15,10 +15,11 @@ from agent.cli.common import polling
 from tests.cli.show.test_ready import NOT_READY, READY, make_ready_view
 
 
-def mirror(bytes_left, *, state="copying", in_service=True):
+def mirror(bytes_left, *, state="copying", in_service=True, role="source"):
     leg = LegDetails(node="db-02", state=state, bytes_left=bytes_left)
+    details = MirrorDetails(role=role, legs=[leg]) if role else None
     nodes = {
-        "db-01": MirrorOnNode(standing="self", in_sync=True, details=MirrorDetails(legs=[leg])),
+        "db-01": MirrorOnNode(standing="self", in_sync=True, details=details),
         "db-02": MirrorOnNode(standing="alive", in_sync=state == "in-sync"),
     }
     in_sync = [name for name, node in nodes.items() if node.in_sync]
@@ -77,5 +78,12 @@ def test_only_wait_in_sync_accepts_standby_that_is_not_ready(serve, agent, kage,
 
 
 def test_wait_in_sync_ignores_stopped_mirror(serve, kage):
-    serve([mirror(7, in_service=False)])
+    serve([mirror(7, in_service=False, role="target")])
     assert kage("ready", "--wait-in-sync") == 0
+
+
+@pytest.mark.parametrize("role", ["source", None], ids=["application-is-recovering", "owner-is-silent"])
+def test_wait_in_sync_awaits_mirror_of_hierarchy_that_is_not_in_service(serve, kage, role):
+    sleeps = serve([mirror(7, in_service=False, role=role)] * 2, [IN_SYNC])
+    assert kage("ready", "--wait-in-sync") == 0
+    assert len(sleeps) == 2
