@@ -18,7 +18,7 @@ from tests.lab.lab import NODES
 from tests.lab.packaged_cluster import CONFIG_FILE, HAPROXY, LARGE_CHUNKS, TAG, Disruption, PackagedCluster
 from tests.machines.machine import PROJECT
 from tests.packaging import build_cache
-from tests.released.checkout import RELEASED, ReleaseNotFoundError
+from tests.released.checkout import PREVIOUS_RELEASE, ReleaseNotFoundError
 from tests.support.capabilities import installed, needs, program
 from tests.support.logs import LOGS
 
@@ -47,7 +47,7 @@ systemd-run --unit link --remain-after-exit --property Before=network.target \
 def old() -> Path:
     """Provide the Debian package of the last release."""
     try:
-        return next(build_cache.released(RELEASED[-1]).glob("*.deb"))
+        return next(build_cache.released(PREVIOUS_RELEASE).glob("*.deb"))
     except ReleaseNotFoundError as exc:
         pytest.skip(str(exc))
 

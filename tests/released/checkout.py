@@ -14,8 +14,15 @@ from typing import Any
 
 ROOT = Path(__file__).parents[2]
 # The version of each release by commit, oldest first. Each has a directory of recordings next to this file.
-VERSIONS = {"cb45064": "0.1.0", "7f8967e2": "0.2.0", "6b329d11": "0.3.0", "05dac57c": "0.4.0"}
+VERSIONS = {
+    "cb45064": "0.1.0",
+    "7f8967e2": "0.2.0",
+    "6b329d11": "0.3.0",
+    "05dac57c": "0.4.0",
+    "f90a3c59": "0.5.0",
+}
 RELEASED = tuple(VERSIONS)
+PREVIOUS_RELEASE = RELEASED[-1]  # The upgrade tests start from this release.
 FIRST_RELEASE, *LATER_RELEASES = RELEASED  # 0.1.0 has no peer RPC, pools or configuration history.
 _PATHSPECS = (".", ":(exclude)tests")  # A release's code runs with the current `tests.released`.
 

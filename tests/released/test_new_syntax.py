@@ -10,7 +10,7 @@ import pytest
 from agent.config.additions import find_additions
 from agent.core.effects import Kind
 from agent.core.protocol_version import CURRENT_VERSION
-from tests.released.checkout import LATER_RELEASES, RELEASED, recorded
+from tests.released.checkout import LATER_RELEASES, PREVIOUS_RELEASE, recorded
 from tests.released.recorders.syntax import syntax
 
 RESOURCE = "hierarchy.*.resource.*"
@@ -27,8 +27,8 @@ def required_version(table: str, content: dict[str, Any]) -> int:
 
 def unregistered(current: dict[str, dict[str, list[Any]]]) -> Iterator[str]:
     """Yield the entry that each kit, key or value needs if it is neither released nor registered."""
-    released = recorded(RELEASED[-1], "syntax.json")
-    version = recorded(RELEASED[-1], "vocabulary.json")["vocabulary"] + 1
+    released = recorded(PREVIOUS_RELEASE, "syntax.json")
+    version = recorded(PREVIOUS_RELEASE, "vocabulary.json")["vocabulary"] + 1
     for table, keys in current.items():
         if table.startswith("kit ") and table not in released:
             if required_version(table, {}) < version:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.checkout import RELEASED, ROOT
+from tests.released.checkout import PREVIOUS_RELEASE, ROOT
 from tests.released.record import HERE, RECORDERS, run_recorder
 from tests.released.recorders import files, rpc
 
@@ -27,7 +27,9 @@ def test_current_code_is_recorded_completely(tmp_path: Path) -> None:
     ]
     if failures:
         pytest.fail("\n".join(failures), pytrace=False)
-    assert file_names(HERE / RELEASED[-1]) - file_names(tmp_path) == set(), "No recorder writes these files."
+    assert file_names(HERE / PREVIOUS_RELEASE) - file_names(tmp_path) == set(), (
+        "No recorder writes these files."
+    )
 
 
 def test_key_without_a_sample_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

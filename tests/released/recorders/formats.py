@@ -44,7 +44,7 @@ from agent.runtime.comparison.upgrades import OriginQuery, Origins
 from agent.services import approvals, drill_cleanup, drills, explain, inspection, sign_outs, topology, what_if
 from agent.services.account.unused_routes import RoutedAddress
 from agent.services.config_files.messages import FileContent, FileReport, FileRequest, Manifest
-from agent.services.hosts.messages import HostRecord, HostReport, HostRequest
+from agent.services.hosts.messages import GuidedRun, HostRecord, HostReport, HostRequest
 from agent.services.pools import messages, override_sync
 from agent.services.pools.hooks import HookRecord
 from agent.storage.notice_log import LoggedNotice
@@ -155,6 +155,7 @@ FORMATS: dict[str, Any] = {
     "host request": HostRequest,
     "host response": HostReport,
     "host record": HostRecord,
+    "guided run": GuidedRun,
     "pinned plan": PinnedPlan,
     "AWS set-up record": list[RecordedItem],
     "protect journal": Journal,
