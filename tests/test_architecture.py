@@ -92,7 +92,7 @@ AGENT, COMPOSITION_ROOT = "agent.runtime.agent", "agent.daemon"
 PURE = (
     "agent.core",
     "agent.plan",
-    *(f"agent.pools.{name}" for name in ("model", "state", "planner", "rolling", "drain")),
+    *(f"agent.pools.{name}" for name in ("model", "maintenance", "state", "planner", "rolling", "drain")),
 )
 # fmt: off
 IMPURE = frozenset({

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from importlib import import_module
 from io import TextIOWrapper
 
@@ -35,7 +36,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _report_undecodable(text, "set the terminal's encoding to UTF-8, and repeat the command")
     try:
         _adopt_agent_environment(options.run)
-        code = _load_handler(options.run)(options)
+        # A caller that passes `argv` owns the process, and with it the garbage collector.
+        is_query_process = argv is None and options.run.startswith("show.")
+        with _exempt_from_collection() if is_query_process else nullcontext():
+            handler = _load_handler(options.run)
+        code = handler(options)
         sys.stdout.flush()
     except KeyboardInterrupt:
         return exits.INTERRUPTED
@@ -56,6 +61,20 @@ def main(argv: Sequence[str] | None = None) -> int:
         code = exits.NO_AGENT if isinstance(exc, Unreachable) else exits.REFUSED
         return _report_error(exc.text, exc.hint, code)
     return code
+
+
+@contextmanager
+def _exempt_from_collection() -> Iterator[None]:
+    """Keep the garbage collector away from all objects that exist at the end of the block.
+
+    Modules live as long as the process, and scanning them would take a fifth of a short query's time.
+    """
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def _adopt_agent_environment(handler: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.pools.state import PoolMaintenance
+from agent.pools.maintenance import PoolMaintenance
 
 
 class InstanceView(msgspec.Struct, frozen=True, kw_only=True):

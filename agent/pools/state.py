@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from agent.core.ids import NodeId
+from agent.pools.maintenance import PoolMaintenance
 from agent.pools.model import Mode, PoolSpec
 
 
@@ -34,15 +35,6 @@ class Roll:
     waited_ms: int = 0  # how long the node's instance failed to serve clients before the current step
     extra: NodeId | None = None  # the node that runs a temporary extra instance during the update
     halted: str = ""  # the reason why the update halted, or ""
-
-
-@dataclass(frozen=True, kw_only=True)
-class PoolMaintenance:
-    """A period in which the cluster does not place, replace, recover or restart a pool's instances."""
-
-    until_ms: int  # Unix time
-    why: str = ""  # the reason that the operator gave
-    stops: bool = False  # whether the instances are drained and stay stopped until the maintenance ends
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -194,9 +194,14 @@ def test_simple_commands_do_not_import_heavy_modules() -> None:
     looking = (
         "import sys; from agent.cli.main import main; main(sys.argv[1:]);"
         "heavy = ('rich', 'boto3', 'botocore', 'starlette', 'uvicorn', 'asyncio', 'agent.config');"
+        "heavy += ('agent.core.messages', 'agent.core.model', 'agent.core.effects', 'agent.core.events');"
         "print([name for name in heavy if name in sys.modules], file=sys.stderr)"
     )
-    for verb, code in ((["version"], "[]\n"), (["status", "--socket", "/nowhere"], "[]\n")):
+    for verb in (
+        ["version"],
+        ["status", "--socket", "/nowhere"],
+        ["is-active", "app", "--socket", "/nowhere"],
+    ):
         ended = subprocess.run(
             [sys.executable, "-c", looking, *verb],
             capture_output=True,
@@ -205,4 +210,4 @@ def test_simple_commands_do_not_import_heavy_modules() -> None:
             timeout=TIMEOUT_S,
             check=True,
         )
-        assert ended.stderr.endswith(code)
+        assert ended.stderr.endswith("[]\n")

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from agent.api.reports import Advice, StatusReport, Verdict
 from agent.api.reports.status import QuorumView
-from agent.core.authority.forced_quorum import command_for
+from agent.core.force_command import command_for
 
 _REACHABLE = frozenset({"self", "alive"})
 # Verdicts for a hierarchy that does not run for want of a majority, although their tone is not "down".

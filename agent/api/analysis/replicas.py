@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -12,8 +12,10 @@ from agent.api.analysis.lookup import is_in_service, require_hierarchy
 from agent.api.reports import Advice, CopyView, HierarchyView, Problem, StatusReport
 from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport, ReplicationView
 from agent.core.enums import Holds
-from agent.core.messages import HierarchyReport
 from agent.core.policy.replica_rules import Replica, ReplicaSet
+
+if TYPE_CHECKING:
+    from agent.core.messages import HierarchyReport
 
 REACHABLE = frozenset({"self", "alive"})
 NOT_QUERIED = "not queried"  # The `trouble` of a node whose details were not requested.
@@ -184,6 +186,8 @@ def mismatched_filesystem(config_text: str, mirror: MirrorReport, fs_type: str) 
     `config_text` is the cluster's TOML configuration. Return None if a filesystem on the mirror has that type
     or "auto", or if none has the type xfs or ext4.
     """
+    import tomllib  # noqa: PLC0415 (a lazy import keeps `kage status` fast)
+
     resources = tomllib.loads(config_text).get("hierarchy", {}).get(mirror.hierarchy, {}).get("resource", {})
     kinds = {
         tag: resource.get("type", "auto")

@@ -23,6 +23,7 @@ from agent.core.authority.election import ARBITER, Election, ElectionContext
 from agent.core.authority.registers import after_release
 from agent.core.authority.state import QuorumState
 from agent.core.enums import PeerStanding, Quorum
+from agent.core.force_command import command_for
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import Register
 from agent.core.model import Cluster, VoterList
@@ -42,11 +43,6 @@ def lost_voters(before: tuple[NodeId, ...], after: tuple[NodeId, ...]) -> tuple[
 def is_forced(before: Cluster, after: Cluster) -> bool:
     """Return whether the change from `before` to `after` is a forced change of the voters."""
     return before.voters_mark != after.voters_mark and bool(lost_voters(before.forced, after.forced))
-
-
-def command_for(nodes: Collection[str]) -> str:
-    """Return the command that forces quorum without `nodes`."""
-    return f"kage quorum force --nodes-are-off {','.join(nodes)}" if nodes else "kage quorum force"
 
 
 def way_out(cluster: Cluster, peers: Mapping[NodeId, PeerState], quorum: QuorumState) -> str:

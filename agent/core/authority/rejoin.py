@@ -20,9 +20,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from agent.core.authority.election import ARBITER, Election, ElectionContext
-from agent.core.authority.forced_quorum import command_for, way_out
+from agent.core.authority.forced_quorum import way_out
 from agent.core.authority.state import RejoinState
 from agent.core.effects import Effect, Kind, Severity, notify
+from agent.core.force_command import command_for
 from agent.core.ids import Instant, NodeId, later
 from agent.core.ineligibility import describe
 from agent.core.messages import VoteRecord

@@ -10,11 +10,12 @@ from agent.core.ids import NodeId
 from agent.core.messages import shorten_reason
 from agent.core.phrases import Phrase, Text, message
 from agent.core.policy.maintenance import format_duration
+from agent.pools.maintenance import PoolMaintenance
 from agent.pools.model import Mode, PoolSpec
 from agent.pools.planner import Change
 from agent.pools.reports import Order
 from agent.pools.rolling import health_time_left_ms
-from agent.pools.state import PoolMaintenance, PoolState, Roll, Step
+from agent.pools.state import PoolState, Roll, Step
 
 MAINTENANCE = "maintenance"
 DEFAULT_MAINTENANCE_MS = 4 * 3_600_000

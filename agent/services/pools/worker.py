@@ -22,10 +22,10 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService
 from agent.core.phrases import message
 from agent.executor.usage import UsageMeter
+from agent.pools.maintenance import PoolMaintenance
 from agent.pools.model import InstanceState
 from agent.pools.reports import MonitoringStatus, Order, PoolShown
 from agent.pools.start_order import Together
-from agent.pools.state import PoolMaintenance
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 from agent.runtime.view import LocalHierarchy

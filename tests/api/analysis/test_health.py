@@ -24,8 +24,8 @@ from agent.core.conditions import Condition
 from agent.core.effects import Kind
 from agent.core.phrases import message
 from agent.i18n import LANGUAGES, in_english, texts
+from agent.pools.maintenance import PoolMaintenance
 from agent.pools.reports import InstanceView, PolicyStatus, PoolShown
-from agent.pools.state import PoolMaintenance
 from agent.system.condition_view import ConditionView
 from agent.system.conditions import condition_view
 from tests.api.example_reports import hierarchy, path, peer, resources, status
