@@ -251,6 +251,9 @@ def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: 
 
     # Only the command is killed, so systemd repeats it.
     run_and_kill(shop, protect, "true", also="true")
+    active.shell(
+        "until grep -qr 'repetition.:true' /run/kagemusha/operations; do sleep 1; done", WAIT_TIMEOUT_S
+    )
     output = run(shop, protect)
     assert f"{VIRTUAL_ADDRESS} (already done)" in output
     assert RESULT in output

@@ -153,6 +153,8 @@ def test_killed_unprotect_is_repeated_and_returns_the_application_with_its_data(
     active.run("kage", "start", "groupware", "--node", "db-01")
     expected = uploads(active, "protected")
     kage(cluster, "unprotect groupware --yes", fault="kill:daemon-reload", code=128 + 9)
+    waiting = "systemctl list-units --no-legend 'kagemusha-resume-*'"
+    wait_until(lambda: not shell(active, waiting), 240, "the repetition has ended", 1)
     assert "Nothing needs to be changed" in kage(cluster, "unprotect groupware --dry-run", code=0)
     for box in (active, standby):  # The target starts what a boot would.
         shell(box, f"systemctl stop postgresql {UNITS}; systemctl start multi-user.target timers.target")

@@ -13,7 +13,7 @@ import fcntl
 import os
 import shlex
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -24,11 +24,11 @@ from agent.cli.guided.steps import StepError
 from agent.cli.ui.terminal import ProgressLine, print_error, print_line
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
+from agent.system.operation_lock import EVERYTHING, find_holders
 
 PREFIX = "kagemusha-resume"
 REPETITION_VARIABLE = "KAGE_REPETITION"  # Set in the environment of the repeated command.
 POLL_INTERVAL_S = 1.0
-_TRANSIENT_UNITS = Path("/run/systemd/transient")
 
 
 class Outage(ExitStack):
@@ -68,11 +68,9 @@ class Outage(ExitStack):
         )
 
 
-def await_earlier_command(options: Namespace) -> None:
-    """Wait until no other command on this host is in an outage, or is being repeated after one."""
-    if REPETITION_VARIABLE in os.environ:
-        return
-    hint = f"if it was killed, `journalctl -t {PREFIX}` shows its repetition"
+def await_earlier_command(options: Namespace, subjects: Collection[str] = (EVERYTHING,)) -> None:
+    """Wait until no repetition of a killed command holds this host's lock on the subjects."""
+    hint = f"it was killed, and `journalctl -t {PREFIX}` shows its repetition"
     waiter = Waiter(
         timeout_s=system.TIMEOUT_S,
         interval_s=POLL_INTERVAL_S,
@@ -80,7 +78,7 @@ def await_earlier_command(options: Namespace) -> None:
         interrupt_hint=hint,
     )
     result, _ = waiter.until(
-        lambda: any(_TRANSIENT_UNITS.glob(f"{PREFIX}-*.service")),
+        lambda: any(holder.is_repetition for holder in find_holders(options.socket.parent, subjects)),
         lambda is_running: pending("waiting for an earlier command to finish" if is_running else ""),
     )
     if not result.reached:

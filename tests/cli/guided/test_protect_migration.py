@@ -134,7 +134,8 @@ def test_failure_at_any_operation_leaves_the_service_up_as_before(
         if host.calls_left > 0:
             break
         assert (host.is_up, host.is_guarded, host.is_mounted) == (True, False, False)
-        assert not list((host.folder / "mirror").rglob("log")), "the rollback has left its copy"
+        left = {path.parents[1] for path in (host.folder / "mirror").rglob("log")}
+        assert left <= {host.folder / "mirror" / migration.KEPT_DIRECTORY}, "an incomplete copy is left"
         host.protect()
         assert (host.is_up, host.is_mounted) == (True, True)
     assert calls > 15
@@ -400,3 +401,28 @@ def test_files_from_the_bare_mount_point_are_merged_after_a_kill(
     host.protect()
     assert (tmp_path / "mirror/db/job").exists()
     assert list((tmp_path / "mirror" / migration.STAGING_DIRECTORY).iterdir()) == []
+
+
+def test_rollback_keeps_every_copy_that_has_been_live(tmp_path, monkeypatch):
+    host = Host(tmp_path, monkeypatch)
+    host.fails_on_mirror = True
+    host.protect()
+    host.protect()
+    assert len(list((tmp_path / "mirror" / migration.KEPT_DIRECTORY).glob("*/log"))) == 2 * len(NAMES)
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_overtaken_run_does_not_roll_back_the_move_of_another(tmp_path, monkeypatch, is_committed):
+    def overtake(_units):
+        host.outage.begin = Mock()
+        host.protect()
+        if is_committed:
+            migration.journal_path(host, "app").unlink()
+        raise StepError("injected")
+
+    host = Host(tmp_path, monkeypatch)
+    host.outage.begin = overtake
+    with pytest.raises(StepError, match="another command has changed or deleted"):
+        host.protect()
+    assert (host.is_up, host.is_mounted, host.is_guarded) == (True, True, True)
+    assert (tmp_path / "mirror/db/log").stat().st_size == host.writes

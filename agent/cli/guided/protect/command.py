@@ -10,9 +10,11 @@ from tomllib import TOMLDecodeError
 from typing import TypeVar
 
 from agent.cli import exits
-from agent.cli.guided import host, outage
-from agent.cli.guided.protect import growth, procedure, standby, takeover
+from agent.cli.guided import host
+from agent.cli.guided.exclusion import lock_host
+from agent.cli.guided.protect import growth, procedure, standby, tables, takeover
 from agent.cli.guided.protect.cluster import Cluster, Plan
+from agent.cli.guided.protect.discovery import Discovery
 from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.protect.result import report_result
 from agent.cli.guided.steps import Outcome, StepError, run_plan
@@ -20,7 +22,7 @@ from agent.cli.ui.terminal import print_line
 from agent.config.toml.editor import ConfigEditError
 from agent.system.instance_lock import share_directory
 
-_Planned = TypeVar("_Planned", bound=Plan | None)
+_Planned = TypeVar("_Planned")
 
 
 def protect(options: Namespace) -> int:
@@ -50,23 +52,30 @@ def _run(options: Namespace) -> int:
                 f"{cluster.me} is prepared. Next, run `kage protect` on the node that has the service."
             )
         return exits.OK
-    outage.await_earlier_command(options)
-    cluster.await_members()
-    grown, outcome = _plan(growth.plan, cluster), Outcome.UNCHANGED
-    if grown and (outcome := _apply(cluster, grown, services)) is Outcome.DRY_RUN:
-        return exits.OK
-    plan = procedure.plan(cluster) if grown else _plan(procedure.plan, cluster)
-    if not (grown and all(step.done for step in plan.steps)):
-        outcome = _apply(cluster, plan, services)
+    discovery = _plan(Discovery, cluster)
+    subjects = [discovery.name, *discovery.arguments]  # Another --name must not admit the same application.
+    with nullcontext() if options.dry_run else lock_host(options, subjects, tables.command_line(options)):
+        plan, outcome = _plan_and_apply(cluster, services)
     if outcome is Outcome.DRY_RUN:
         return exits.OK
-    if grown:
-        notes = [*grown.closing_notes, *plan.closing_notes]
-        plan = replace(plan, steps=[*grown.steps, *plan.steps], closing_notes=notes)
     code = report_result(cluster, plan)
     if code == exits.OK and (options.test or (outcome is Outcome.APPLIED and takeover.offer_test(options))):
         return takeover.run_test(cluster, plan.hierarchy)
     return code
+
+
+def _plan_and_apply(cluster: Cluster, services: str) -> tuple[Plan, Outcome]:
+    cluster.await_members()
+    grown, outcome = _plan(growth.plan, cluster), Outcome.UNCHANGED
+    if grown and (outcome := _apply(cluster, grown, services)) is Outcome.DRY_RUN:
+        return grown, outcome
+    plan = procedure.plan(cluster) if grown else _plan(procedure.plan, cluster)
+    if not (grown and all(step.done for step in plan.steps)):
+        outcome = _apply(cluster, plan, services)
+    if grown:
+        notes = [*grown.closing_notes, *plan.closing_notes]
+        plan = replace(plan, steps=[*grown.steps, *plan.steps], closing_notes=notes)
+    return plan, outcome
 
 
 def _plan(planner: Callable[[Cluster], _Planned], cluster: Cluster) -> _Planned:

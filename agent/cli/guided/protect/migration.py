@@ -8,6 +8,8 @@ Invariants:
   from starting on the originals. Until then, a repeated run copies again.
 - The last pass reads the originals only after they have left their paths and have no writers (`writers`).
 - An authoritative copy is never overwritten, and an original is never modified or deleted.
+- A copy that has had its final name may have been live, so a rollback keeps it.
+- A run neither overwrites nor rolls back a journal that another run has written or deleted in the meantime.
 - The application returns to an original only if the copy is unchanged. Otherwise, the copy is copied back.
 - The units and their mounts become resources only after this move, so no other node can start them during it,
   and neither the downtime nor the way back waits for an agent.
@@ -16,6 +18,7 @@ Invariants:
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -49,6 +52,7 @@ from recovery_kits.systemd import guard
 
 MAX_SHARE_OF_FREE_SPACE = 0.9  # Copying data back must not fill the disk.
 STAGING_DIRECTORY = ".kagemusha-partial"  # On the mirror. It never has the only copy of a file.
+KEPT_DIRECTORY = f"{STAGING_DIRECTORY}/.kept"  # It has the complete copies of moves that were rolled back.
 RESERVE_BYTES, RESERVE_SHARE = 100_000_000, 0.02  # The smaller of these stays free on the mirror.
 
 
@@ -61,6 +65,7 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True):
     is_copied: bool = False  # The copies are authoritative.
     is_sealed: bool = False  # The originals may have left their paths. The host's record has their places.
     since_ns: int = 0  # The start of the move. Later files from a bare mount point belong to the data.
+    writer: str = ""  # Identifies the run that has written the journal last.
 
 
 def journal_path(cluster: Cluster, name: str) -> Path:
@@ -97,7 +102,9 @@ def require_room(root: Path, usages: Mapping[str, Usage]) -> None:
     size = sum(usage.size for usage in usages.values())
     size += min(RESERVE_BYTES, int(RESERVE_SHARE * disk.f_blocks * disk.f_frsize))
     inodes = sum(usage.inodes for usage in usages.values())
-    free, free_inodes = disk.f_bavail * disk.f_frsize + reusable.size, disk.f_favail + reusable.inodes
+    kept = measure(root / KEPT_DIRECTORY)
+    free = disk.f_bavail * disk.f_frsize + reusable.size - kept.size
+    free_inodes = disk.f_favail + reusable.inodes - kept.inodes
     if size > free:
         lack = f"{size / 1e6:,.0f} MB are needed, and {free / 1e6:,.0f} MB are free"
     elif disk.f_files and inodes > free_inodes:
@@ -105,6 +112,8 @@ def require_room(root: Path, usages: Mapping[str, Usage]) -> None:
     else:
         return
     hint = "enlarge the mirror with `kage mirror grow`, or use --name and --mirror for a mirror of its own"
+    if (root / KEPT_DIRECTORY).exists():
+        hint = f"delete the copies of earlier attempts in {root / KEPT_DIRECTORY}, or {hint}"
     raise StepError(f"{root} has no room for {', '.join(usages)}: {lack}", hint)
 
 
@@ -120,8 +129,10 @@ class Migration:
         servers = [unit.server for unit in self._application.units if unit.server and widens]
         self._widened = [Path(server.data) for server in servers if server.kit == "postgresql"]
         self._since_ns = journal.since_ns or time.time_ns() - TIMESTAMP_MARGIN_NS
+        self._id = secrets.token_hex(8)
+        self._has_journal = journal_path(cluster, self._application.name).exists()
         self.has_failed = False  # This run has tried the move, and the application has not answered.
-        self.notes = list[str]()  # The files that other processes have written, and that are not in the data.
+        self.notes = list[str]()  # These name the files that are kept outside the data.
 
     def run(self, on_progress: Callable[[str], None]) -> float:
         """Move the data or continue doing so, and return the application's downtime in seconds."""
@@ -158,6 +169,7 @@ class Migration:
     def undo(self) -> list[str]:
         """Put the newest data at its paths, and start the units as before. Return what was copied back."""
         application, copied_back = self._application, list[str]()
+        self._require_own_journal()
         if self.journal.is_copied:
             if self._may_have_run:
                 self._require_way_back()
@@ -179,15 +191,32 @@ class Migration:
             for directory in application.directories:
                 shutil.rmtree(self._staging(directory), ignore_errors=True)
         journal_path(self._cluster, application.name).unlink(missing_ok=True)
+        self._has_journal = False
         return copied_back
+
+    def _require_own_journal(self) -> None:
+        stored = load_journal(self._cluster, self._application.name)
+        is_own = stored.writer in {self._id, self.journal.writer} if stored else not self._has_journal
+        if not is_own:
+            path = journal_path(self._cluster, self._application.name)
+            raise StepError(f"another command has changed or deleted {path}, so the data was left as it is")
+
+    def _keep_copy(self, directory: Directory) -> None:
+        """Free the final name of a copy for the next attempt."""
+        copy = Path(directory.copy)
+        if copy.exists():
+            place = directories.unused_name(self._root / KEPT_DIRECTORY / directory.tag, "")
+            place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            copy.rename(place)
+            self.notes.append(f"{place} keeps the abandoned copy. Delete it once you have checked the data.")
+            copy.parent.rmdir()  # This succeeds only after the last copy.
 
     def _restart_on_originals(self) -> None:
         cluster, request = self._cluster, self._application.revert_request()
         if self.journal.is_sealed:
             for directory in self._application.directories:
                 with suppress(OSError):  # The next attempt reports a copy that has kept its name.
-                    Path(directory.copy).rename(self._staging(directory))
-                    Path(directory.copy).parent.rmdir()  # This succeeds only after the last copy.
+                    self._keep_copy(directory)
             cluster.change_host(cluster.me, replace(request, units=[]))
             for directory in self._application.directories:
                 self._adopt_strays(directory)
@@ -322,10 +351,14 @@ class Migration:
         return self._root / STAGING_DIRECTORY / directory.tag
 
     def _save(self, *, is_copied: bool, is_sealed: bool) -> None:
-        journal = replace(self.journal, is_copied=is_copied, is_sealed=is_sealed, since_ns=self._since_ns)
+        journal = replace(
+            self.journal, is_copied=is_copied, is_sealed=is_sealed, since_ns=self._since_ns, writer=self._id
+        )
+        self._require_own_journal()
         if is_copied:  # If the write is interrupted, the file may have the new content.
             self.journal = journal
         replace_file(journal_path(self._cluster, self._application.name), msgspec.json.encode(journal))
+        self._has_journal = True
         self.journal = journal
 
 

@@ -6,7 +6,7 @@ import asyncio
 import fcntl
 from argparse import Namespace
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import msgspec
@@ -16,6 +16,7 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.aws import AwsError, AwsFault
 from agent.cli import exits
+from agent.cli.guided.exclusion import lock_host
 from agent.cli.guided.restore import copies, sandbox
 from agent.cli.guided.restore.account import Account
 from agent.cli.guided.restore.exchange import KEPT_PREFIX, Exchange
@@ -27,6 +28,7 @@ from agent.cli.operate.snapshot_volumes import SnapshotError, open_session
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.load import parse
+from agent.config.model import Config
 from agent.executor.restore_gate import WORK_DIRECTORY, start_lock_path
 from recovery_kits.mirror.validation import assembly_findings
 from recovery_kits.registry import kits
@@ -49,13 +51,24 @@ def restore(options: Namespace) -> int:
         return exits.USAGE
     client = AgentClient(options.socket)
     try:
-        active = client.config()
-        config = parse(active.text, Path(active.source), kits(), None)
-        layout = read_layout(config, options.hierarchy, client.status().node)
-        with _lock(options, layout), asyncio.Runner() as runner, open_session(config.aws.region) as aws:
+        config, layout = _read_layout(client, options.hierarchy)
+        replaces = not (options.test or options.to or options.release)
+        command = f"kage mirror restore {layout.name}"
+        with (
+            lock_host(options, [layout.name], command) if replaces else nullcontext(),
+            _lock_volumes(options, layout),
+            asyncio.Runner() as runner,
+            open_session(config.aws.region) as aws,
+        ):
             return _Command(options, client, layout, Account(runner, aws, config, layout)).run()
     except (AwsError, ConfigError, SnapshotError, StepError) as error:
         return _as_step_error(error).report()
+
+
+def _read_layout(client: AgentClient, name: str) -> tuple[Config, Layout]:
+    active = client.config()
+    config = parse(active.text, Path(active.source), kits(), None)
+    return config, read_layout(config, name, client.status().node)
 
 
 def _as_step_error(error: Exception) -> StepError:
@@ -66,7 +79,8 @@ def _as_step_error(error: Exception) -> StepError:
 
 
 @contextmanager
-def _lock(options: Namespace, layout: Layout) -> Iterator[None]:
+def _lock_volumes(options: Namespace, layout: Layout) -> Iterator[None]:
+    """Lock the hierarchy's temporary volumes on this node, which every mode of the command cleans up."""
     path = start_lock_path(options.socket.parent, layout.name).with_suffix(".lock")
     path.parent.mkdir(mode=0o700, exist_ok=True)
     with path.open("wb") as file:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 import signal
 from argparse import Namespace
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 from agent.cli import exits
-from agent.cli.guided import host, outage
+from agent.cli.guided import host
+from agent.cli.guided.exclusion import lock_host
 from agent.cli.guided.steps import Outcome, Step, StepError, interrupt_on_signals, run_plan
 from agent.cli.guided.unprotect import destruction
 from agent.cli.guided.unprotect.report import Report
@@ -16,7 +18,8 @@ from agent.cli.guided.unprotect.service import Planner
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.toml.editor import ConfigEditError
 from agent.services.hosts.removal import DIRECTORY
-from agent.system.instance_lock import DirectoryInUseError, lock_directories
+from agent.system.instance_lock import share_directory
+from agent.system.operation_lock import EVERYTHING
 
 
 def unprotect(options: Namespace) -> int:
@@ -28,20 +31,19 @@ def unprotect(options: Namespace) -> int:
         report.text = f"{options.name} is no longer protected; systemd manages it on {planner.keeper}."
         return steps
 
-    return _run(f"Unprotect {options.name}:", plan, options)
+    return _run(f"Unprotect {options.name}:", plan, options, options.name)
 
 
 def destroy(options: Namespace) -> int:
     """Run `kage cluster destroy`: unprotect every service, and remove the cluster from its hosts."""
     title = "Remove the cluster from this host:" if options.this_node else "Destroy the cluster:"
-    return _run(title, lambda report: destruction.plan(options, report), options)
+    return _run(title, lambda report: destruction.plan(options, report), options, EVERYTHING)
 
 
-def _run(title: str, plan: Callable[[Report], list[Step]], options: Namespace) -> int:
+def _run(title: str, plan: Callable[[Report], list[Step]], options: Namespace, name: str) -> int:
     report = Report()
     try:
-        outage.await_earlier_command(options)
-        with host.step_errors(), _exclusive(options):
+        with host.step_errors(), _exclusive(options, name):
             steps = plan(report)
             shown = list(report.notes)
             outcome = run_plan("\n".join([*(f"Note: {note}" for note in shown), title]), steps, options)
@@ -63,15 +65,23 @@ def _run(title: str, plan: Callable[[Report], list[Step]], options: Namespace) -
 
 
 @contextmanager
-def _exclusive(options: Namespace) -> Iterator[None]:
-    """Exclude a second run on this host. Survive a lost terminal, which may have used the virtual address."""
+def _exclusive(options: Namespace, name: str) -> Iterator[None]:
+    """Exclude other operations. Survive a lost terminal, which may have used the virtual address."""
     needs_lock = not options.dry_run and options.state_dir.exists()
     on_hangup = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with interrupt_on_signals(), lock_directories([options.state_dir / DIRECTORY] if needs_lock else []):
+        with interrupt_on_signals(), ExitStack() as locks:
+            if needs_lock:
+                locks.enter_context(lock_host(options, [name], _command_line(options, name)))
+                locks.enter_context(share_directory(options.state_dir / DIRECTORY))
             yield
-    except DirectoryInUseError as error:
-        problem = "another `kage unprotect` or `kage cluster destroy` is running on this host"
-        raise StepError(problem, "wait until it has ended") from error
     finally:
         signal.signal(signal.SIGHUP, on_hangup)
+
+
+def _command_line(options: Namespace, name: str) -> str:
+    if "this_node" in options:
+        words = ["cluster", "destroy", *["--this-node"] * options.this_node]
+    else:
+        words = ["unprotect", name]
+    return shlex.join(["kage", *words, *["--keep-address"] * options.keep_address])
