@@ -201,6 +201,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         compare=hierarchies.files_to_compare(draft.hierarchies),
         uses=hierarchies.used_files(draft.hierarchies),
         backups=hierarchies.backup_schedules(draft.hierarchies),
+        with_new_defaults=hierarchies.with_new_defaults(draft.hierarchies),
         client_probes=hierarchies.client_probes(draft.hierarchies),
         may_differ=hierarchies.accepted_differences(draft.hierarchies),
         unverified_paths=hierarchies.unverified_paths(draft.hierarchies),

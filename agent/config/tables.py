@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
@@ -23,6 +23,10 @@ from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits
 
 DAY_MS = 86_400_000
 MIN_BACKUP_INTERVAL_MS, MAX_BACKUP_INTERVAL_MS = 900_000, 31 * DAY_MS
+# The values of a hierarchy's `defaults`, and the protocol version that introduced the key.
+ORIGINAL_DEFAULTS: Final = "0.5"
+RECOMMENDED_DEFAULTS: Final = "0.6"
+DEFAULTS_SINCE = 6
 RECORDS_SINCE = 5  # The protocol version that introduced the keys of `agent.config.records`.
 
 Preset = Literal["fast", "balanced", "conservative"]
@@ -377,6 +381,14 @@ class HierarchyTable:
             extra={"safe": True},
         ),
     ]
+    defaults: Annotated[
+        Literal["0.5", "0.6"],
+        Meta(
+            description="The release whose default behaviour the hierarchy uses. An upgrade never changes "
+            "it. `0.6` is recommended, and `kage protect` and the console choose it for a new hierarchy.",
+            extra={"since": DEFAULTS_SINCE},
+        ),
+    ] = ORIGINAL_DEFAULTS
     switchback: Annotated[
         Switchback,
         Meta(
@@ -507,6 +519,11 @@ class HierarchyTable:
             extra={"since": 3, "safe": True},
         ),
     ] = ()
+
+
+def new_hierarchy_keys(protocol_version: int) -> dict[str, str]:
+    """Return the keys that every new hierarchy gets in a cluster with this protocol version."""
+    return {"defaults": RECOMMENDED_DEFAULTS} if protocol_version >= DEFAULTS_SINCE else {}
 
 
 @dataclass(frozen=True, kw_only=True)

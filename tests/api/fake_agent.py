@@ -337,6 +337,9 @@ class _Hosts:
 
     submit_all = HostService.submit_all
 
+    async def protocol_versions(self):
+        return {"db-01": CURRENT_VERSION}
+
     async def submit(self, node, _request):
         return HostReport(error=f"{node} is not a voting node")
 

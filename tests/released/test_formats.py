@@ -42,7 +42,15 @@ ADDED_FIELDS = {
     "file-origins": {"unordered_digest"},
     "files": {"surveyed"},
     "gateway-status": {"idle_s"},
-    "host": {"places", "host_name", "accounts", "occupied", "free_disks", "is_instance_store"}
+    "host": {
+        "protocol_version",
+        "places",
+        "host_name",
+        "accounts",
+        "occupied",
+        "free_disks",
+        "is_instance_store",
+    }
     | {"unit_names", "devices", "runs"},
     "pool-agree": {"maintenance", "waited_ms"},
     "pool-order": {"why", "vacate"},

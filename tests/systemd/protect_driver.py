@@ -30,7 +30,7 @@ def render(self: storage.Storage) -> str:
     }
     filesystem = mirror | {"mount_point": Path("/mnt", name), "depends_on": [f"{name}-mirror"]}
     return (
-        tables.hierarchy_table(name, self._cluster.nodes)
+        tables.hierarchy_table(name, self._cluster.nodes, **self._cluster.new_hierarchy_keys)
         + tables.resource_table(name, f"{name}-mirror", "", mirror | {"device": "/mnt/disk/unused"})
         + tables.resource_table(name, self.filesystem_tag, "", filesystem)
     )

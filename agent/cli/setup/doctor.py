@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from argparse import Namespace
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from agent.config.errors import ConfigError
 from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.resolve.workers import config_to_check, is_worker
+from agent.config.tables import RECOMMENDED_DEFAULTS
 from agent.core.ids import NodeId
 from agent.doctor.checks import ACCOUNT, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
@@ -71,6 +72,8 @@ async def _build_report(config: Config, node: NodeId) -> DoctorReport:
         run_host_checks(config, node), run_checks(config, node)
     )
     notes = [*config.notes, *host_notes]
+    if not is_worker(node, config):
+        notes += _recommend_defaults(config)
     for tag, setup in config.resources.items():
         if setup.kit == "mirror" and (own := setup.parameters.get(node)):
             with suppress(OSError):  # The kit's own check reports a missing disk.
@@ -88,6 +91,17 @@ async def _build_report(config: Config, node: NodeId) -> DoctorReport:
         notes.append(f"the AWS {ACCOUNT} was not checked, because {subject} does not use AWS.")
     rows = [*_rows_from_findings(findings), *(_row(*result) for result in verdicts)]
     return DoctorReport(source=str(config.source), digest=config.digest, node=node, notes=notes, rows=rows)
+
+
+def _recommend_defaults(config: Config) -> Iterator[str]:
+    """Yield a note that names the hierarchies which still have the defaults of an earlier release."""
+    names = [spec.name for spec in config.cluster.hierarchies if spec.name not in config.with_new_defaults]
+    if names:
+        yield (
+            f"these hierarchies keep the defaults of release 0.5.0: {', '.join(names)}. Once no node is "
+            f'older than 0.6.0, add defaults = "{RECOMMENDED_DEFAULTS}" to their tables, which restarts '
+            "nothing. docs/reference/compatibility.md lists what that changes."
+        )
 
 
 def _rows_from_findings(findings: Iterable[FindingView]) -> list[DoctorView]:

@@ -201,3 +201,4 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     output: str = ""
     runs: list[GuidedRun] = []  # The result of `StartPlan`, `ConfirmPlan` and `ListRuns`.
     outdated: list[str] = []  # The nodes whose agents are not known to support requests and start guards.
+    protocol_version: int = 0  # The lowest of all nodes and workers. Agents before 0.6.0 report none.

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.ids import NodeId
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.reconfig.validation import PROTOCOL_VERSION
 from agent.runtime.context import ServiceContext
 from agent.services.hosts.messages import (
@@ -48,8 +49,11 @@ class HostService:
         """Have `node` execute a request. An inspection of this node also lists the outdated nodes."""
         if node == self._context.me:
             report = await self._handle(request)
-            is_inspection = isinstance(request, Inspect)
-            return replace(report, outdated=await self._find_outdated()) if is_inspection else report
+            if not isinstance(request, Inspect):
+                return report
+            versions = await self.protocol_versions()
+            outdated = [name for name, version in versions.items() if version < FIRST_VERSION]
+            return replace(report, outdated=outdated, protocol_version=min(versions.values()))
         if node not in self._context.peers:
             return HostReport(error=f"{node} is not a voting node", hint="`kage node list` lists the nodes")
         try:
@@ -69,12 +73,13 @@ class HostService:
 
         return dict(await asyncio.gather(*map(submit_one, nodes)))
 
-    async def _find_outdated(self) -> list[str]:
+    async def protocol_versions(self) -> dict[NodeId, int]:
+        """Return the protocol version that each node, including each worker, is known to support."""
         context = self._context
         versions, silent = await context.rpc.call_all(context.config.guests, PROTOCOL_VERSION, None)
         versions |= dict.fromkeys(silent, max(context.config.new_syntax.values(), default=0))
         versions |= {node: context.cluster.protocol_version(node) for node in context.peers}
-        return [node for node, version in versions.items() if version < FIRST_VERSION]
+        return versions | {context.me: CURRENT_VERSION}
 
     async def _handle(self, request: HostRequest) -> HostReport:
         try:

@@ -221,3 +221,14 @@ def test_doctor_estimates_full_resync_in_a_note(file, monkeypatch, capsys):
     monkeypatch.setattr(doctor, "device_size_bytes", lambda _disk: 600 << 20)
     assert main(command) == exits.OK
     assert "copies 600 MiB in about 10 min at 1.0 MiB/s" in capsys.readouterr().out
+
+
+def test_doctor_recommends_new_defaults_in_a_note_until_they_are_set(file, monkeypatch, capsys):
+    monkeypatch.setattr(doctor, "run_host_checks", AsyncMock(return_value=([], [])))
+    monkeypatch.setattr(doctor, "run_checks", AsyncMock(return_value=[]))
+    command = ["--config", str(file), "doctor", "--node", "db-01"]
+    assert main(command) == exits.OK
+    assert 'defaults = "0.6"' in capsys.readouterr().out
+    file.write_text(file.read_text().replace("\nnodes = ", '\ndefaults = "0.6"\nnodes = '))
+    assert main(command) == exits.OK
+    assert 'defaults = "0.6"' not in capsys.readouterr().out

@@ -34,6 +34,7 @@ from agent.cli.guided.steps import Step, StepError
 from agent.cli.setup.config import follow_change
 from agent.config.errors import ConfigError
 from agent.config.load import digest_of, parse
+from agent.config.tables import new_hierarchy_keys
 from agent.core import legacy_text
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
@@ -131,6 +132,13 @@ class Cluster:
             if node.name in nodes and node.standing == "never-heard":
                 raise StepError(f"the witness {node.name} has not joined yet", "run `sudo kage join` there")
         return nodes
+
+    @cached_property
+    def new_hierarchy_keys(self) -> dict[str, str]:
+        """Return those keys of a new hierarchy that every node can read."""
+        if self.outdated:
+            return {}
+        return new_hierarchy_keys(self.client.host(self.me, Inspect(hierarchy=_TRIAL)).protocol_version)
 
     @cached_property
     def outage(self) -> Outage:

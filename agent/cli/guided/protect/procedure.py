@@ -195,7 +195,9 @@ class Procedure:
         yield from product(tags, ("missing-source", "missing-mount-point", "hidden-files"))
 
     def _unit_tables(self) -> str:
-        header = "" if self._existing or self._storage else tables.hierarchy_table(self._name, self._nodes)
+        header = ""
+        if not (self._existing or self._storage):
+            header = tables.hierarchy_table(self._name, self._nodes, **self._cluster.new_hierarchy_keys)
         return header + self._application.mount_tables() + self._application.unit_tables()
 
     def _with_compared(self, text: str) -> str:
