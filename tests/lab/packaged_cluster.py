@@ -32,11 +32,9 @@ from tests.machines.records import missing
 from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS, false_on_api_error
 
 HAPROXY = "/usr/sbin/haproxy"
-TAG, RECORDS = "shop-mirror", "/var/lib/app/records"
+RECORDS = "/var/lib/app/records"
 CONFIG_FILE = "/etc/kagemusha/cluster.toml"
 PAUSE_S = 0.2
-# The default chunks of so small a disk are too small for `fast_resync` to record the missed blocks.
-LARGE_CHUNKS = "bitmap_chunk_kib = 4096"
 # This is the timing of `kage init`. An overloaded host can starve the owner until it self-fences.
 CLUSTER = """
 [cluster]
@@ -182,9 +180,7 @@ class PackagedCluster(Instances):
         runner.run_step(Step(NODES, "systemctl enable --now kagemusha"))
         self.wait(self._are_connected, "the agents are connected")
         self.run(self.owner, PROTECT)
-        self.configure("$r /root/lb.toml", f'/^kit = "mirror"/a {LARGE_CHUNKS}')
-        self.run(self.owner, f"kage mirror rebuild-bitmap {TAG}")
-        self.wait_bitmap(fine=False)
+        self.configure("$r /root/lb.toml")
 
     def run(self, node: str, script: str) -> str:
         """Run a script in /root, and print and return its output."""
@@ -211,18 +207,6 @@ class PackagedCluster(Instances):
         apply = "kage config apply edited.toml --timeout 200s"
         self.run(self.owner, f"{sed} {CONFIG_FILE} >edited.toml; {apply}")
         self.wait_protected()
-
-    def wait_bitmap(self, *, fine: bool) -> None:
-        """Wait until the mirror's bitmap has been rebuilt as a fine or a coarse one."""
-
-        def is_rebuilt() -> bool:
-            details = self.api(self.owner).mirror(TAG).nodes[self.owner].details
-            if not (details and details.job and details.bitmap) or details.job.state == "running":
-                return False
-            assert details.job.state == "done", details.job.text
-            return bool(details.bitmap.fine) == fine
-
-        self.wait(is_rebuilt, "the bitmap is rebuilt")
 
     def switch_over(self) -> None:
         """Move the service to the standby."""

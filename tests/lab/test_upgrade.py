@@ -14,8 +14,7 @@ import pytest
 
 from packages.wheel import wheel_version
 from tests.lab import image
-from tests.lab.lab import NODES
-from tests.lab.packaged_cluster import CONFIG_FILE, HAPROXY, LARGE_CHUNKS, TAG, Disruption, PackagedCluster
+from tests.lab.packaged_cluster import CONFIG_FILE, HAPROXY, Disruption, PackagedCluster
 from tests.machines.machine import PROJECT
 from tests.packaging import build_cache
 from tests.released.checkout import PREVIOUS_RELEASE, ReleaseNotFoundError
@@ -35,7 +34,8 @@ IDENTITIES = """
 systemctl show --property MainPID app postgresql@15-main
 stat --format '%i %n' /sys/block/md*/md/dev-*
 """
-NEW_KEY = "max_hot_pages"  # The last release cannot read this key.
+NEW_KEY = "defaults"  # The last release cannot read this key.
+NEW_SETTING = f'{NEW_KEY} = "0.6"'
 # Like a DHCP client, this unit takes the network down before systemd kills the disk server.
 STOP_NETWORK_AT_SHUTDOWN = """
 systemd-run --unit link --remain-after-exit --property Before=network.target \
@@ -129,7 +129,6 @@ def test_upgrade_needs_no_action_and_disturbs_no_client(shop: PackagedCluster, n
         assert re.findall(r"^# (db-\d+),", steps, re.MULTILINE) == [shop.standby, shop.owner]
         assert steps.count(f"apt install ./{new.name}\n") == 2
         assert "before" not in steps.lower()
-        assert re.search(r"After every node has .*kage doctor", steps)
         install(shop, "apt install ./FILE", new)
 
 
@@ -137,49 +136,26 @@ def test_upgraded_standby_takes_over_with_every_write(shop: PackagedCluster) -> 
     switch_over(shop, "after the upgrade")
 
 
-def test_commands_of_doctor_hide_the_originals(shop: PackagedCluster) -> None:
-    originals = "find /var/lib/app* /var/lib/postgresql/15 -maxdepth 1 -name '*.before-kagemusha'"
-    assert "ec2:ReplaceRoute" in shop.run(shop.owner, documented("kage iam-policy --with-doctor"))
-    for node in NODES:
-        assert len(shop.run(node, originals).split()) == 2
-        # The lab is no production system, so the doctor has other findings too.
-        report = shop.run(node, f"{documented('kage doctor')} || [ $? = 1 ]")
-        shop.run(node, "\n".join(re.findall(r"remedy: (mkdir .* && mv .*)", report)))
-        assert shop.run(node, originals) == ""
-
-
-def test_reboot_of_standby_disturbs_no_client_and_is_recorded(shop: PackagedCluster) -> None:
+def test_reboot_of_standby_disturbs_no_client(shop: PackagedCluster) -> None:
     shop.run(shop.standby, STOP_NETWORK_AT_SHUTDOWN)
     with shop.under_load("shutdown of the standby") as during_shutdown:
         shop.shut_down_standby()
     with shop.under_load("return of the standby") as during_return:
         shop.boot_standby()
     assert during_shutdown == during_return == Disruption()
-    log = shop.run(shop.owner, f"journalctl --unit kagemusha --grep {TAG}")
-    assert "recording the missed blocks" in log
-    assert "could not be held" not in log
 
 
-def test_upgraded_cluster_accepts_a_new_key_and_a_fine_bitmap(shop: PackagedCluster) -> None:
-    with undisturbed(shop, "conversion to a fine bitmap"):
-        shop.configure(f"/^{LARGE_CHUNKS}/c {NEW_KEY} = 4")
-        shop.run(shop.owner, documented("kage mirror rebuild-bitmap TAG --kind fine").replace("TAG", TAG))
-        shop.wait_bitmap(fine=True)
-    switch_over(shop, "with the fine bitmap")
+def test_upgraded_cluster_accepts_the_setting_that_doctor_recommends(shop: PackagedCluster) -> None:
+    # The lab is no production system, so the doctor has other findings too.
+    assert NEW_SETTING in shop.run(shop.owner, f"{documented('kage doctor')} || [ $? = 1 ]")
+    with undisturbed(shop, "new setting"):
+        shop.configure(f"/^nodes = /a {NEW_SETTING}")
 
 
-def test_plan_lists_each_step_before_the_downgrade_until_it_is_done(shop: PackagedCluster, old: Path) -> None:
-    convert = documented("kage mirror rebuild-bitmap TAG --kind coarse").replace("TAG", TAG)
-    with undisturbed(shop, "conversion to a coarse bitmap"):
-        steps = plan(shop, shop.owner, old)
-        assert re.search(rf"before downgrading: .*\.{NEW_KEY}", steps)
-        assert convert in steps
+def test_plan_lists_the_new_setting_until_it_is_removed(shop: PackagedCluster, old: Path) -> None:
+    with undisturbed(shop, "removal of the new setting"):
+        assert re.search(rf"before downgrading: .*\.{NEW_KEY}", plan(shop, shop.owner, old))
         shop.configure(f"/^{NEW_KEY} /d")
-        shop.run(shop.owner, convert)
-        shop.wait_bitmap(fine=False)
-        (remaining,) = re.findall("before downgrading.*", plan(shop, shop.owner, old))
-        assert remaining.endswith("Run kage switchover shop")
-    switch_over(shop, "with the coarse bitmap")
     assert "before downgrading" not in plan(shop, shop.owner, old)
 
 

@@ -120,7 +120,8 @@ def test_application_keeps_running_through_failed_and_repeated_upgrades(
     # The unpacked package plans the upgrade with its own code, beside the released agent.
     node.sh("cd /opt; dpkg-deb --extract new.deb new")
     plan = node.sh("cd /opt; new/opt/kagemusha/bin/python -I new/opt/kagemusha/bin/kage upgrade --plan")
-    assert "probe_include" in plan
+    assert "# db-01, " in plan
+    assert "cannot be checked" not in plan
 
     # With a corrupt package, dpkg rolls back to the released version and restarts its agent.
     node.sh("head -c 9000000 /opt/new.deb >/opt/damaged.deb")

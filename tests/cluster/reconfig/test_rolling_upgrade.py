@@ -7,6 +7,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from agent.config.tables import new_hierarchy_keys
+from agent.services.hosts.messages import Inspect
 from tests.cluster.cluster import MAX_OUTAGE_S, RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import CONFIG, HIERARCHY, NODES
 from tests.machines.settings import Settings, overlay
@@ -124,6 +126,14 @@ def check_key_of_0_4_0(cluster: Cluster, release: str) -> None:
         assert "Connection refused" in response.text
 
 
+def check_new_defaults_are_withheld(cluster: Cluster) -> None:
+    """Check that db-02 neither proposes nor accepts `defaults`, which the release on db-01 cannot load."""
+    api = cluster.api("db-02")
+    assert new_hierarchy_keys(api.host("db-02", Inspect(hierarchy="new")).protocol_version) == {}
+    text = overlay(api.config().text, {f"hierarchy.{HIERARCHY}.defaults": "0.6"})
+    assert "requires a newer agent than db-01" in api.apply_config(text, dry_run=True).text
+
+
 @pytest.mark.parametrize("dark", [ORIGINAL_SPELLINGS], indirect=True, ids=["original-spellings"])
 @pytest.mark.parametrize("release", newest_in_ci(RELEASED))
 def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, release: str) -> None:
@@ -150,6 +160,7 @@ def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, re
         assert response.accepted == (VERSIONS[release] != "0.2.0"), response.text
         assert response.accepted or "requires a newer agent than db-01" in response.text
         check_key_of_0_4_0(dark, release)
+        check_new_defaults_are_withheld(dark)
     assert "unreadable" not in dark.status("db-01").counters.dropped
     for to, asked_at in (("db-02", "db-02"), ("db-01", "db-01"), ("db-02", "db-01"), ("db-01", "db-02")):
         switch_over(dark, to, asked_at)
