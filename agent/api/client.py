@@ -11,7 +11,7 @@ import copy
 import http.client
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -145,16 +145,16 @@ class AgentClient:
         """Return the settings and signing secrets that the web console needs to authenticate users."""
         return self._get("/v1/console", ConsoleReport)
 
-    def reload_config(self) -> ChangeReport:
+    def reload_config(self, *, allow: Collection[str] = ()) -> ChangeReport:
         """Make the agent reload its configuration file."""
-        return self._post_command("/v1/config/reload", None, ChangeReport)
+        return self._post_command(_with_overrides("/v1/config/reload", allow), None, ChangeReport)
 
-    def preview_config(self) -> AnswerReport:
+    def preview_config(self, *, allow: Collection[str] = ()) -> AnswerReport:
         """Describe the changes that `reload_config` would make, without making them.
 
         The request can take up to `APPLIED_WITHIN_S` seconds.
         """
-        return self._command("/v1/config/preview")
+        return self._command(_with_overrides("/v1/config/preview", allow))
 
     def apply_config(
         self,
@@ -166,6 +166,7 @@ class AgentClient:
         overwrite: bool = False,
         lose_quorum: bool = False,
         timeout_ms: int | None = None,
+        allow: Collection[str] = (),
     ) -> ChangeReport:
         """Activate the configuration `text` on all nodes or on none (two-phase commit).
 
@@ -174,7 +175,8 @@ class AgentClient:
         file that the text came from. `overwrite` discards versions that the agent lacks, and `lose_quorum`
         permits a change that costs quorum. The request can take up to `APPLIED_WITHIN_S` seconds.
         With `timeout_ms`, a slow commit is reported as pending after that time. Follow a pending change with
-        `config_change`.
+        `config_change`. `allow` may contain "detach-data" and "use-outdated-mirror", which permit a change
+        that separates a service from its data.
         """
         body: dict[str, object] = {"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name}
         if overwrite:  # An agent of an earlier release rejects the field.
@@ -183,7 +185,9 @@ class AgentClient:
             body["lose_quorum"] = True
         if timeout_ms is not None:
             body["timeout_ms"] = timeout_ms
-        return self._post_command("/v1/config/apply", msgspec.json.encode(body), ChangeReport)
+        return self._post_command(
+            _with_overrides("/v1/config/apply", allow), msgspec.json.encode(body), ChangeReport
+        )
 
     def config_change(self, change: str) -> ChangeReport:
         """Return the current result of the configuration change with this id, or of the "latest" one."""
@@ -220,13 +224,13 @@ class AgentClient:
         body = msgspec.json.encode(wanted)
         return self._with_check_time()._request("POST", "/v1/plan", body, PlanReport)  # noqa: SLF001
 
-    def plan_config(self, text: str, name: str) -> PlanReport:
+    def plan_config(self, text: str, name: str, *, allow: Collection[str] = ()) -> PlanReport:
         """Predict how applying the configuration `text` would affect the running services.
 
         The request can take up to `APPLIED_WITHIN_S` seconds.
         """
         body = msgspec.json.encode({"text": text, "name": name})
-        return self._request("POST", "/v1/config/plan", body, PlanReport)
+        return self._request("POST", _with_overrides("/v1/config/plan", allow), body, PlanReport)
 
     def drill(self, wanted: PlanWanted) -> AnswerReport:
         """Start a drill, which causes the given event, such as the loss of a node, in the live cluster."""
@@ -585,6 +589,11 @@ def _query_string(wanted: HistoryQuery) -> str:
     return urlencode(
         {name: int(value) if value is True else value for name, value in fields.items() if value}
     )
+
+
+def _with_overrides(path: str, allow: Collection[str]) -> str:
+    """Add overrides to a path as a query, which an older agent ignores, unlike a field of the body."""
+    return f"{path}?{urlencode({'allow': list(allow)}, doseq=True)}" if allow else path
 
 
 def _path_segment(name: str) -> str:

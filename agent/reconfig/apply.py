@@ -117,6 +117,7 @@ class ConfigCoordinator:
         self._history = reloader.history
         self.versions = self._history.versions
         self._participant = Participant(context, reloader)
+        reloader.is_committed = self._is_committed
         self._is_preparing = False
         self._commit: _Commit | None = None  # the latest one
         self._reordered = set[NodeId]()  # the peers that have this node's digest but another order of tables
@@ -152,6 +153,7 @@ class ConfigCoordinator:
         user: str = "",
         overwrite: bool = False,
         timeout_s: float | None = None,
+        allow: Collection[str] = (),
     ) -> ChangeResult:
         """Validate `text` on every reachable node, and activate it on all of them if none rejects it.
 
@@ -167,6 +169,7 @@ class ConfigCoordinator:
             user: The user who requested the change.
             overwrite: Discard versions that other nodes have and this node lacks, including their file edits.
             timeout_s: The time after which to return a pending result. The first phase is always completed.
+            allow: The overrides that let the change separate a service from its data.
         """
         started_s = self._context.clock.monotonic()
         rejection = check_size(text) or await self._history.check_loaded()
@@ -188,6 +191,7 @@ class ConfigCoordinator:
                 user=user,
                 attempt=secrets.token_hex(8),
                 base=None if overwrite else base,
+                allow=tuple(allow),
             )
             arbiter_note = "" if text == requested else message("both-arbiters-vote")
             prepared = await self._prepare(request, [self._context.me, *reachable], base, arbiter_note)
@@ -548,7 +552,7 @@ class ConfigCoordinator:
             self._reordered.discard(peer)
             if response.digest == config.digest and response.order not in {UNSET, config.order}:
                 self._reordered.add(peer)
-            if not self._should_adopt(response) or await self._reloader.is_edited():
+            if not self._should_adopt(response) or await self._has_own_edit(response.digest):
                 return
             response = await self._call(peer, ConfigRequest("text"), QUERY_TIMEOUT_S)
         except PeerUnavailableError:
@@ -574,6 +578,16 @@ class ConfigCoordinator:
         if previous[:2] != self._rejected_catch_up[:2]:
             warning = message("config-not-taken", number=response.number, peer=peer, why=result.message)
             self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, warning)
+
+    async def _has_own_edit(self, digest: str) -> bool:
+        """Return whether the file is edited, unless it is a rejected copy of the version with `digest`."""
+        rejection = self._reloader.rejection
+        return (rejection is None or rejection.digest != digest) and await self._reloader.is_edited()
+
+    async def _is_committed(self, config: Config) -> bool:
+        """Return whether a peer has `config` as a cluster-wide version that this node has missed."""
+        responses = await self._send(self._reachable_peers(), ConfigRequest("version"))
+        return any(peer.digest == config.digest and self._should_adopt(peer) for peer in responses.values())
 
     def _should_adopt(self, response: ConfigResponse) -> bool:
         """Return whether to catch up now with the version that a peer has reported as active."""

@@ -21,6 +21,7 @@ from agent.reconfig.protocol import Base, Lineage, Participation, State
 from agent.reconfig.reload import PREVIEW_TIMEOUT_S, RESPONSE_TIMEOUT_S, Reloader
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result, Status
+from agent.system.data_overrides import DATA_OVERRIDES, USE_OUTDATED_MIRROR
 
 VALIDATE_TIMEOUT_S = PREVIEW_TIMEOUT_S + 4.0  # the RPC timeout of the longest request
 
@@ -40,6 +41,9 @@ class ConfigRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     base: Base | None = None  # None if the base version is not to be checked
     ancestors: tuple[str, ...] = ()  # the ids of the versions that the new version supersedes
     await_owners: bool = False  # whether other nodes are stopping resources for the change at the same time
+    # The operator's overrides. A coordinator before 0.6.0 sends none, not even for its own
+    # `--use-outdated-mirror` or a second `kage protect`, which must pass.
+    allow: tuple[str, ...] | UnsetType = UNSET
 
 
 class ConfigResponse(msgspec.Struct, frozen=True):
@@ -155,7 +159,10 @@ class Participant:
         return await (self._prepare(request) if request.do == "reserve" else self._commit(request))
 
     async def _validate(self, request: ConfigRequest) -> Result:
-        result = await self._reloader.preview(request.text, request.name)
+        allow = (USE_OUTDATED_MIRROR,) if request.allow is UNSET else request.allow
+        if request.base and not self.lineage().includes_applied(request.base.lineage):
+            allow = DATA_OVERRIDES  # This node would judge the committed versions that it has missed.
+        result = await self._reloader.preview(request.text, request.name, allow=allow)
         conflict = self._check_base(request)
         return Result.rejected(conflict) if conflict else result
 

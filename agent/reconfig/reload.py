@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -56,6 +56,7 @@ from agent.runtime.result import Result, Status, join_lines
 from agent.runtime.supervisor import FatalError
 from agent.system.blocking import DiskRunner
 from agent.system.clock import boottime_ms
+from agent.system.data_overrides import DATA_OVERRIDES
 from recovery_kits.contract import Kit
 
 READ_TIMEOUT_S = 30.0  # for one disk operation or one parse, which a busy host can delay for seconds
@@ -130,6 +131,8 @@ class Reloader:
         self._backoff = dict[str, int]()  # the factor of the latest change that stopped resources, by digest
         self._needs_retry = False  # whether the disk kept the file from being activated or restored
         self._started = False
+        # The coordinator's test of whether a peer has a configuration as a later cluster-wide version.
+        self.is_committed: Callable[[Config], Awaitable[bool]] | None = None
         self._lock = asyncio.Lock()
         self._tasks = set[asyncio.Task[Result]]()
         self._latest_reload: asyncio.Task[Result] | None = None
@@ -186,13 +189,13 @@ class Reloader:
         if self._needs_retry or self.key_file.needs_retry:
             await self.handle_file_change()
 
-    async def reload(self) -> Result:
+    async def reload(self, *, allow: Collection[str] = ()) -> Result:
         """Reload the configuration file and the key file at an operator's request.
 
         Return a PENDING result if the reload takes longer than `RESPONSE_TIMEOUT_S`. The reload then
-        continues in the background.
+        continues in the background. `allow` contains the operator's `DATA_OVERRIDES`.
         """
-        task = self._latest_reload = self._create_task(self._reload_all())
+        task = self._latest_reload = self._create_task(self._reload_all(allow))
         await asyncio.wait({task}, timeout=RESPONSE_TIMEOUT_S)
         return _result_or_pending(task)
 
@@ -231,7 +234,9 @@ class Reloader:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def preview(self, text: str | None = None, name: str = "", *, committed: bool = False) -> Result:
+    async def preview(
+        self, text: str | None = None, name: str = "", *, committed: bool = False, allow: Collection[str] = ()
+    ) -> Result:
         """Validate a configuration without activating it, and return its effects or its rejection.
 
         Without `text`, this is a dry run of `reload`. With `text`, it is a dry run of `apply`, and `name` is
@@ -240,17 +245,21 @@ class Reloader:
         """
         try:
             async with asyncio.timeout(PREVIEW_TIMEOUT_S):
-                return await self._preview(text, name, committed=committed)
+                return await self._preview(text, name, committed=committed, allow=allow)
         except TimeoutError:
             return Result.rejected(message("preview-timed-out", seconds=f"{PREVIEW_TIMEOUT_S:g}"))
 
-    async def _preview(self, text: str | None, name: str, *, committed: bool) -> Result:
+    async def _preview(
+        self, text: str | None, name: str, *, committed: bool, allow: Collection[str]
+    ) -> Result:
         async with self._lock:
             await self._wait_until_settled(SETTLE_TIMEOUT_S)
             try:
                 config = await self.validator.read(text, name)
                 if not committed:
                     await self.validator.check_readable_everywhere(config)
+                    check = self._check_file_keeps_data if text is None else self.validator.check_data_stays
+                    await check(config, allow)
                 if config.content == self._context.config.content:
                     summary = message("would-change-nothing", source=str(self._source), digest=config.digest)
                     if config.text != self._context.config.text:
@@ -267,6 +276,15 @@ class Reloader:
                 return Result(Status.REJECTED, error.message, problems=error.problems)
         warnings = _new_warnings(self._context.config, config)
         return Result.done(self.validator.describe_effects(plan, config), warnings=warnings)
+
+    async def _check_file_keeps_data(self, config: Config, allow: Collection[str]) -> None:
+        """Reject a file that separates a service from its data, unless the cluster has committed it."""
+        try:
+            await self.validator.check_data_stays(config, allow)
+        except ConfigRejectedError:
+            await self.history.check_loaded()  # The coordinator of a starting agent is ready by then.
+            if self.is_committed is None or not await self.is_committed(config):
+                raise
 
     async def is_edited(self) -> bool:
         """Return whether the configuration file differs from the active text or cannot be read."""
@@ -325,7 +343,7 @@ class Reloader:
         """
         superseded, previous_text = self.history.pending, self.latest_config.text
         self.history.pending = pending
-        if (await self._reload(explicit=False, may_restart=lambda _: True)).accepted:
+        if (await self._reload(explicit=False, may_restart=lambda _: True, allow=DATA_OVERRIDES)).accepted:
             return
         self.history.pending = superseded
         await self._undo_write(lambda: replace_config_file(self._source, previous_text, pending.version.text))
@@ -340,10 +358,10 @@ class Reloader:
             self._clear_rejection()
             await self.history.sync()
 
-    async def _reload_all(self) -> Result:
+    async def _reload_all(self, allow: Collection[str]) -> Result:
         async with self._lock:
             await self._wait_until_settled(SETTLE_TIMEOUT_S)
-            result = await self._reload(explicit=True)
+            result = await self._reload(explicit=True, allow=allow)
             key_result = await self.key_file.reload(explicit=True)
         if key_result is None:
             return result
@@ -412,6 +430,7 @@ class Reloader:
         committed: str | None = None,
         await_owners: bool = False,
         may_restart: Callable[[RestartRequiredError], bool] = lambda _: False,
+        allow: Collection[str] = (),
     ) -> Result:
         """Read the configuration file, and activate it, schedule a rolling restart for it, or reject it.
 
@@ -425,6 +444,7 @@ class Reloader:
             digest = config.digest
             if committed is None:
                 await self.validator.check_readable_everywhere(config)
+                await self._check_file_keeps_data(config, allow)
             try:
                 summary = await self._activate(config, explicit=explicit, await_owners=await_owners)
                 status = Status.DONE

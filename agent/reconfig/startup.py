@@ -31,6 +31,7 @@ from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Register
 from agent.fencing.secretfiles import newly_exposed_secrets
+from agent.i18n import in_english
 from agent.reconfig.active import (
     SAVED_KEYS_FILE,
     SavedConfigDamagedError,
@@ -38,6 +39,7 @@ from agent.reconfig.active import (
     read_saved_config,
 )
 from agent.reconfig.history import read_pending_restart
+from agent.reconfig.separation import find_separations
 from agent.storage.state import LoadedState, Store
 from agent.system.addresses import is_local
 from agent.system.text import shell_word
@@ -94,6 +96,7 @@ def select_startup_config(
         return StartupConfig(before)  # The running agent reloads the file, or restarts for it in its turn.
     running = _owned_hierarchies(stored.durable.registers, before)
     reasons = [
+        *map(in_english, find_separations(before, new, state_dir)),
         *restart_disruptions(before, new, running, _local_nodes(before)),
         *_voter_conflicts(before, new, state_dir),
     ]

@@ -38,6 +38,7 @@ from agent.reconfig.impact import (
     exposed_to_change,
     find_disruptions,
 )
+from agent.reconfig.separation import find_separations
 from agent.reconfig.startup import StartupConfig, connectivity_errors
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import join_lines
@@ -156,6 +157,22 @@ class ChangeValidator:
         if too_old := [node for node, version in versions.items() if version < required]:
             keys = [key for key, since in config.new_syntax.items() if since == required]
             raise ConfigRejectedError(message("config-syntax-unsupported", keys=keys, nodes=too_old))
+
+    async def check_data_stays(self, config: Config, allow: Collection[str]) -> None:
+        """Raise ConfigRejectedError if `config` separates a service from its data without an override."""
+        context = self._context
+        if is_worker(context.me, context.config):
+            return
+        find = partial(
+            find_separations, context.config, config, context.state_dir, me=context.me, allow=allow
+        )
+        try:
+            reasons = await self._disk.run(find)
+        except OSError as error:
+            reason = message("about", what=str(context.state_dir), why=str(error.strerror))
+            raise ConfigRejectedError(reason) from error
+        if reasons:
+            raise ConfigRejectedError(join_lines(*reasons))
 
     async def validate(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
         """Validate `config`, and return the plan for activating it and the kits built from it.

@@ -211,7 +211,7 @@ class FakeAgent:
             raise LookupError(self.plan_error)
         return move_plan(plan_request)
 
-    async def plan_config(self, text: str, name: str) -> PlanReport:
+    async def plan_config(self, text: str, name: str, **_: object) -> PlanReport:
         await self._start_call()
         if "refuse" in text:
             return PlanReport(event="config-apply", name=name, refused=f"would: {text}", hierarchies=[])
@@ -276,13 +276,13 @@ class _Service:
 
 
 class _Reloader(_Service):
-    async def reload(self) -> Result:
+    async def reload(self, **_: object) -> Result:
         return await self._record(self._agent.reloads, "reload")
 
     def reload_result(self) -> Result | None:
         return None
 
-    async def preview(self) -> Result:
+    async def preview(self, **_: object) -> Result:
         return await self._record(self._agent.reloads, "dry run")
 
 

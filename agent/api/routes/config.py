@@ -32,11 +32,13 @@ from agent.reconfig.apply import ConfigCoordinator, check_size
 from agent.reconfig.progress import ChangeResult, reasons_in
 from agent.reconfig.reload import Reloader
 from agent.runtime.result import Rejection, Result, Status
+from agent.system.data_overrides import DATA_OVERRIDES
 
 BODY_TIMEOUT_S = 10.0  # the time that a client gets to send a configuration
 RELOAD = "reload"  # the id of this node's latest reload
 LATEST = "latest"  # stands for the id of the latest cluster-wide change
 
+_QUERY = ("allow",)
 _VERSION_ID = re.compile(r"[0-9]{1,9}-[0-9a-f]{12}")
 _OUTCOMES: dict[Status, Literal["applied", "rejected", "pending"]] = {
     Status.DONE: "applied",
@@ -81,14 +83,21 @@ class ConfigEndpoints:
                 with_timeout(self.reload),
                 "Reload this node's configuration file",
                 answer=ChangeReport,
+                query=_QUERY,
             ),
-            post("/v1/config/preview", self.preview, "Preview the changes that a reload would make"),
+            post(
+                "/v1/config/preview",
+                self.preview,
+                "Preview the changes that a reload would make",
+                query=_QUERY,
+            ),
             console_post(
                 "/v1/config/apply",
                 guard(self.apply),
                 "Apply a configuration to all nodes",
                 answer=ChangeReport,
                 body=Applied,
+                query=_QUERY,
             ),
             console_get(
                 "/v1/config/changes/{change}",
@@ -102,6 +111,7 @@ class ConfigEndpoints:
                 "Predict how applying a configuration would affect the services",
                 answer=PlanReport,
                 body=PlannedText,
+                query=_QUERY,
             ),
             Operation(
                 "/v1/config/versions",
@@ -121,14 +131,16 @@ class ConfigEndpoints:
         """Respond with this node's active configuration."""
         return to_json(self._reports.config())
 
-    async def reload(self, _request: Request) -> Response:
+    async def reload(self, request: Request) -> Response:
         """Reload this node's configuration file and respond with the result."""
-        return command_response(self._reload_report(await self._reloader.reload()))
+        result = await self._reloader.reload(allow=_read_overrides(request))
+        return command_response(self._reload_report(result))
 
-    async def preview(self, _request: Request) -> Response:
+    async def preview(self, request: Request) -> Response:
         """Respond with the changes that reloading this node's configuration file would make."""
         async with asyncio.timeout(APPLIED_WITHIN_S):
-            return command_response(answer_report(await self._reloader.preview()))
+            result = await self._reloader.preview(allow=_read_overrides(request))
+        return command_response(answer_report(result))
 
     async def apply(self, request: Request) -> Response:
         """Activate the configuration in the request body on all nodes or on none (two-phase commit)."""
@@ -150,6 +162,7 @@ class ConfigEndpoints:
                 name=params.name,
                 user=current_caller(),
                 overwrite=params.overwrite,
+                allow=_read_overrides(request),
                 timeout_s=None if params.timeout_ms is None else params.timeout_ms / 1_000,
             )
         if result.accepted:
@@ -186,7 +199,9 @@ class ConfigEndpoints:
             raise HttpError(413, f"the configuration exceeds the limit of {MAX_BYTES >> 20} MiB")
         try:
             async with asyncio.timeout(APPLIED_WITHIN_S):
-                return to_json(await self._reports.plan_config(params.text, params.name))
+                return to_json(
+                    await self._reports.plan_config(params.text, params.name, allow=_read_overrides(request))
+                )
         except LookupError as error:
             raise HttpError(504, str(error), "run `kage node list` to see the state of each node") from None
 
@@ -212,6 +227,15 @@ async def read_config_body(request: Request) -> bytes:
     except TimeoutError:
         error = f"the request body did not arrive within {BODY_TIMEOUT_S:g} s, so nothing was changed"
         raise HttpError(408, error, "send the request again") from None
+
+
+def _read_overrides(request: Request) -> list[str]:
+    """Return the values of the query parameter `allow`. Raise `HttpError` if one is unknown."""
+    overrides = request.query_params.getlist("allow")
+    if unknown := [name for name in overrides if name not in DATA_OVERRIDES]:
+        error = f'invalid query parameter allow: "{unknown[0][:40]}" is not an override'
+        raise HttpError(400, error, f"use {' or '.join(DATA_OVERRIDES)}, or repeat the parameter for both")
+    return overrides
 
 
 def _change_report(result: ChangeResult, *, dry_run: bool = False) -> ChangeReport:

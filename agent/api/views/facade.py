@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -258,12 +258,12 @@ class Facade:
             return VoteForecast()  # Applying the text reports the error.
         return forecast_change(self._agent.node, config.cluster, boottime_ms())
 
-    async def plan_config(self, text: str, name: str) -> PlanReport:
+    async def plan_config(self, text: str, name: str, *, allow: Collection[str] = ()) -> PlanReport:
         """Predict how applying the configuration `text`, from the file `name`, would affect each hierarchy.
 
         Raise `LookupError` with the reason if the state needed for the simulation is unavailable.
         """
-        checked = await self._services.config_coordinator.apply(text, dry_run=True, name=name)
+        checked = await self._services.config_coordinator.apply(text, dry_run=True, name=name, allow=allow)
         if not checked.accepted:
             return PlanReport(event="config-apply", name=name, refused=checked.text, hierarchies=[])
         simulation = await self._services.planner.simulate(

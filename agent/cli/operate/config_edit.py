@@ -24,7 +24,7 @@ from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.common.merge import merge
 from agent.cli.operate.plan import plan_page
-from agent.cli.setup.config import apply_config_text, print_diff, read_validated_text
+from agent.cli.setup.config import apply_config_text, print_diff, read_overrides, read_validated_text
 from agent.cli.ui.screen import Screen
 from agent.cli.ui.terminal import print_error, print_response, read_line
 from agent.config.load import digest_of
@@ -124,7 +124,7 @@ class _EditSession:
 
     def _show_plan(self, text: str) -> bool:
         """Print the differences and their predicted effect, and return whether the nodes accept them."""
-        plan = self._client.plan_config(text, str(self._path))
+        plan = self._client.plan_config(text, str(self._path), allow=read_overrides(self._options))
         if plan.refused:
             print_error(plan.refused)
             return False

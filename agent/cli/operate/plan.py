@@ -11,7 +11,7 @@ from agent.api.reports import PlannedHierarchy, PlanReport, PlanWanted
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.common.standby import choose_standby
-from agent.cli.setup.config import read_validated_text
+from agent.cli.setup.config import read_overrides, read_validated_text
 from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import print_error, print_json
@@ -46,7 +46,7 @@ def show_config_plan(options: Namespace) -> int:
     if (text := read_validated_text(file)) is None:
         return exits.USAGE
     client = AgentClient(options.socket, APPLIED_WITHIN_S + 5)
-    return _show(options, client.plan_config(text, str(file)))
+    return _show(options, client.plan_config(text, str(file), allow=read_overrides(options)))
 
 
 def _show(options: Namespace, report: PlanReport) -> int:

@@ -71,6 +71,7 @@ _BACKUP_OPTIONS = {"--copy-backups-to", "--restore-from", "--with-backups"}
 _NEWER_OPTIONS = {
     "aws": {"--create-endpoint", "--create-role", "--dns-name", "--notify", "--second-path"}
     | _BACKUP_OPTIONS,
+    "config": {"--detach-data"},
     "drill": {"--skip-in-maintenance"},
     "events": {"--here", "--severity", "--since"},
     "ready": {"--copy"},

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from agent.cli.parser.values import duration_ms
+from agent.system.data_overrides import DETACH_DATA, USE_OUTDATED_MIRROR
 
 if TYPE_CHECKING:
     from argparse import _SubParsersAction
@@ -141,6 +142,15 @@ def add_force_quorum(parser: ArgumentParser, *, moves: bool = False) -> None:
         help="continue even if the cluster would lose quorum"
         + (", a stop may fail, or a node that takes over fails its checks" if moves else ""),
     )
+
+
+def add_data_overrides(parser: ArgumentParser) -> None:
+    """Add the options that let a configuration change separate a service from its data."""
+    for name, text in (
+        (DETACH_DATA, "let a service run without a mirrored directory that it has used"),
+        (USE_OUTDATED_MIRROR, "bring back mirrored data that its service has left, as by `kage unprotect`"),
+    ):
+        parser.add_argument(f"--{name}", action="store_true", help=text)
 
 
 def add_force_move(parser: ArgumentParser) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from agent.cli.parser.builder import (
     CommandGroup,
+    add_data_overrides,
     add_file,
     add_force_move,
     add_force_quorum,
@@ -53,13 +54,13 @@ def _plan(commands: CommandGroup) -> None:
     config = commands.add_actions(
         events.add("config", "operate.plan:show_config_plan", "simulate a cluster-wide configuration change")
     )
-    add_file(
-        config.add(
-            "apply",
-            "operate.plan:show_config_plan",
-            "simulate applying a new configuration file with `kage config apply`",
-        )
+    apply = config.add(
+        "apply",
+        "operate.plan:show_config_plan",
+        "simulate applying a new configuration file with `kage config apply`",
     )
+    add_file(apply)
+    add_data_overrides(apply)
 
 
 def _drill(commands: CommandGroup) -> None:

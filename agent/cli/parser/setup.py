@@ -9,6 +9,7 @@ from agent.cli.parser.builder import (
     KEY_FILE,
     RUNTIME_DIR,
     CommandGroup,
+    add_data_overrides,
     add_dry_run,
     add_file,
     add_force_quorum,
@@ -191,11 +192,8 @@ def _config(commands: CommandGroup) -> None:
     _add_change_timeout(rollback)
     add_force_quorum(rollback)
     rollback.add_argument("--overwrite", action="store_true", help=_OVERWRITE_HELP)
-    rollback.add_argument(
-        "--use-outdated-mirror",
-        action="store_true",
-        help="restore a hierarchy although `kage unprotect` has since moved its data off the mirror",
-    )
+    for parser in (edit, reload, apply, rollback):
+        add_data_overrides(parser)
     actions.add("path", "setup.config:path", "print the path of the configuration file that `kage` uses")
 
 

@@ -22,12 +22,17 @@ from agent.cli.ui.terminal import print_error, print_response
 from agent.comm.keys import KeyFileError
 from agent.comm.passive_probe import collect_heartbeats, sending_peers
 from agent.config.errors import ConfigError
+from agent.config.load import parse
 from agent.config.local_node import local_voter
 from agent.core.ids import NodeId
+from agent.i18n import in_english
+from agent.reconfig.active import SavedConfigDamagedError, read_saved_config
+from agent.reconfig.separation import find_separations
 from agent.reconfig.startup import LISTEN_INTERVALS
 from agent.system.atomic_file import create_file
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
 from agent.system.text import shell_word
+from recovery_kits.registry import kits
 
 
 def create(options: Namespace) -> int:
@@ -98,10 +103,21 @@ def restore(options: Namespace) -> int:
             options, AnswerReport(accepted=False, text=_running_agent_refusal(backup, options.file))
         )
     names = " and ".join(map(str, backup.changed_files))
-    return _print_result(
-        options,
-        AnswerReport(accepted=True, text=f"Restored {names}. Next, run `kage check` and start the agent."),
-    )
+    lines = [f"Restored {names}. Next, run `kage check` and start the agent."]
+    if reasons := _predict_separations(backup, options.state_dir):
+        lines += ["warning: the agent will reject this file, and keep its last configuration:", *reasons]
+    return _print_result(options, AnswerReport(accepted=True, text="\n".join(lines)))
+
+
+def _predict_separations(backup: Bundle, state_dir: Path) -> list[str]:
+    """Return the ways in which the restored file would separate a service from its data."""
+    try:
+        if (saved := read_saved_config(state_dir)) is None:
+            return []
+        active = parse(saved.text, backup.config.source, kits(), None)
+    except (SavedConfigDamagedError, ConfigError):
+        return []  # The agent ignores such a saved configuration.
+    return [in_english(reason) for reason in find_separations(active, backup.config, state_dir)]
 
 
 def _running_agent_refusal(backup: Bundle, file: Path) -> str:

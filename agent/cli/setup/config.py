@@ -22,6 +22,7 @@ from agent.cli import exits
 from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
 from agent.core import legacy_text
+from agent.system.data_overrides import DATA_CHECK_SINCE, DATA_OVERRIDES
 from agent.system.text import sanitize
 
 POLL_INTERVAL_S = 0.5
@@ -47,13 +48,19 @@ def show(options: Namespace) -> int:
     return exits.OK
 
 
+def read_overrides(options: Namespace) -> list[str]:
+    """Return the given options that let a change separate a service from its data."""
+    return [name for name in DATA_OVERRIDES if getattr(options, name.replace("-", "_"), False)]
+
+
 def reload(options: Namespace) -> int:
     """Run `kage config reload`: make the local agent reload its file, and print all errors if it refuses."""
     hint = "the file was not loaded; the agent keeps its active configuration"
+    allow = read_overrides(options)
     if options.dry_run:
-        response = AgentClient(options.socket, APPLIED_WITHIN_S + 5).preview_config()
+        response = AgentClient(options.socket, APPLIED_WITHIN_S + 5).preview_config(allow=allow)
         return print_response(response, hint, json=options.json, refusal_prefix="")
-    return _finish(options, AgentClient(options.socket).reload_config(), hint)
+    return _finish(options, AgentClient(options.socket).reload_config(allow=allow), hint)
 
 
 def wait(options: Namespace) -> int:
@@ -152,16 +159,24 @@ def read_validated_text(file: Path) -> str | None:
 
 def rollback(options: Namespace) -> int:
     """Run `kage config rollback`: activate a version from the configuration history on every node."""
-    from agent.config.records import find_outdated_mirrors  # noqa: PLC0415 (slow to load)
-
     client, version = AgentClient(options.socket), _find_version(options, options.number)
     if version is None:
         return exits.REFUSED
     if not options.dry_run:
         _await_commit(client, options)
+    is_unchecked = not options.use_outdated_mirror and client.status().protocol_version < DATA_CHECK_SINCE
+    if is_unchecked and _report_outdated_mirrors(client, version):
+        return exits.REFUSED
+    return apply_config_text(options, version.text, name=f"version {version.number}")
+
+
+def _report_outdated_mirrors(client: AgentClient, version: VersionView) -> bool:
+    """Check a rollback on behalf of agents before 0.6.0, and return whether an error was printed."""
+    from agent.config.records import find_outdated_mirrors  # noqa: PLC0415 (slow to load)
+
     versions = client.versions()
     later = [other.text for other in versions[versions.index(version) + 1 :]]
-    outdated = {} if options.use_outdated_mirror else find_outdated_mirrors(version.text, later)
+    outdated = find_outdated_mirrors(version.text, later)
     for name, node in outdated.items():
         print_error(
             f"version {version.number} would run {name} on its mirror, which lacks everything that was "
@@ -169,9 +184,7 @@ def rollback(options: Namespace) -> int:
             f"to keep the current data, run `kage protect` on {node}. To return to the mirror's data "
             "nevertheless, add --use-outdated-mirror",
         )
-    if outdated:
-        return exits.REFUSED
-    return apply_config_text(options, version.text, name=f"version {version.number}")
+    return bool(outdated)
 
 
 def _await_commit(client: AgentClient, options: Namespace) -> None:
@@ -226,6 +239,7 @@ def apply_config_text(
             overwrite=getattr(options, "overwrite", False),
             lose_quorum=getattr(options, "force", False),
             timeout_ms=getattr(options, "timeout", None),
+            allow=read_overrides(options),
         )
     if report.outcome == "rejected":
         report = msgspec.structs.replace(report, text=_unmask(client, report.text, text, name))

@@ -42,6 +42,7 @@ from agent.executor.probe import Probe, build_probes
 from agent.runtime.comparison.usage import Observer
 from agent.services.hosts import actions
 from agent.services.hosts.messages import HostReport, HostRequest, Inspect
+from agent.system.data_overrides import DATA_OVERRIDES
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
@@ -51,6 +52,8 @@ ADOPTION_TIMEOUT_S = 300.0  # A new resource is probed and then restored, and ma
 _AWS_HINT = "if you have skipped `kage aws setup`, run it on your workstation"
 _SOURCE = "the new configuration"
 _TRIAL = "protect-trial"
+# A guided command moves the current data itself, even to the disks or the directory of an outdated copy.
+_ALLOW = DATA_OVERRIDES
 
 
 class RejectedError(StepError):
@@ -191,13 +194,17 @@ class Cluster:
                 f"the arbiter is unavailable: {arbiter.trouble}", f"{_AWS_HINT}; otherwise, run `kage doctor`"
             )
 
+    def preview(self, text: str) -> ChangeReport:
+        """Have every node validate a configuration, and return the result."""
+        return self.client.apply_config(text, dry_run=True, name=_SOURCE, allow=_ALLOW)
+
     def validate(self, text: str, *, fixable: Collection[tuple[str, str]], standby_command: str) -> None:
         """Have every node validate a configuration, and raise StepError if one would reject it.
 
         A finding whose tag and code are in `fixable` is ignored on this node, where the plan fixes it. On
         another node, `standby_command` fixes it, or the plan does if that is empty.
         """
-        report = self.client.apply_config(text, dry_run=True, name=_SOURCE)
+        report = self.preview(text)
         if report.accepted:
             return
         refusals = self._refusals_in(report)
@@ -241,7 +248,9 @@ class Cluster:
         if (text := edit(before)) == before:
             self.text = text
             return
-        report = self.client.apply_config(text, dry_run=False, instead_of=digest_of(before), name=_SOURCE)
+        report = self.client.apply_config(
+            text, dry_run=False, instead_of=digest_of(before), name=_SOURCE, allow=_ALLOW
+        )
         if report.outcome == "pending":
             following = Namespace(socket=self.options.socket, json=self.options.json, timeout=None)
             report = follow_change(following, report, time.monotonic())

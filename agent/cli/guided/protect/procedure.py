@@ -213,7 +213,7 @@ class Procedure:
         if not entries:
             return []
         text = tables.with_entries(tables.append(cluster.text, self._unit_tables()), name, "uses", entries)
-        if (report := cluster.client.apply_config(text, dry_run=True)).accepted:
+        if (report := cluster.preview(text)).accepted:
             self._result_notes.append(f"`kage ready` also compares what {name} uses: {', '.join(entries)}.")
             return entries
         self._result_notes.append(

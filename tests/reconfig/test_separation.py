@@ -1,0 +1,232 @@
+"""Tests that no configuration change separates a service from its data without an override."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from agent.cli.guided.protect.tables import hierarchy_table, resource_table
+from agent.config.load import parse
+from agent.config.records import render_comment
+from agent.reconfig.history import HISTORY_FILE, Version
+from agent.reconfig.participant import ConfigRequest
+from agent.reconfig.separation import find_separations
+from recovery_kits.contract import Check, Kit
+from recovery_kits.filesystem.kit import FilesystemKit
+from recovery_kits.registry import kits
+from tests.support.virtual_cluster import cluster_toml, simulate
+
+BASE = cluster_toml("abc", hierarchies={})
+FACTS = {"id": "1", "node": "a", "standbys": ["b"], "units": ["app.service"], "has_data": True}
+RECEIPT = render_comment("unprotected.app", FACTS) + "\n"
+UNIT = {"kit": "systemd", "unit": "app.service"}
+DETACHES, PRECEDES = "config-detaches-data", "config-precedes-data"
+OLD_MIRROR, OLD_DATA = "config-revives-mirror", "config-revives-data"
+
+
+def protected(*directories, disk="/dev/vdb", service=UNIT, awaits=None, name="app", device="/dev/md/app"):
+    """Return a configuration like that of `kage protect`. Without `disk`, it has no mirror."""
+    tables = {"copy": {"kit": "mirror", "name": "app", "disk": disk}} if disk else {}
+    tables["volume"] = {
+        "kit": "filesystem",
+        "device": device,
+        "mount_point": "/mnt/app",
+        "depends_on": [*tables],
+    }
+    for tag in directories:
+        tables[tag] = {"kit": "filesystem", "device": f"/mnt/app/{tag}", "mount_point": f"/srv/{tag}"}
+        tables[tag] |= {"options": "bind", "type": "none", "depends_on": ["volume"]}
+    if service:
+        tables[f"{name}-unit"] = {**service, "depends_on": awaits or list(directories) or ["volume"]}
+    resources = "".join(resource_table(name, tag, "", keys) for tag, keys in tables.items())
+    return BASE + hierarchy_table(name, "abc") + resources
+
+
+def database(data):
+    return protected(service={"kit": "postgresql", "data": data})
+
+
+ONE, TWO, RETURNED = protected("one"), protected("one", "two"), RECEIPT + BASE
+AGAIN = RECEIPT + protected("one", "two", disk="/dev/vdc")
+UNMIRRORED = BASE + hierarchy_table("app", "abc") + resource_table("app", "app-unit", "", UNIT)
+UNORDERED = protected("one", "two", awaits=["one"])
+UNCONVERTED = protected("one", disk="", device="/dev/vdb")
+# The versions that have been active, the proposed one, and the reason for its rejection.
+CHANGES = {
+    "added directory": (ONE, TWO, None),
+    "dropped directory": (TWO, ONE, DETACHES),
+    "unreadable versions": ("[", "[hierarchy.app]", TWO, ONE, DETACHES),
+    "dropped mirror": (ONE, UNMIRRORED, DETACHES),
+    "dropped dependency": (TWO, UNORDERED, PRECEDES),
+    "dropped directory without dependents": (UNORDERED, ONE, DETACHES),
+    "dropped while renaming": (TWO, protected("one", name="new"), DETACHES),
+    "dropped while deleted": (TWO, BASE, ONE, DETACHES),
+    "other source": (ONE, ONE.replace("/mnt/app/one", "/mnt/app/new"), DETACHES),
+    "other mount point": (ONE, ONE.replace("/srv/one", "/srv/new"), DETACHES),
+    "other mount point on one node": (
+        ONE,
+        ONE.replace('"/srv/one"', '"/srv/one"\nnode.b.mount_point = "/x"'),
+        DETACHES,
+    ),
+    "database leaves": (database("/mnt/app/15"), database("/var/lib/15"), DETACHES),
+    "database is upgraded": (database("/mnt/app/15"), database("/mnt/app/16"), None),
+    "renamed": (TWO, protected("one", "two", name="new"), None),
+    "deleted and added again": (TWO, BASE, TWO, None),
+    "deleted service": (TWO, protected(service=None), None),
+    "replaced disks": (ONE, protected("one", disk="/dev/vdc"), None),
+    "former disks": (ONE, protected("one", disk="/dev/vdc"), ONE, OLD_DATA),
+    "unconverted": (protected(), protected(disk="", device="UUID=1"), None),
+    "unconverted with directory": (ONE, UNCONVERTED, None),
+    "unconverted with directory and UUID": (ONE, UNCONVERTED.replace("/dev/vdb", "UUID=1"), None),
+    "mirror after unconvert": (protected(), protected(disk="", device="/dev/vdb"), protected(), OLD_DATA),
+    "unrelated disk": (protected(), protected(disk="", device="/dev/vdx"), DETACHES),
+    "directory returns": (TWO, ONE, TWO, OLD_DATA),
+    "unprotected": (ONE, RETURNED, None),
+    "unmirrored after unprotect": (ONE, RETURNED, RECEIPT + UNMIRRORED, None),
+    "revived": (ONE, RETURNED, ONE, OLD_MIRROR),
+    "revived with receipt": (ONE, RETURNED, RECEIPT + ONE, OLD_MIRROR),
+    "revived after loss of receipt": (ONE, RETURNED, BASE, ONE, OLD_MIRROR),
+    "revived under another name": (ONE, RETURNED, protected("one", name="new"), OLD_MIRROR),
+    "revived without history": (RETURNED, ONE, OLD_MIRROR),
+    "revived after second protection": (ONE, RETURNED, AGAIN, ONE, OLD_MIRROR),
+    "revived after second protection without history": (AGAIN, ONE, OLD_MIRROR),
+    "new disks after unprotect": (ONE, RETURNED, AGAIN, None),
+    "grown after revival": (ONE, RETURNED, ONE, TWO, None),
+    "grown after revival without history": (RETURNED, ONE, TWO, None),
+    "unused mirror": (ONE, RETURNED.replace("true", "false"), ONE, None),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_change_needs_exactly_the_override_of_its_harm(tmp_path, name):
+    *texts, new, reason = CHANGES[name]
+    versions = [Version(number=1, digest="", text=text, time=0, node="a") for text in texts]
+    (tmp_path / HISTORY_FILE).write_bytes(msgspec.json.encode(versions))
+    configs = [parse(text, Path("cluster.toml"), kits(), None) for text in (texts[-1], new)]
+
+    def find(*allow):
+        return {phrase["id"] for phrase in find_separations(*configs, tmp_path, me="b", allow=allow)}
+
+    assert find() == {reason} - {None}
+    assert find("detach-data") == {reason} & {OLD_MIRROR, OLD_DATA}
+    assert find("use-outdated-mirror") == {reason} & {DETACHES, PRECEDES}
+
+
+class Mount(Kit):
+    """A filesystem that changes nothing on the host."""
+
+    kind, summary, Parameters, is_application = "filesystem", "", FilesystemKit.Parameters, False
+    is_mounted = False
+
+    async def restore(self):
+        self.is_mounted = True
+
+    async def remove(self):
+        self.is_mounted = False
+
+    async def quick_check(self):
+        return Check.ok() if self.is_mounted else Check.failed("not mounted")
+
+
+VIRTUAL = {"disk": "", "device": "/dev/vdb", "service": {"kit": "virtual", "id": "app-unit"}}
+SMALL, GROWN = protected("one", **VIRTUAL), protected("one", "two", **VIRTUAL)
+REFUSAL = "app-unit would run without its current data in /srv/two"
+
+
+@pytest.fixture
+def run(monkeypatch):
+    """Return a function that runs a scenario on a cluster whose stopped service has two directories."""
+    monkeypatch.setitem(kits()._loaded, "filesystem", Mount)
+
+    def run_scenario(scenario):
+        async def prepared(cluster):
+            for name in "abc":
+                cluster[name].edit_config(SMALL)
+                cluster[name].boot()
+            await cluster.until(lambda: cluster["a"].running and cluster["a"].is_up)
+            assert (await cluster["a"].kage("stop", "app", "--hierarchy")).code == 0
+            assert (await apply(cluster["a"], GROWN)).code == 0
+            await scenario(cluster)
+
+        simulate(prepared)
+
+    return run_scenario
+
+
+def draft(host, text):
+    (file := host.config_file.with_name("new.toml")).write_text(text)
+    return str(file)
+
+
+async def apply(host, text, *options):
+    return await host.kage("config", "apply", draft(host, text), *options)
+
+
+def active(cluster):
+    return {cluster[name].agent.config.text for name in "abc"}
+
+
+def test_every_proposal_is_rejected_until_the_operator_overrides(run):
+    async def scenario(cluster):
+        host = cluster["a"]
+        file = draft(host, SMALL)
+        host.edit_config(SMALL)
+        previews = [f"plan config apply {file}", f"config apply {file} --dry-run", "config reload --dry-run"]
+        for command in (*previews, f"config apply {file} --force", "config rollback 1", "config reload"):
+            result = await host.kage(*command.split())
+            assert (result.code, REFUSAL in result.stdout + result.stderr) == (1, True), result
+        for text in (SMALL.replace("[cluster]", '[cluster]\nheartbeat_interval = "400ms"'), SMALL):
+            await host.stop_agent()
+            host.edit_config(text)
+            await host.restart_agent()
+            await asyncio.sleep(10)
+            assert REFUSAL in host.notices("config-refused")[-1].notice.text
+            assert active(cluster) == {GROWN}
+        for command in (*previews, "config reload", "config rollback 1"):
+            result = await host.kage(*command.split(), "--detach-data")
+            assert result.code == 0, result
+        assert active(cluster) == {SMALL}
+        assert "outdated copy in /srv/two" in (await host.kage("config", "rollback", "2")).stderr
+        assert (await host.kage("config", "rollback", "2", "--use-outdated-mirror")).code == 0
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("way", ["catch-up", "file", "file while isolated", "next change"])
+def test_node_that_was_down_accepts_the_committed_version(run, monkeypatch, way):
+    if way in {"file", "next change"}:
+        monkeypatch.setattr("agent.reconfig.apply.POLL_INTERVAL_S", 600.0)
+
+    async def scenario(cluster):
+        await cluster["c"].shut_down()
+        await asyncio.sleep(10)
+        assert (await apply(cluster["a"], SMALL, "--detach-data")).code == 0
+        if way.startswith("file"):
+            cluster["c"].edit_config(SMALL)
+        cluster["c"].boot()
+        if way == "file while isolated":
+            cluster.network.isolate("c")
+            await cluster.until(lambda: cluster["c"].is_up and cluster["c"].notices("config-refused"))
+            cluster.network.heal()
+        await asyncio.sleep(20)
+        if way == "next change":
+            assert (await apply(cluster["a"], SMALL)).code == 0
+        assert active(cluster) == {SMALL}
+        assert cluster["c"].services.reloader.rejection is None
+
+    run(scenario)
+
+
+def test_older_coordinator_cannot_drop_a_directory_but_can_protect_again(run):
+    async def scenario(cluster):
+        host = cluster["b"]
+        handle = host.services.config_coordinator._participant.handle
+        assert REFUSAL in (await host.call(handle(ConfigRequest("preview", "a", text=SMALL)))).words
+        assert (await apply(host, RETURNED)).code == 0
+        assert "moved the data to a" in (await apply(host, GROWN)).stderr
+        assert (await host.call(handle(ConfigRequest("preview", "a", text=GROWN)))).accepted
+
+    run(scenario)
