@@ -48,6 +48,7 @@ class ResourceSetup:
     parameters: Mapping[NodeId, Any]
     health_checks: Mapping[NodeId, HealthCheckTable] = field(default_factory=dict)  # Empty if it has none.
     has_start_timeouts: bool = False  # Whether its `timeouts` table limits a restore or recovery explicitly.
+    adaptive_checks: frozenset[NodeId] = frozenset()  # The nodes whose health check tolerates slowness.
 
 
 @dataclass(frozen=True, kw_only=True)

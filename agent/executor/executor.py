@@ -50,7 +50,12 @@ class KitExecutor:
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
         self._interruptions, self._restore_gate = Interruptions(), RestoreGate()
         self._health_checks = HealthChecks(
-            group, feed, redact, interruptions=self._interruptions, longest_start_ms=longest_start_ms
+            group,
+            feed,
+            redact,
+            interruptions=self._interruptions,
+            longest_start_ms=longest_start_ms,
+            conditions=conditions,
         )
         self.background_tasks = BackgroundTasks(
             group, conditions, standbys, monitor_of=self._health_checks.monitor_of

@@ -24,17 +24,20 @@ from functools import partial
 
 from agent.config.toml.durations import format_duration
 from agent.core.context import NodeContext
+from agent.core.effects import Kind
 from agent.core.enums import Action, Health
 from agent.core.events import Event, Responding, Suspected, Tracked
-from agent.core.ids import Instant, Tag
+from agent.core.ids import HierarchyId, Instant, Tag
 from agent.core.messages import shorten_reason
 from agent.core.model import TrackResult
+from agent.core.phrases import message
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal, ResourceRecord
 from agent.executor.interruptions import Interruptions
 from agent.executor.probe import Probe, Symptom
 from agent.executor.start_watch import StartWatch
 from agent.system.clock import boottime_ms
+from agent.system.conditions import Conditions
 from recovery_kits.contract import Check
 
 START_POLL_INTERVAL_S = 0.25  # The longest pause between checks while a restore or recovery waits for one.
@@ -201,7 +204,9 @@ class HealthChecks:
         *,
         interruptions: Interruptions | None = None,
         longest_start_ms: Callable[[Tag], int] = lambda _tag: 0,
+        conditions: Conditions | None = None,
     ) -> None:
+        self._conditions = conditions or Conditions(lambda _notice: None)
         self._longest_start_ms = longest_start_ms
         self._interruptions = interruptions or Interruptions()
         self._group, self._feed, self._redact = group, feed, redact
@@ -250,7 +255,10 @@ class HealthChecks:
                     monitor.first_result = asyncio.get_running_loop().create_future()
                     if record.failed_why:
                         monitor.verdict.presume_failure()
-                monitor.task = self._group.create_task(self._run(tag, monitor), name=f"health check {tag}")
+                monitor.task = self._group.create_task(
+                    self._run(tag, monitor, machine.spec.name), name=f"health check {tag}"
+                )
+                monitor.task.add_done_callback(partial(self._forget_slowness, tag))
 
     def abandon(self) -> None:
         """Stop all checks, because the agent is exiting."""
@@ -263,7 +271,7 @@ class HealthChecks:
             longest_start_ms=partial(self._longest_start_ms, tag),
         )
 
-    async def _run(self, tag: Tag, monitor: HealthMonitor) -> None:
+    async def _run(self, tag: Tag, monitor: HealthMonitor, hierarchy: HierarchyId) -> None:
         clock, interval_s = asyncio.get_running_loop().time, monitor.probe.settings.interval_ms / 1_000
         passed_s = clock()
         while True:
@@ -281,7 +289,20 @@ class HealthChecks:
             monitor.verdict.record(result, due_s - interval_s)
             monitor.release_waiters()
             self._report(tag, monitor, before)
+            if result.health is Health.OK:
+                self._report_slowness(tag, monitor.probe, hierarchy)
             await asyncio.sleep(max(due_s - clock(), 0))
+
+    def _report_slowness(self, tag: Tag, probe: Probe, hierarchy: HierarchyId) -> None:
+        if probe.timeout.is_lastingly_slow:
+            seconds = round(probe.timeout.slowest_s)
+            text = message("resource-slow", tag=tag, target=probe.settings.target, seconds=seconds)
+            self._conditions.set(Kind.RESOURCE_SLOW, tag, text, hierarchy=hierarchy, tag=tag)
+        else:
+            self._conditions.clear(Kind.RESOURCE_SLOW, tag, message("resource-prompt", tag=tag))
+
+    def _forget_slowness(self, tag: Tag, _checks: asyncio.Task[None]) -> None:
+        self._conditions.clear(Kind.RESOURCE_SLOW, tag)
 
     def _report(self, tag: Tag, monitor: HealthMonitor, before: Check) -> None:
         """Give the core a tracked result that it lacks, and request a check if the health has changed."""

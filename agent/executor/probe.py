@@ -2,7 +2,7 @@
 
 Invariants:
 - HTTP and TCP checks run on the event loop and start no process.
-- A check that exceeds its timeout is cancelled, and has failed.
+- A check that exceeds its timeout has failed. Only `adaptive_timeout` extends a timeout.
 - A check that this host cannot perform, for example for lack of file descriptors, is UNKNOWN. So is an
   untrusted certificate, because a restart or a failover would not replace it.
 """
@@ -16,6 +16,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import Enum, auto
 from http import HTTPStatus
+from ipaddress import ip_address
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -28,6 +29,7 @@ from agent.core import legacy_text
 from agent.core.enums import Health
 from agent.core.ids import NodeId, Tag
 from agent.core.phrases import message
+from agent.executor.adaptive_timeout import AdaptiveTimeout, CheckTimeoutError
 from agent.executor.check_runner import own_finding
 from agent.executor.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
 from agent.system.addresses import is_local
@@ -36,10 +38,12 @@ from agent.system.pem import openssl_path
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
 from recovery_kits.linux.connections import DynamicAddresses
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
+from recovery_kits.linux.port_activity import has_answered
 from recovery_kits.linux.script_checks import script_findings
 
 _HEALTHY_STATUSES = range(200, 400)
 _DISK_TIMEOUT_S = 2.0
+_SOCKETS_TIMEOUT_S = 2.0
 
 
 class Symptom(Enum):
@@ -55,6 +59,14 @@ class Symptom(Enum):
     def is_response(self) -> bool:
         """Return whether the application has responded."""
         return self in {Symptom.ERROR, Symptom.GATEWAY, Symptom.UNAVAILABLE}
+
+
+class Tolerance(Enum):
+    """The evidence that extends the timeout of a health check."""
+
+    NONE = auto()
+    LATE_ANSWERS = auto()
+    BUSY_PORT = auto()  # Late answers, and also answers to other clients of the port.
 
 
 _SYMPTOM_BY_STATUS: Mapping[int, Symptom] = {
@@ -75,6 +87,7 @@ class Probe:
         tracked: bool = False,
         has_start_timeouts: bool = False,
         through: HostPort | None = None,
+        tolerance: Tolerance = Tolerance.NONE,
     ) -> None:
         """Create the probe. With `through`, it sends the same request there, and accepts any certificate."""
         self.settings, self._tools = settings, tools
@@ -85,6 +98,14 @@ class Probe:
         self._request = _http_request(settings) if settings.kind in {"http", "https"} else b""
         self._disk = BlockingRunner("the disk", timeout_s=_DISK_TIMEOUT_S)
         self._tls: ssl.SSLContext | None = None
+        self.tolerance = tolerance
+        self._sockets = BlockingRunner("the socket table", timeout_s=_SOCKETS_TIMEOUT_S, max_pending=1)
+        self.timeout = AdaptiveTimeout(
+            self._attempt_within,
+            timeout_s=settings.timeout_ms / 1_000,
+            interval_s=settings.interval_ms / 1_000,
+            has_answered_others=self._has_answered_others if tolerance is Tolerance.BUSY_PORT else None,
+        )
 
     @property
     def failed_as_expected(self) -> bool:
@@ -93,10 +114,11 @@ class Probe:
 
     def is_same_check(self, other: Probe) -> bool:
         """Return whether another probe of this resource has the same configuration."""
-        return (self.settings, self.tracked, self.has_start_timeouts) == (
+        return (self.settings, self.tracked, self.has_start_timeouts, self.tolerance) == (
             other.settings,
             other.tracked,
             other.has_start_timeouts,
+            other.tolerance,
         )
 
     async def run(self) -> Check:
@@ -124,12 +146,33 @@ class Probe:
         settings = self.settings
         if settings.uses_tls and self._tls is None and (problem := await self._load_tls()):
             return Check.unknown(problem)
+        if self.tolerance is Tolerance.NONE:
+            return await self._attempt_within(settings.timeout_ms / 1_000)
         try:
-            async with asyncio.timeout(settings.timeout_ms / 1_000):
+            return await self.timeout.run()
+        except CheckTimeoutError as error:
+            return self._time_out(round(error.waited_s, 1))
+
+    async def _has_answered_others(self, within_s: float) -> bool:
+        address = ip_address(self._endpoint.host)
+        try:
+            return await self._sockets.run(
+                lambda: is_local(address) and has_answered(self._endpoint.port, within_s * 1_000)
+            )
+        except (OSError, RuntimeError):  # Without evidence, the usual timeout applies.
+            return False
+
+    def _time_out(self, waited_s: float) -> Check:
+        symptom = Symptom.HUNG if self._request else Symptom.OTHER
+        return self._fail(f"timed out after {format_duration(round(waited_s * 1_000))}", symptom)
+
+    async def _attempt_within(self, timeout_s: float) -> Check:
+        settings = self.settings
+        try:
+            async with asyncio.timeout(timeout_s):
                 return await (self._run_command(settings.command) if settings.command else self._connect())
         except TimeoutError:
-            symptom = Symptom.HUNG if self._request else Symptom.OTHER
-            return self._fail(f"timed out after {format_duration(settings.timeout_ms)}", symptom)
+            return self._time_out(timeout_s)
         except ssl.SSLCertVerificationError as error:
             self._tls = None  # The CA file may be replaced before the next check.
             return Check.unknown(f"the server's certificate is not trusted: {error.verify_message}")
@@ -197,10 +240,19 @@ def build_probes(config: Config, kits: Mapping[Tag, Kit[Any]]) -> dict[Tag, Prob
             kit.tools,
             tracked=kit.kind == TRACK_KIT,
             has_start_timeouts=config.resources[tag].has_start_timeouts,
+            tolerance=_tolerance_of(config, tag, NodeId(kit.tools.node)),
         )
         for tag, kit in kits.items()
         if (checks := config.resources[tag].health_checks)
     }
+
+
+def _tolerance_of(config: Config, tag: Tag, node: NodeId) -> Tolerance:
+    if node not in config.resources[tag].adaptive_checks:
+        return Tolerance.NONE
+    specs = (spec for spec in config.cluster.hierarchies if spec.name in config.with_new_defaults)
+    has_new_defaults = any(resource.tag == tag for spec in specs for resource in spec.resources)
+    return Tolerance.BUSY_PORT if has_new_defaults else Tolerance.LATE_ANSWERS
 
 
 def address_findings(

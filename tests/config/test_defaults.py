@@ -2,6 +2,7 @@
 
 import tomllib
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,11 +10,12 @@ from agent.config.errors import ConfigError
 from agent.config.forms import NEW, Form, FormRequest
 from agent.config.load import parse
 from agent.config.tables import new_hierarchy_keys
+from agent.executor.probe import Tolerance, build_probes
 from tests.config.test_forms import ACTIVE, KITS, ROOT, TEXT
 
 
-def read(line):
-    return parse(TEXT.replace("[hierarchy.app]", f"[hierarchy.app]\n{line}"), Path("cluster.toml"), KITS)
+def read(line, text=TEXT):
+    return parse(text.replace("[hierarchy.app]", f"[hierarchy.app]\n{line}"), Path("cluster.toml"), KITS)
 
 
 @pytest.mark.parametrize("line", ["", 'defaults = "0.5"'])
@@ -48,3 +50,19 @@ def test_every_example_uses_the_new_defaults():
     assert {table.get("defaults") for example in examples for table in example["hierarchy"].values()} == {
         "0.6"
     }
+
+
+@pytest.mark.parametrize(
+    ("defaults", "keys", "expected"),
+    [
+        ("0.5", "health-check.port = 80", Tolerance.LATE_ANSWERS),
+        ("0.6", "health-check.port = 80", Tolerance.BUSY_PORT),
+        ("0.6", 'health-check.timeout = "2s"', Tolerance.NONE),
+        ("0.6", 'health-check.command = ["/bin/true"]', Tolerance.NONE),
+        ("0.6", 'health-check.port = 80\nnode.a.health-check.timeout = "2s"', Tolerance.NONE),
+        ("0.6", 'health-check.port = 80\nnode.b.health-check.timeout = "2s"', Tolerance.BUSY_PORT),
+    ],
+)
+def test_defaults_decide_what_extends_a_timeout_that_is_not_set(defaults, keys, expected):
+    config = read(f'defaults = "{defaults}"', TEXT.replace('id = "web"', f'id = "web"\n{keys}'))
+    assert build_probes(config, {"web": Mock(tools=Mock(node="a"))})["web"].tolerance is expected

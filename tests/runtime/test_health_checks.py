@@ -358,3 +358,20 @@ async def test_background_task_runs_while_only_health_check_fails(
             await until(lambda: state(a, WEB) is ResourceState.OSF)
             await more_checks(server)
             assert WEB in attended
+
+
+@pytest.mark.slow
+@on_loop
+async def test_slow_server_is_reported_once_and_not_recovered(tmp_path, monkeypatch):
+    monkeypatch.setattr("agent.executor.adaptive_timeout.LASTING_S", 0)
+    monkeypatch.setattr("agent.executor.adaptive_timeout.RECENT_S", 4)
+    async with health_server() as server:
+        text = web_config(tmp_path, settings=health_check(server).replace(', timeout = "30s"', ""))
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await until(lambda: phase(a) is Phase.RUNNING)
+            server.delay_s = 2.2
+            await more_checks(server, 4)
+            server.delay_s = 0
+            await until(lambda: len(texts(a.agent, "resource-slow")) == 2)
+            assert "in time again" in texts(a.agent, "resource-slow")[1]
+            assert calls(tmp_path) == ["restore"]

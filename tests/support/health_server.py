@@ -20,10 +20,13 @@ class HealthServer:
     port: int = 0
     reply: bytes | None = response()
     requests: list[bytes] = field(default_factory=list)
+    delay_s: float = 0.0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, asyncio.CancelledError):
             self.requests.append(await reader.read(65_536))
+            if self.delay_s:
+                await asyncio.sleep(self.delay_s)
             if self.reply is None:
                 await reader.read()
             else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv6Address
 
-from agent.config.schema.health_check import KEY, HealthCheckTable
+from agent.config.schema.health_check import KEY, TRACK_KIT, HealthCheckTable
 from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Table, parameters_of, read_known, reject_unknown, subtable
 from agent.config.toml.values import Problems, show
@@ -44,6 +44,23 @@ def read_health_checks(
         if (check := read_known(HealthCheckTable, {**shared, **own}, locate, problems)) is not None:
             checks[node] = check
     return checks
+
+
+def find_adaptive_checks(resource: Table, checks: HealthChecks) -> frozenset[NodeId]:
+    """Return the nodes on which a resource, other than a `track`, has a network check without a `timeout`."""
+    if resource.get("kit") == TRACK_KIT or _has_key(resource, KEY, "timeout"):
+        return frozenset()
+    return frozenset(
+        node
+        for node, check in checks.items()
+        if not check.command and not _has_key(resource, "node", node, KEY, "timeout")
+    )
+
+
+def _has_key(value: object, key: str, *inner_keys: str) -> bool:
+    return (
+        isinstance(value, Mapping) and key in value and (not inner_keys or _has_key(value[key], *inner_keys))
+    )
 
 
 def check_virtual_addresses(

@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from agent.config.model import ResourceSetup
-from agent.config.resolve.health_checks import HealthChecks, read_health_checks
+from agent.config.resolve.health_checks import HealthChecks, find_adaptive_checks, read_health_checks
 from agent.config.resolve.pool_references import Pools, resolve_pool_references
 from agent.config.schema import health_check
 from agent.config.tables import Name, ResourceTable
@@ -99,6 +99,7 @@ class ResourceDraft:
     notes: tuple[str, ...]
     health_checks: HealthChecks
     has_start_timeouts: bool = False
+    adaptive_checks: frozenset[NodeId] = frozenset()
 
     @property
     def is_tracked(self) -> bool:
@@ -147,6 +148,7 @@ class ResourceDraft:
             parameters=self.parameters,
             health_checks=self.health_checks,
             has_start_timeouts=self.has_start_timeouts,
+            adaptive_checks=self.adaptive_checks,
         )
 
 
@@ -218,6 +220,7 @@ def read_resource(
         notes=_collect(kit.notes, parameters) if kit else (),
         health_checks=health_checks,
         has_start_timeouts=isinstance(limits, dict) and not _START_TIMEOUTS.isdisjoint(limits),
+        adaptive_checks=find_adaptive_checks(table, health_checks),
     )
 
 

@@ -120,7 +120,13 @@ class HealthCheckTable:
         int, Meta(description="The interval between two checks.", ge=100, le=3_600_000)
     ] = 2_000
     timeout_ms: Annotated[
-        int, Meta(description="A check that takes longer than this has failed.", ge=10, le=60_000)
+        int,
+        Meta(
+            description="A check that takes longer than this has failed. Unless this key is set, an HTTP or "
+            "TCP check waits longer for a server that is slow but working.",
+            ge=10,
+            le=60_000,
+        ),
     ] = 2_000
     start_timeout_ms: Annotated[
         int | None,

@@ -70,7 +70,7 @@ class _Path(NamedTuple):
 
     def report(self, result: str, why: str = "") -> ClientPathReport:
         """Return a report about this path."""
-        tag, endpoint, _ = self.target
+        tag, endpoint, *_ = self.target
         return ClientPathReport(
             tag=tag, host=endpoint.host, port=endpoint.port, owner=self.owner, result=result, why=why
         )
@@ -212,7 +212,7 @@ class ClientPathMonitor:
     def _announce_drop(self, path: _Path) -> None:
         """Log that a faulty path is no longer probed, which ends its outage in the availability report."""
         if path in self._results and self._results[path].result in {FAILED, UNKNOWN}:
-            tag, endpoint, _ = path.target
+            tag, endpoint, *_ = path.target
             text = message("client-path-dropped", tag=tag, address=str(endpoint), node=path.prober)
             self._context.emit(Kind.CLIENT_PATH_DROPPED, Severity.INFO, text)
 
@@ -382,7 +382,7 @@ class ClientPathMonitor:
 
     async def _probe(self, path: _Path) -> None:
         """Probe one path until cancelled."""
-        tag, _, settings = path.target
+        tag, _, settings, _ = path.target
         if (kit := self._get_kits().get(tag)) is None:
             return  # The resource has just been deleted.
         probe, clock, failures = build_probe(path.target, kit.tools), self._context.clock, 0

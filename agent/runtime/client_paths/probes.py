@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from agent.config.toml.host_port import HostPort
-from agent.executor.probe import Probe
+from agent.executor.probe import Probe, Tolerance
 from agent.runtime.client_paths.targets import Target
 from recovery_kits.contract import Check, Tools
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
@@ -22,7 +22,8 @@ def build_probe(target: Target, tools: Tools) -> Callable[[], Awaitable[Check]]:
     A TCP health check also becomes a SYN, because MariaDB tolerates bare connections only from loopback.
     """
     if target.check is not None and target.check.kind != "tcp":
-        return Probe(target.check, tools, through=target.endpoint).attempt
+        tolerance = Tolerance.LATE_ANSWERS if target.is_adaptive else Tolerance.NONE
+        return Probe(target.check, tools, through=target.endpoint, tolerance=tolerance).attempt
     return partial(_send_syn, target.endpoint)
 
 

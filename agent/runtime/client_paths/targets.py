@@ -20,6 +20,7 @@ class Target(NamedTuple):
     tag: Tag
     endpoint: HostPort
     check: HealthCheckTable | None  # The resource's health check, if it tests this port.
+    is_adaptive: bool = False  # Whether that check tolerates slowness.
 
 
 def find_targets(
@@ -48,7 +49,9 @@ def find_targets(
             if (check := setup.health_checks.get(owner)) and _connects_to(check, [address, *node_addresses]):
                 checks[check.endpoint.port] = check
             for port, port_check in checks.items():
-                yield Target(setup.tag, HostPort(str(address), port), port_check)
+                yield Target(
+                    setup.tag, HostPort(str(address), port), port_check, owner in setup.adaptive_checks
+                )
 
 
 def _connects_to(check: HealthCheckTable, addresses: Collection[Address | None]) -> bool:
