@@ -262,6 +262,7 @@ def build_backend(agent: Agent, services: Services) -> Backend:
         client_paths=agent.client_paths,
         get_config=lambda: agent.config,
         progress_of=agent.progress_of,
+        footprint_of=agent.footprints.get,
     )
     core = CoreCommands(agent.context, agent.feed)
     return Backend(reports=Facade(source, services), core=core, services=services)

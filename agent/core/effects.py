@@ -150,6 +150,14 @@ class SayGoodbye:
     """Request to notify all peers of a clean agent stop, so that they do not take over its services."""
 
 
+class CheckGate(Enum):
+    """The passive evidence, such as a listening port, on which a check that may start an instance runs."""
+
+    IF_PRESENT = "if-present"  # Only if this host seems to run an instance.
+    UNLESS_ABSENT = "unless-absent"  # Also if there is no evidence either way.
+    UNLESS_ONLY_ON_OWNER = "unless-only-on-owner"  # Also if the owner's instance is not known to work.
+
+
 @dataclass(frozen=True)
 class StartAction:
     """Request to run a recovery kit's action on a resource.
@@ -166,6 +174,7 @@ class StartAction:
     most_ms: int = 0  # maximum total time; if it does not exceed `limit_ms`, progress extends nothing
     # Whether this restore follows a move that can be undone; see `policy.rollback`.
     after_optional_move: bool = False
+    gate: CheckGate | None = None  # For a check. If it is skipped, its result is `inferred`.
 
 
 @dataclass(frozen=True)

@@ -91,6 +91,7 @@ class ActionFinished:
     runs: bool = False  # For a failed check: whether the application's processes are still running.
     lingers: bool = False  # Whether part of an action of this resource could not be killed, and still runs.
     failing_ms: int = 0  # For a failed check: the time since the first of the failed or hung attempts began.
+    inferred: bool = False  # Whether the check did not run because of its `CheckGate`. It is then never OK.
 
 
 @dataclass(frozen=True)

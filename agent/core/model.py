@@ -86,6 +86,11 @@ class Resource:
         return self.probed_on_demand and self.untrusted_check
 
     @property
+    def gated_check(self) -> bool:
+        """Return whether the check may start an instance, so that a standby prefers passive evidence."""
+        return self.untrusted_check and self.is_detectable and not self.probe_interval_ms
+
+    @property
     def is_detectable(self) -> bool:
         """Return whether a check can find out if the resource is running on this node."""
         return self.check_interval_ms > 0 and not self.health_check_only

@@ -67,6 +67,7 @@ SEQUENCE_VERSION = 5  # the first version with the RPC `begin-sequence` (`agent.
 FAILURE_CHECK_VERSION = 5  # the first version with the RPC `check-failures` (`agent.runtime.move_targets`)
 RESTART_PROBE_VERSION = 5  # the first version that probes virtual addresses during a restart
 TIMER_VERSION = 5  # the first version with the RPC `timer-stamp` (`agent.runtime.timer_stamps`)
+FOOTPRINT_VERSION = 6  # the first version with the RPC `footprints` (`agent.runtime.footprints`)
 CONDITIONS_VERSION = 4  # the first version with the RPC `conditions` (`agent.services.conditions`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
 CAMPAIGN_ROUNDS_VERSION = 4  # the first version whose turns grow with the hierarchies (`policy.placement`)

@@ -74,6 +74,7 @@ class _RunningAction:
     took_ms: int = 0  # Set when the action finishes or times out.
     progress: str = ""  # The kit's most recent progress message.
     responds: bool = False  # See `ActionFinished`.
+    inferred: bool = False  # See `ActionFinished`.
 
     def start_timer(self, now_s: float) -> None:
         """Record the action's start time and set its deadline."""
@@ -141,6 +142,8 @@ class ActionRunner:
         self._remnants: dict[Tag, list[Callable[[], bool]]] = {}
         self._yield_lock = asyncio.Lock()
         self.wait_for_renewals: Callable[[], Awaitable[None]] | None = None  # Takes precedence over actions.
+        # Returns the result that replaces a check with a gate, or None if the check must run.
+        self.infer_result: Callable[[StartAction], Awaitable[Check | None]] = _no_wait
         self._queued_results = 0  # The number of finished actions that are queued to report their result.
         self.check_durations_ms: dict[
             Tag, int
@@ -212,11 +215,8 @@ class ActionRunner:
         if kit is None:
             self._report_result(request, Outcome.FAILED, "the resource is not configured for this node")
             return
-        if cancelled.done():
-            self._report_result(request, Outcome.CANCELLED, "")
-            return
-        if injected_failure := self._fault_injector.injected_failure(request, self._clock_ms()):
-            self._report_result(request, Outcome.FAILED, injected_failure)
+        if (result := await self._find_early_result(running)) is not None:
+            self._report_result(request, *result)
             return
         await self._wait_for_drain(request)
         await self._wait_for_background_task(request.tag)
@@ -262,6 +262,33 @@ class ActionRunner:
                 self.check_durations_ms[request.tag] = running.took_ms
             self._report_result(request, *_classify_result(task, request, cancelled=cancelled.done()))
 
+    async def _find_early_result(self, running: _RunningAction) -> tuple[Outcome, str] | None:
+        """Return the outcome and detail of an action that its kit must not execute, or else None."""
+        if running.request.gate is not None and (check := await self._apply_gate(running)) is not None:
+            running.inferred = True
+            return _OUTCOME_BY_HEALTH[check.health], str(check.why)
+        if running.cancelled.done():
+            return Outcome.CANCELLED, ""
+        if injected_failure := self._fault_injector.injected_failure(running.request, self._clock_ms()):
+            return Outcome.FAILED, injected_failure
+        return None
+
+    async def _apply_gate(self, running: _RunningAction) -> Check | None:
+        """Return the result that replaces a check, or None if the check must run or has been cancelled."""
+        task = asyncio.ensure_future(self.infer_result(running.request))
+        awaited: list[asyncio.Future[Any]] = [task, running.cancelled]
+        try:
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            task.cancel()
+        await self._yield_to_loop()
+        if running.cancelled.done():
+            return None
+        if (error := task.exception()) is not None:  # The executor is critical, but the evidence is not.
+            _log.error("%s: the search for a local instance has failed", running.request.tag, exc_info=error)
+            return None
+        return task.result()
+
     async def _execute(self, kit: Kit[Any], request: StartAction, monitor: HealthMonitor | None) -> Check:
         """Execute an action. A check that fails while a dependency is interrupted on request is UNKNOWN."""
         if request.action in {Action.RESTORE, Action.RECOVER}:
@@ -297,6 +324,7 @@ class ActionRunner:
                 runs=is_failed_check and kit is not None and has_processes(request.tag, kit),
                 lingers=bool(remnants),
                 failing_ms=self._measure_failure(running, outcome),
+                inferred=running.inferred,
             )
         )
 

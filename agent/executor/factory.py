@@ -23,7 +23,7 @@ from agent.executor.kit_conditions import ResourceConditions
 from agent.executor.labelled_processes import LabelledRun
 from agent.executor.preflight import dependencies_of
 from agent.process.app_cgroup import AppCgroupMover
-from agent.process.labels import label_for
+from agent.process.labels import label_for, script_label_for
 from agent.process.resource_cgroup import ResourceGroup
 from agent.process.runner import Runner
 from agent.system.conditions import Conditions
@@ -184,10 +184,12 @@ class KitFactory:
         def log(line: str) -> None:
             self._log_line(setup.tag, line)
 
+        # A check script may start the application, whose processes `agent.runtime.footprints` must find.
+        run_script = partial(self.run, label=script_label_for(self._runtime_dir, tag))
         tools = Tools(
             tag=tag,
             node=self._me,
-            run=self.run,
+            run=run_script if setup.kit == "generic" else self.run,
             group=ResourceGroup(self._app_cgroups.apps, tag, self.run) if self._app_cgroups else None,
             start_without_group=LabelledRun(self.run, label_for(self._runtime_dir, tag), kind.kind),
             aws=self._aws,

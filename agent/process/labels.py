@@ -27,6 +27,11 @@ def label_for(runtime_dir: Path, tag: str) -> int:
     return _MIN_LABEL + zlib.crc32(os.fsencode(runtime_dir / tag)) % _MIN_LABEL
 
 
+def script_label_for(runtime_dir: Path, tag: str) -> int:
+    """Return the label of a resource's scripts that are not meant to start it, such as its check."""
+    return label_for(runtime_dir, f"{tag}:scripts")
+
+
 @contextmanager
 def labelling(label: int | None) -> Iterator[None]:
     """Pass `label`, if any, to the processes that are spawned in the block, which must not await."""

@@ -69,6 +69,7 @@ from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.context import ServiceContext
 from agent.runtime.driver import CoreDriver, PendingCommands, wait_for_goodbye
 from agent.runtime.external import ExternalRequests
+from agent.runtime.footprints import Footprints
 from agent.runtime.gauges import node_metrics
 from agent.runtime.machine_identity import watch_addresses
 from agent.runtime.move_targets import MoveTargets
@@ -139,6 +140,7 @@ class Agent:
         )
         await agent.readiness.records.load()
         await agent.readiness.service.load()
+        await agent.footprints.load()
         # Rewrite the first release's state file, so that the next start trusts the saved configuration.
         if loaded.is_from_first_release:
             with suppress(StoreError):
@@ -236,6 +238,9 @@ class Agent:
         self.context = self._make_context()
         self._kits.share_timer = TimerStamps(self.context).share
         self._kits.protocol_version = lambda: self.context.protocol_version
+        self.footprints = Footprints(
+            self.context, core=lambda: self.node.context, kits=lambda: self.kits, runtime_dir=runtime_dir
+        )
         self.client_paths = ClientPathMonitor(
             self.context,
             self.node,
@@ -339,6 +344,7 @@ class Agent:
                     ),
                 )
                 executor.actions.wait_for_renewals = self.external.writes.wait_for_burst
+                executor.actions.infer_result = self.footprints.infer_result
                 executor.use(self._kits.kits, build_probes(self.config, self._kits.kits))
                 executor.background_tasks.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
                 self._driver.attach(self.node)
@@ -376,6 +382,7 @@ class Agent:
             critical("rpc", self.rpc.run),  # A failing handler affects only its own request.
             critical("self-fence timers", self.self_fence_timers.run),
             restartable("boot", partial(report_end_of_boot, self.node, self.feed)),
+            restartable("footprints", self.footprints.run),
             restartable("notices", self.notices.run),
             restartable("notify", self._notify),
             restartable("history", self.history.run),

@@ -14,12 +14,14 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
+from itertools import islice
 from pathlib import Path
 
 from agent.config.toml.host_port import HostPort
 from recovery_kits.linux.netlink import DUMP, request
 
 _PROC = Path("/proc")
+_MAX_DESCRIPTORS = 1_024  # For each process. A server opens its listeners before its connections.
 _ESTABLISHED = "01"
 _UNIX_LISTEN = b"00010000"  # the flags of a listening socket in /proc/net/unix
 _SOCK_DIAG, _BY_FAMILY, _TCP_LISTEN = 4, 20, 10  # NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and TCP_LISTEN
@@ -132,6 +134,31 @@ def send_queues(ports: Collection[HostPort]) -> dict[bytes, int]:
 def listening_ports() -> set[int]:
     """Return the ports that have a listening TCP socket on any address. Raise OSError on failure."""
     return {port for _, port in _listeners()}
+
+
+def listeners_by_inode() -> dict[str, int]:
+    """Return the port of each listening TCP socket, by the socket's inode."""
+    ports = dict[str, int]()
+    for table in ("tcp", "tcp6"):
+        with suppress(FileNotFoundError), (_PROC / "net" / table).open() as lines:  # IPv6 may be disabled.
+            next(lines)
+            for fields in map(str.split, lines):
+                if int(fields[3], 16) != _TCP_LISTEN:
+                    break  # The listeners come first, and a server may have very many connections.
+                ports[fields[9]] = int(fields[1].partition(":")[2], 16)
+    return ports
+
+
+def socket_inodes(pids: Collection[int]) -> set[str]:
+    """Return the inodes of the sockets of those processes in `pids` that exist and can be inspected."""
+    inodes = set[str]()
+    for pid in pids:
+        with suppress(OSError):
+            for descriptor in islice((_PROC / str(pid) / "fd").iterdir(), _MAX_DESCRIPTORS):
+                with suppress(FileNotFoundError):  # The descriptor was closed during the scan.
+                    if (target := str(descriptor.readlink())).startswith("socket:["):
+                        inodes.add(target.removeprefix("socket:[").removesuffix("]"))
+    return inodes
 
 
 def listens_on_path(pid: int, path: Path) -> bool:

@@ -40,6 +40,9 @@ class Kits:
         world = self._world
         world.actions.append((world.now, machine.name, start))
         agent.actions[start.id] = start
+        if self.user_checks.is_skipped(machine, start):
+            world.deliver_to(machine, agent, RESPONSE_MS, self._infer_absence, machine, agent, start)
+            return
         self.user_checks.on_start(machine, agent, start)
         if start.action in START_ACTIONS:
             machine.has_started_resources = True
@@ -81,6 +84,11 @@ class Kits:
     def _respond(self, machine: Machine, agent: Agent, command: ControlKit) -> None:
         at, text = machine.clock(self._world.now), f"{command.verb} of {command.tag} on {machine.name}"
         self._world.step(machine, agent, KitAnswered(at, command.request, accepted=True, text=text))
+
+    def _infer_absence(self, machine: Machine, agent: Agent, start: StartAction) -> None:
+        if agent.actions.pop(start.id, None) is not None:
+            at = machine.clock(self._world.now)
+            self._world.step(machine, agent, ActionFinished(at, start.id, Outcome.FAILED, inferred=True))
 
     def _report_errors(self, machine: Machine, agent: Agent, start: StartAction) -> None:
         if start.id in agent.actions:

@@ -4,17 +4,17 @@ Invariants:
 - (s4) No standby's action interrupts a healthy owner: a node destroys no shared object that works on the
   owner, unless that node is ending a run of its own.
 - (s5) Until an operator uses maintenance, a standby that reaches a healthy owner runs no check that starts a
-  second instance, other than the first boot probe that passes. A resource in `probe_exclude` has none.
+  second instance.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.core.effects import StartAction
+from agent.core.effects import CheckGate, StartAction
 from agent.core.enums import REMOVALS, Action, Outcome, PeerStanding, Phase
 from agent.core.ids import NodeId, Tag
-from agent.core.state import STRAY_FINDINGS, Goal
+from agent.core.state import Goal
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.rule import raise_violation
 
@@ -31,6 +31,12 @@ class UserChecks:
         self.shared = frozenset[Tag]()
         # Resources whose check starts an instance on a host where the cluster has started none.
         self.repairing = frozenset[Tag]()
+
+    def is_skipped(self, machine: Machine, start: StartAction) -> bool:
+        """Return whether a gate replaces a repairing check. Any other check runs, as if on false evidence."""
+        if start.gate is None or start.tag not in self.repairing - machine.occupied - machine.strays:
+            return False
+        return start.gate is not CheckGate.UNLESS_ONLY_ON_OWNER or bool(self._others(machine, start.tag))
 
     def on_start(self, machine: Machine, agent: Agent, start: StartAction) -> None:
         """Apply the side effects of an action that is starting, and check the invariants."""
@@ -65,10 +71,7 @@ class UserChecks:
             return
         machine.strays.add(start.tag)
         world.counts["instances started by a check"] += 1
-        record = hierarchy.resources[start.tag]
-        is_unreported = record.needs_boot_probe and record.finding not in STRAY_FINDINGS
-        is_boot_probe = hierarchy.goal is Goal.DOWN and is_unreported
-        if context.state.maintenance or hierarchy.past.in_part or is_boot_probe:
+        if context.state.maintenance or hierarchy.past.in_part:
             return
         for other in self._others(machine, start.tag):
             if context.peer_status(other) is PeerStanding.ALIVE:

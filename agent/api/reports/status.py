@@ -78,6 +78,7 @@ class ResourceView(msgspec.Struct, frozen=True, kw_only=True):
     failover: bool = True  # A failure that local recovery does not fix causes a failover.
     notify_only: bool = False  # A failure is only reported.
     is_address: bool = False  # The resource only directs clients to its node.
+    has_footprint: bool = False  # This node knows a port or a process that identifies a script's application.
 
 
 class WaitView(msgspec.Struct, frozen=True, kw_only=True):

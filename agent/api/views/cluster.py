@@ -143,6 +143,7 @@ def hierarchy_view(
                 failover=resource.failover,
                 notify_only=resource.notify_only,
                 is_address=resource.is_address,
+                has_footprint=agent.footprint_of(spec.name, resource.tag) is not None,
             )
             for resource in reversed(spec.resources)
         ],

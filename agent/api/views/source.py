@@ -7,8 +7,9 @@ from dataclasses import dataclass
 
 from agent.comm.comm import Comm
 from agent.config.model import Config
-from agent.core.ids import NodeId, Tag
+from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.node import Node
+from agent.process.footprint import Footprint
 from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.readiness import Readiness
@@ -32,6 +33,7 @@ class ReportSource:
     client_paths: ClientPathMonitor
     get_config: Callable[[], Config]
     progress_of: Callable[[Tag], str]  # Returns the progress of a resource's running action.
+    footprint_of: Callable[[HierarchyId, Tag], Footprint | None] = lambda _name, _tag: None
 
     @property
     def config(self) -> Config:

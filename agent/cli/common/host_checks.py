@@ -20,7 +20,6 @@ from agent.arbiters.cluster_identity import cluster_fingerprint, find_name_colli
 from agent.arbiters.contract import Arbiter, ArbiterRefusedError, ArbiterUnavailableError
 from agent.arbiters.factory import open_arbiter
 from agent.aws import AwsSession
-from agent.cli.common.upgrade_warnings import find_scripts_without_probes
 from agent.comm import keys
 from agent.config.model import Config
 from agent.config.records import PLATFORM
@@ -76,7 +75,6 @@ async def run_host_checks(config: Config, node: NodeId) -> tuple[list[FindingVie
         for (tag, _), findings in zip(checks, results, strict=True):
             problems += [_to_view(tag, finding) for finding in findings if not finding.note]
             notes += [f"{tag}: {finding.problem}: {finding.remedy}" for finding in findings if finding.note]
-    notes += [f"{finding.problem}: {finding.remedy}" for finding in find_scripts_without_probes(config)]
     return problems, notes
 
 

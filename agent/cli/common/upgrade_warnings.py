@@ -19,6 +19,7 @@ from agent.api.reports import StatusReport
 from agent.api.reports.balancers import BALANCERS
 from agent.api.views.upgrade_plan import parse_release
 from agent.aws.metadata import DISABLED_VARIABLE
+from agent.cli.common.config_file import AGENT_TIMEOUT_S
 from agent.config.model import Config
 from agent.core.model import Resource
 from agent.doctor.checks import uses_aws
@@ -82,12 +83,31 @@ def find_scripts_without_probes(config: Config) -> Iterator[Finding]:
     """Yield a note about the `generic` resources that are in neither `probe_include` nor `probe_exclude`."""
     yield from _finding(
         _resources(config, lambda resource: resource.is_probed_after_boot),
-        "standbys run the quick_check of {} only after a boot and after maintenance, and leave a second "
+        "standbys run the quick_check of {} at most after a boot and after maintenance, and leave a second "
         "instance running",
         "do not start such an application at boot. If its check tests something remote or starts the "
         "application, list the resource in the hierarchy's probe_exclude. Otherwise, list it in "
         "probe_include for periodic probes, once no node is older than 0.4.0",
     )
+
+
+def describe_script_probes(config: Config, socket: Path) -> list[str]:
+    """Return notes on how standbys probe the `generic` resources, and on those that they cannot watch."""
+    findings = list(find_scripts_without_probes(config))
+    if not findings:
+        return []
+    known = set[str]()
+    with suppress(ApiError):
+        hierarchies = AgentClient(socket, AGENT_TIMEOUT_S).status().hierarchies
+        known = {item.tag for view in hierarchies for item in view.resources if item.has_footprint}
+    findings += _finding(
+        _resources(config, lambda resource: resource.is_probed_after_boot and resource.tag not in known),
+        "{}: not watched for a second instance after a standby's boot, because no port or process of the "
+        "owner's instance is known",
+        "check again while the service runs and every node is upgraded. If this note remains, add a "
+        "health-check on the application's local port, or enable periodic probes",
+    )
+    return [f"{finding.problem}: {finding.remedy}" for finding in findings]
 
 
 def _finding(tags: Iterable[str], problem: str, remedy: str) -> Iterator[Finding]:

@@ -28,6 +28,7 @@ from agent.system.text import sanitize
 
 if IS_LINUX:
     from agent.cli.common.host_checks import run_host_checks
+    from agent.cli.common.upgrade_warnings import describe_script_probes
 
 
 def check(options: Namespace) -> int:
@@ -60,6 +61,7 @@ def check(options: Namespace) -> int:
         notes=[
             *config.notes,
             *notes,
+            *([] if node is None else describe_script_probes(config_to_check(node, config), options.socket)),
             *([] if offline else _voter_change_notes(config, options.socket)),
         ],
         findings=findings,

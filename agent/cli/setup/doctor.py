@@ -15,7 +15,7 @@ from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.common.host_checks import run_host_checks
 from agent.cli.common.proxy_warnings import find_proxy_warnings
 from agent.cli.common.resync_estimate import describe_full_resync
-from agent.cli.common.upgrade_warnings import find_upgrade_warnings
+from agent.cli.common.upgrade_warnings import describe_script_probes, find_upgrade_warnings
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.local_node import local_node
@@ -54,6 +54,7 @@ def show_doctor(options: Namespace) -> int:
         return exits.USAGE
     report = asyncio.run(_build_report(config_to_check(node, config), node))
     if not is_worker(node, config):
+        report.notes.extend(describe_script_probes(config, options.socket))
         report.rows[:0] = [
             _warning_row(check, finding)
             for check, find in (("trusted-proxies", find_proxy_warnings), ("upgrade", find_upgrade_warnings))

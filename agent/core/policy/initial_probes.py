@@ -11,6 +11,8 @@ Invariants:
   or a node that has lost its state has the hierarchy's address.
 - Unless the resource has periodic probes, the check is skipped while a live peer owns the hierarchy or runs
   the resource. Nodes that start together therefore check in priority order.
+- While a silent peer may run the resource, or the hierarchy is out of service, passive evidence that no
+  instance runs here replaces that check.
 - The result causes no remove, unless the check passes and every node agrees that the hierarchy is out of
   service. Otherwise a passed check makes the resource a suspected stray (`policy.strays`).
 """
@@ -18,7 +20,7 @@ Invariants:
 from __future__ import annotations
 
 from agent.core.context import NodeContext
-from agent.core.effects import Effect
+from agent.core.effects import CheckGate, Effect
 from agent.core.enums import RUNS, Action
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import HierarchyReport
@@ -39,6 +41,7 @@ def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> lis
         for resource in report.resources
         if resource.state in RUNS
     }
+    must_not_start = None in reports.values() or context.authority.register(machine.spec.name).held
     effects = list[Effect]()
     _corroborate(machine)
     awaits_evidence = any(not (spec.untrusted_check or record.probed) for spec, record in machine.resources())
@@ -53,7 +56,9 @@ def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> lis
                 continue
             if _awaits_peer(context, machine, reports, at):
                 continue
-        effects.append(machine.start_action(spec, Action.CHECK, at))
+        is_gated = must_not_start and spec.gated_check and _is_foreign(machine, spec, record)
+        gate = CheckGate.UNLESS_ABSENT if is_gated else None
+        effects.append(machine.start_action(spec, Action.CHECK, at, gate=gate))
     return effects
 
 

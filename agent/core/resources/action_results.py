@@ -165,6 +165,7 @@ def _apply_probe(record: ResourceRecord, result: ActionFinished) -> None:
             # A failed check does not prove that nothing remains of what a previous agent started.
             record.activity = Activity.INACTIVE if record.started is False else Activity.UNKNOWN
             record.probed = True
+            record.is_assumed_absent |= result.inferred
         case Outcome.UNKNOWN | Outcome.TIMED_OUT:
             record.activity, record.probed = Activity.UNKNOWN, True
             record.unknown_why = result.detail or "check timed out"

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 
 from agent.core.deadlines import Deadlines
-from agent.core.effects import CancelAction, Effect, Kind, Notify, Severity, StartAction, notify
+from agent.core.effects import CancelAction, CheckGate, Effect, Kind, Notify, Severity, StartAction, notify
 from agent.core.enums import REMOVALS, Action, Outcome, Phase
 from agent.core.ids import FOREVER, NEVER, ActionId, Instant, Tag, later
 from agent.core.messages import ResourceReport
@@ -432,7 +432,13 @@ class HierarchyMachine:
         return spec.failover or bool(self.dependents(spec.tag))
 
     def start_action(
-        self, spec: Resource, action: Action, at: Instant, *, on_standby: bool = False
+        self,
+        spec: Resource,
+        action: Action,
+        at: Instant,
+        *,
+        on_standby: bool = False,
+        gate: CheckGate | None = None,
     ) -> StartAction:
         """Record an action as running and return its effect. The resource must have no action in progress."""
         record = self.state.resources[spec.tag]
@@ -458,6 +464,7 @@ class HierarchyMachine:
             limit_ms=timeout,
             most_ms=max_total,
             after_optional_move=action is Action.RESTORE and self.state.arrival is not None,
+            gate=gate,
         )
 
     def notify(

@@ -19,6 +19,9 @@ Invariants:
   probes. A restart of the agent resumes the boot probes, but never starts them again.
 - A boot probe confirms no stray and rules none out for a takeover, because a host that has just booted may
   not reach what a remote check tests, and may start the application later still.
+- A script's check may start an instance, so a boot probe needs passive evidence of one. A sweep relies on
+  such evidence only if it stops nothing and the owner need not start the resource.
+- An inferred result neither shows that a check is local nor rules out a stray for a takeover.
 - A sweep stops its resources in reverse dependency order, and tries each of them once.
 """
 
@@ -27,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from agent.core.deadlines import Deadlines
-from agent.core.effects import CancelAction, Effect, Kind, Severity
+from agent.core.effects import CancelAction, CheckGate, Effect, Kind, Severity
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import FOREVER, ActionId, Instant, Tag, later
@@ -50,7 +53,8 @@ def start_due_probes(
             next_at = min(next_at, record.probe_at)
         elif record.running is None and record.finding is not ProbeFinding.ALWAYS_PASSES:
             if record.probe_at is not None:  # Otherwise the check at startup has just served as a probe.
-                effects.append(machine.start_action(spec, Action.CHECK, at, on_standby=True))
+                gate = _select_gate(machine, spec, record)
+                effects.append(machine.start_action(spec, Action.CHECK, at, on_standby=True, gate=gate))
             interval_ms = spec.probe_interval_ms or spec.check_interval_ms
             record.probe_at = machine.next_slot(spec, max(interval_ms, min_interval_ms), at)
     deadlines.passed(next_at, at)
@@ -188,9 +192,20 @@ def apply_result(
     elif record.needs_boot_probe and spec.tag not in machine.state.strays.to_check:
         _apply_boot_probe(machine, spec, finished.since, result)
     else:
-        _classify_check(machine, spec, finished.since, result.outcome)
+        if not result.inferred:
+            _classify_check(machine, spec, finished.since, result.outcome)
         effects = _apply_probe(machine, spec, result)
     return effects
+
+
+def _select_gate(machine: HierarchyMachine, spec: Resource, record: ResourceRecord) -> CheckGate | None:
+    """Return the evidence that the probe which is now due needs, or None if the check must run."""
+    strays = machine.state.strays
+    if not spec.gated_check or record.finding is ProbeFinding.STRAY:
+        return None
+    if spec.tag in strays.to_check:
+        return CheckGate.UNLESS_ONLY_ON_OWNER if strays.only_probes else None
+    return CheckGate.IF_PRESENT
 
 
 def _is_boot_probed(machine: HierarchyMachine, record: ResourceRecord) -> bool:
@@ -236,7 +251,7 @@ def _classify_check(machine: HierarchyMachine, spec: Resource, started_at: Insta
 def _apply_probe(machine: HierarchyMachine, spec: Resource, result: ActionFinished) -> list[Effect]:
     record, strays = machine.state.resources[spec.tag], machine.state.strays
     before, effects = record.finding, list[Effect]()
-    record.is_assumed_absent = False
+    record.is_assumed_absent = result.inferred
     is_decisive = spec.tag in strays.to_check and not strays.only_probes
     if result.outcome is Outcome.OK and before is ProbeFinding.UNTESTED and spec.probe_interval_ms:
         record.finding = ProbeFinding.ALWAYS_PASSES

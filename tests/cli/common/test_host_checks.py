@@ -63,6 +63,7 @@ def test_check_notes_script_that_standbys_do_not_probe_periodically(checked: Che
     (note,) = [line for line in checked.text.splitlines() if "probe_include" in line]
     assert note.startswith("note: ")
     assert "shop" in note
+    assert "note: shop: not watched" in checked.text
 
 
 def test_check_finds_missing_arbiter_table_and_cluster_name_collision(

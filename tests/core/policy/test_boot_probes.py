@@ -132,3 +132,16 @@ def test_probe_exclude_ends_report_and_probes():
     reloaded_at = world.now
     world.run(SETTLE_MS)
     assert (describe_all(world.node(A).context), probes_since(world, reloaded_at)) == ([], [])
+
+
+def test_repairing_check_starts_nothing_after_boot_or_maintenance_or_while_the_owner_is_silent():
+    world = running(scripts(DEFAULT))
+    world.kits.user_checks.repairing = frozenset({CYDE})
+    reboot(world, B)
+    world.run(RESTORE_MS)
+    sweep(world)
+    record = world.node(B).state.hierarchies[GROUPWARE].resources[CYDE]
+    assert (record.is_assumed_absent, record.check_is_local) == (True, None)
+    world.power_off(A)
+    reboot(world, B)
+    assert world.counts["instances started by a check"] == 0

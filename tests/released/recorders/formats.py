@@ -29,6 +29,7 @@ from agent.reconfig import apply, forced_quorum
 from agent.reconfig.active import SavedConfig
 from agent.reconfig.history import PendingVersion, Version
 from agent.runtime import (
+    footprints,
     known_shortfalls,
     move_targets,
     notice_replication,
@@ -148,6 +149,9 @@ FORMATS: dict[str, Any] = {
     "file-origins response": Origins,
     "files request": FileRequest,
     "files response": FileReport,
+    "footprints.json": dict[str, footprints.Records],
+    "footprints request": str,
+    "footprints response": footprints.OwnerReport,
     "file-manifest request": str,
     "file-manifest response": Manifest,
     "file-content request": tuple[str, str],

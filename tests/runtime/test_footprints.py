@@ -1,0 +1,64 @@
+"""Tests of the decision whether a standby runs a script's check."""
+
+import socket
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from agent.core.effects import CheckGate, StartAction
+from agent.core.enums import Action, Health
+from agent.core.protocol_version import FOOTPRINT_VERSION
+from agent.process.footprint import Footprint
+from agent.runtime import footprints
+from agent.runtime.footprints import Footprints, OwnerReport
+from tests.support.waiting import on_loop
+
+ABSENT = Footprint(programs=("absent",))
+RUNS = None
+
+
+async def infer(tmp_path, report, version=FOOTPRINT_VERSION):
+    """Return the result of each gate, in the order of their definition."""
+    context = Mock(state_dir=tmp_path)
+    context.cluster.owner_of.return_value = "a"
+    context.cluster.alive_peers.return_value = ["a"]
+    context.cluster.protocol_version.return_value = version
+    context.cluster.resources_in_service.return_value = {}
+    context.rpc.call = AsyncMock(return_value=report)
+    machine = Mock()
+    machine.spec.resources = [Mock(tag="app", touches=())]
+    standby = Footprints(
+        context, core=lambda: Mock(machines={"db": machine}), kits=dict, runtime_dir=tmp_path
+    )
+    requests = [StartAction(1, "db", "app", Action.CHECK, 1_000, gate=gate) for gate in CheckGate]
+    results = [await standby.infer_result(request) for request in requests]
+    return [RUNS if result is None else result.health for result in results]
+
+
+@pytest.mark.parametrize(
+    ("report", "expected"),
+    [
+        (OwnerReport({"app": ABSENT}, ("app",)), [Health.FAILED] * 3),
+        (OwnerReport({"app": ABSENT}), [Health.FAILED, Health.FAILED, RUNS]),
+        (OwnerReport({"app": ABSENT}, ("app",), ("app",)), [Health.FAILED, Health.FAILED, RUNS]),
+        (OwnerReport({}, ("app",)), [Health.UNKNOWN, RUNS, RUNS]),
+        (OwnerReport({"app with another id": ABSENT}, ("app",)), [Health.UNKNOWN, RUNS, RUNS]),
+    ],
+)
+@on_loop
+async def test_gates_without_local_instance_depend_on_owner(tmp_path, monkeypatch, report, expected):
+    monkeypatch.setattr(footprints, "OWNER_TIMEOUT_S", 0.01)
+    assert await infer(tmp_path, report) == expected
+
+
+@on_loop
+async def test_every_gate_runs_check_if_port_is_open(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        report = OwnerReport({"app": Footprint(ports=(server.getsockname()[1],))}, ("app",))
+        assert await infer(tmp_path, report) == [RUNS] * 3
+
+
+@on_loop
+async def test_older_owner_leaves_resource_unwatched_after_boot(tmp_path):
+    report = OwnerReport({"app": ABSENT}, ("app",))
+    assert await infer(tmp_path, report, FOOTPRINT_VERSION - 1) == [Health.UNKNOWN, RUNS, RUNS]
