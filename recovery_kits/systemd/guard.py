@@ -17,6 +17,7 @@ import time
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Run
@@ -31,7 +32,30 @@ MARKERS = Path("/run/kagemusha-guard")
 SHUTDOWN_UNIT = "kagemusha-shutdown.service"
 GUARDABLE = (".service", ".socket", ".timer", ".path", ".target")
 PREFIX = "zz-kagemusha-"  # Drop-ins apply in alphabetical order, and a later one can reset the conditions.
+MAX_UNIT_LENGTH = 227  # The name of a drop-in's temporary file then has 255 characters.
 _RELEASED = "released"
+
+
+class _Reloader:
+    """Coalesces concurrent reloads of systemd, each of which delays the checks of every unit."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._requested = 0
+        self._covered = 0  # The number of requests that preceded the start of the last successful reload.
+
+    async def reload(self, run: Run) -> None:
+        """Return once a reload that started after this call has succeeded."""
+        self._requested += 1
+        number = self._requested
+        async with self._lock:
+            if self._covered < number:
+                requested = self._requested
+                await run("systemctl", "--no-ask-password", "daemon-reload")
+                self._covered = requested
+
+
+_reloaders = WeakKeyDictionary[asyncio.AbstractEventLoop, _Reloader]()
 
 
 async def install_guard(run: Run, unit: str, mounts: Collection[Path] = (), *, owner: bool = False) -> None:
@@ -173,7 +197,7 @@ async def _replace_files(unit: str, old: Mapping[Path, str], new: Mapping[Path, 
 
 async def _reload_if_pending(run: Run, units: Iterable[str]) -> None:
     if flags := list(filter(Path.exists, map(_reload_flag, units))):
-        await run("systemctl", "--no-ask-password", "daemon-reload")
+        await _reloaders.setdefault(asyncio.get_running_loop(), _Reloader()).reload(run)
     for flag in flags:
         flag.unlink(missing_ok=True)
 

@@ -93,8 +93,10 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
     if not values["LoadState"] or not values["ActiveState"]:
         raise ValueError(f"the output of systemctl show contains no unit state: {output.strip()!r}")
     is_wrapper = name.endswith(".target") or _runs_nothing(values)
-    parts = sorted(part for part in _names(values["ConsistsOf"]) if is_wrapper and part.endswith(".service"))
-    started = _names(f"{values['Wants']} {values['Requires']}")
+    parts = sorted(
+        part for part in split_list(values["ConsistsOf"]) if is_wrapper and part.endswith(".service")
+    )
+    started = split_list(f"{values['Wants']} {values['Requires']}")
     return UnitStatus(
         name=name,
         load=values["LoadState"],
@@ -102,7 +104,7 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         sub=values["SubState"],
         result=values["Result"],
         file=values["UnitFileState"],
-        triggers=_names(values["TriggeredBy"]),
+        triggers=split_list(values["TriggeredBy"]),
         has_job=values["Job"] not in {"", "0"},
         source=values["SourcePath"],
         type=values["Type"],
@@ -116,8 +118,8 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         is_wrapper=is_wrapper,
         parts=tuple(parts),
         members=tuple(part for part in parts if part in started),
-        activates=() if values["Accept"] == "yes" else _names(values["Triggers"]),
-        connections=_names(values["Triggers"]) if values["Accept"] == "yes" else (),
+        activates=() if values["Accept"] == "yes" else split_list(values["Triggers"]),
+        connections=split_list(values["Triggers"]) if values["Accept"] == "yes" else (),
         stopped_at_s=int(values["InactiveEnterTimestampMonotonic"] or 0) / 1e6,
         has_crashed=_has_crashed(values),
         on_calendar=bool(values["TimersCalendar"]),
@@ -159,6 +161,7 @@ def _seconds(spans: str) -> float:
     return sum(float(count) * _SECONDS.get(unit, 0) for count, unit in re.findall(r"([\d.]+)([a-z]+)", spans))
 
 
-def _names(value: str) -> tuple[str, ...]:
-    """Split a list of unit names. systemctl quotes a name that contains a backslash, and doubles that."""
-    return tuple(name[1:-1].replace("\\\\", "\\") if name.startswith('"') else name for name in value.split())
+def split_list(value: str) -> tuple[str, ...]:
+    """Split a list from `systemctl show`, which quotes an item with a backslash or a space."""
+    items = re.findall(r'"((?:\\.|[^"\\])*)"|(\S+)', value)
+    return tuple(plain or re.sub(r'\\([\\"`$])', r"\1", quoted) for quoted, plain in items)

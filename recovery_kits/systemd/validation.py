@@ -7,7 +7,7 @@ import re
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Run, Same
 from recovery_kits.systemd import guard
-from recovery_kits.systemd.unit import UnitStatus
+from recovery_kits.systemd.unit import UnitStatus, split_list
 
 _REQUIREMENT_PROPERTIES = "FragmentPath,DropInPaths,ExecStart,User,Group"
 
@@ -34,7 +34,7 @@ async def unit_requirements(run: Run, name: str) -> list[Same]:
     """Return the unit's files, executable, user and group. Each node writes its own start guard."""
     output = await run("systemctl", "show", f"--property={_REQUIREMENT_PROPERTIES}", "--", name)
     properties = dict(line.partition("=")[::2] for line in output.splitlines())
-    files = [properties.get("FragmentPath", ""), *properties.get("DropInPaths", "").split()]
+    files = [properties.get("FragmentPath", ""), *split_list(properties.get("DropInPaths", ""))]
     program = re.search(r"path=([^ ;]+)", properties.get("ExecStart", ""))
     requirements = [Same("file", file) for file in files if file and f"/{guard.PREFIX}" not in file]
     requirements += [Same("program", program[1])] if program else []

@@ -7,6 +7,7 @@ cluster in any order, and each uses its own hierarchy.
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 from collections.abc import Iterator
 
@@ -78,7 +79,21 @@ KINDS = {
     "kinds.path": "[Path]\nPathChanged=/run/kinds",
     "srv-kinds.mount": "[Mount]\nWhat=tmpfs\nWhere=/srv/kinds\nType=tmpfs",
 }
+GENERATOR = """#!/bin/sh
+printf '[Service]\\nExecStart=sleep infinity\\n' | tee "$1/pod.service" >"$1/lone-pod.service"
+mkdir -p "$1/pods.target.wants"
+ln -s ../pod.service "$1/pods.target.wants"
+"""
+ESCAPED = r"site@shop\x2d1.service"
+LONG_NAMES = [rf"queue@{'long' * 40}\x2d{number}.service" for number in range(12)]
 FILES = {
+    "/etc/systemd/system-generators/pods": GENERATOR,
+    "/etc/systemd/system/pods.target": f"[Unit]{INSTALL}",
+    "/etc/systemd/system/static.service": "[Service]\nExecStart=sleep infinity",
+    "/etc/systemd/system/site@.service": "[Service]\nExecStart=sleep infinity",
+    f"/etc/systemd/system/{ESCAPED}.d/limits.conf": "[Service]\nLimitNOFILE=999",
+    "/etc/systemd/system/queue@.service": f"[Unit]\nRequires={ESCAPED}\n"
+    f"[Service]\nExecStart=sleep infinity{INSTALL}",
     "/usr/local/lib/kage-with-faults": KAGE,
     "/etc/systemd/system/web.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
     "/etc/systemd/system/again.service": f"[Service]\nExecStart=sleep infinity{INSTALL}",
@@ -306,6 +321,34 @@ def test_every_kind_of_unit_that_protect_accepts_is_returned(cluster: Cluster) -
     assert {states(owner, unit) for unit in KINDS} == {("active", "enabled")}
     assert {states(standby, unit) for unit in KINDS} == {("inactive", "disabled")}
     assert "Added by" not in client(owner).config().text
+
+
+def test_generated_and_static_units_are_returned_and_start_at_boot(cluster: Cluster) -> None:
+    owner, standby, _ = cluster.boxes.values()
+    units = ("pod.service", "lone-pod.service", "static.service")
+    for box in (owner, standby):
+        box.run("systemctl", "enable", "pods.target")
+    owner.run("systemctl", "start", *units)
+    owner.run("systemd-run", "--unit=fleeting", "sleep", "infinity")
+    assert "transient" in kage(owner, "protect fleeting --no-vip --dry-run", 1)
+    kage(owner, f"protect {' '.join(units)} --no-vip --yes")
+    kage(owner, "unprotect pod --yes")
+    assert {states(owner, unit)[0] for unit in units} == {"active"}
+    starters = [owner.unit_property(unit, "WantedBy") for unit in units]
+    assert starters == ["pods.target", "multi-user.target", "multi-user.target"]
+    assert not can_start(standby, "pod.service")
+
+
+@pytest.mark.long
+def test_many_units_with_long_and_escaped_names_move_and_are_returned(cluster: Cluster) -> None:
+    first, second, _ = cluster.boxes.values()
+    first.run("systemctl", "enable", "--now", *LONG_NAMES)
+    kage(first, f"protect {shlex.quote(ESCAPED)} --no-vip --yes")
+    assert not can_start(second, ESCAPED)
+    kage(first, "switchover site-shop-x2d1")
+    assert "start guards" not in kage(first, "unprotect site-shop-x2d1 --yes")
+    assert {states(second, unit) for unit in LONG_NAMES} == {("active", "enabled")}
+    assert {states(first, unit) for unit in LONG_NAMES} == {("inactive", "disabled")}
 
 
 def test_destroy_returns_service_of_another_node_and_allows_a_new_cluster(doomed_cluster: Cluster) -> None:

@@ -7,7 +7,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.routes.openapi import Operation, post
-from agent.api.transport.responses import decode, read_body, to_json
+from agent.api.transport.responses import MAX_HOST_BODY_BYTES, decode, read_body, to_json
 from agent.core.ids import NodeId
 from agent.services.hosts.messages import HostReport, HostRequest
 from agent.services.hosts.service import HostService
@@ -33,5 +33,6 @@ class HostEndpoints:
 
     async def submit(self, request: Request) -> Response:
         """Have a node execute a host request, and respond with its report."""
-        body = decode(await read_body(request), HostBody, 'send {"node": "NODE", "request": {"action": …}}')
+        content = await read_body(request, MAX_HOST_BODY_BYTES)
+        body = decode(content, HostBody, 'send {"node": "NODE", "request": {"action": …}}')
         return to_json(await self._hosts.submit(NodeId(body.node), body.request))

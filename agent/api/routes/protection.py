@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from agent.api.routes.openapi import Guard, Operation, console_get, console_post
 from agent.api.transport.caller import current_caller
-from agent.api.transport.responses import HttpError, decode, read_body, to_json
+from agent.api.transport.responses import MAX_HOST_BODY_BYTES, HttpError, decode, read_body, to_json
 from agent.api.views.facade import Facade
 from agent.decoding import convert
 from agent.services.hosts.messages import (
@@ -82,7 +82,7 @@ class ProtectionEndpoints:
 
     async def plan(self, request: Request) -> Response:
         """Start a dry run. The response to an invalid command also lists the invalid `fields`."""
-        content = await read_body(request)
+        content = await read_body(request, MAX_HOST_BODY_BYTES)
         try:
             body = decode(content, PlanBody, _PLAN_HINT)
         except HttpError as error:

@@ -19,6 +19,7 @@ T = TypeVar("T")
 
 MAX_BODY_BYTES = 4_096
 MAX_CONFIG_BODY_BYTES = 2 << 20  # Limit for a JSON body that contains a configuration file.
+MAX_HOST_BODY_BYTES = 768 << 10  # Limit for a list of units, which must fit into one RPC message.
 MAX_EVENT_ID = 2**63 - 1  # The largest integer that the event store can hold.
 
 

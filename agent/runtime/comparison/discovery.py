@@ -22,7 +22,7 @@ from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide
 from agent.runtime.comparison.usage import paths_in_use
 from recovery_kits.contract import Run, Same
-from recovery_kits.systemd.unit import query_unit
+from recovery_kits.systemd.unit import query_unit, split_list
 
 ETC = Path("/etc")
 MAX_PROCESSES = 64
@@ -137,14 +137,14 @@ def _find_entries(
 ) -> set[Path]:
     stem, _, instance = Path(unit["Id"]).stem.partition("@")
     # The directory of a template also configures its other instances, which may belong to one host.
-    names = [] if instance else [*packages, *(Path(name).stem for name in unit["Names"].split())]
+    names = [] if instance else [*packages, *(Path(name).stem for name in split_list(unit["Names"]))]
     environment = [Path(line.rpartition(" (")[0]) for line in unit["EnvironmentFiles"].splitlines()]
     environment = [file for path in environment if not scope.moves(path) for file in _matches(path)]
     files = [*environment, *_argument_paths(unit, environment, scope)]
     files += [path for path in map(Path, conffiles) if not _HOUSEKEEPING.fullmatch(_etc_name(path))]
-    definition = (unit["FragmentPath"], *unit["DropInPaths"].split())
+    definition = (unit["FragmentPath"], *split_list(unit["DropInPaths"]))
     files += [Path(path) for path in definition if path and not is_distributed(path)]
-    directories = [ETC / name for name in unit["ConfigurationDirectory"].split()]
+    directories = [ETC / name for name in split_list(unit["ConfigurationDirectory"])]
     # systemd writes a slash as a dash. Postfix's default instance is "-", which must not yield the root.
     directories += [ETC / stem / instance, ETC / stem / instance.replace("-", "/").lstrip("/")]
     directories += [directory for file in files for directory in _directories_of(file, names)]

@@ -121,13 +121,11 @@ def _prepare(request: Prepare, state_dir: Path) -> None:
     record.units = {unit: system.unit_state(unit) for unit in request.units} | record.units
     save_record(state_dir, request.hierarchy, record)
     guarded = [unit for unit in request.units if unit not in request.unguarded]
-    for unit in (unit for unit in request.units if unit not in guarded):
-        system.set_enabled(unit, enabled=False)
+    system.set_all_enabled([unit for unit in request.units if unit not in guarded], enabled=False)
     if request.keeps_running:  # On the active node, the kit installs the guards.
         return
     system.close_guards(guarded, [mirror_setup.mount_point(request.hierarchy), *paths] if paths else [])
-    for unit in (unit for unit in guarded if unit in request.enabled):
-        system.set_enabled(unit, enabled=True)
+    system.set_all_enabled([unit for unit in guarded if unit in request.enabled], enabled=True)
     system.stop_units(request.units)
     for path in paths:
         if str(path) not in record.originals or directories.has_entries(path):
@@ -153,8 +151,8 @@ def _revert(request: Revert, state_dir: Path) -> None:
         for unit in request.units
         if unit in record.units
     }
-    for unit, state in earlier.items():
-        system.set_enabled(unit, enabled=state.enabled)
+    system.set_all_enabled([unit for unit, state in earlier.items() if not state.enabled], enabled=False)
+    system.set_all_enabled([unit for unit, state in earlier.items() if state.enabled], enabled=True)
     # An earlier guard may protect stale data.
     unguarded = [unit for unit, state in earlier.items() if state.running or not state.guarded]
     if unguarded:

@@ -16,6 +16,7 @@ from agent.services.hosts.messages import Delegate, HostError, HostRecord, HostR
 from agent.services.hosts.record import load_record, pending_settings_path, save_record
 from agent.system.atomic_file import replace_file
 from recovery_kits.systemd import guard
+from recovery_kits.systemd.unit import split_list
 
 DIRECTORY = "unprotect"  # In the state directory.
 STARTED_BY = "WantedBy,RequiredBy,BoundBy,UpheldBy,TriggeredBy"
@@ -25,7 +26,7 @@ ADDRESS_UNIT_HEADER = "# Written by `kage unprotect --keep-address`."
 
 def show(unit: str, properties: str) -> list[str]:
     """Return the words in the values of a unit's comma-separated properties."""
-    return system.systemctl("show", "--value", f"--property={properties}", "--", unit).split()
+    return list(split_list(system.systemctl("show", "--value", f"--property={properties}", "--", unit)))
 
 
 def flush_units() -> None:
@@ -57,17 +58,16 @@ def retire(request: Retire, state_dir: Path) -> HostReport:
     installed = [unit for unit in units if system.unit_state(unit).exists]
     if running := next(filter(system.is_running, installed), None):
         raise HostError(f"{running} is running on this standby", "stop it, and run the same command again")
-    for unit in installed:
-        system.set_enabled(unit, enabled=False)
+    system.set_all_enabled(installed, enabled=False)
     delete_address_units(request.addresses)
     flush_units()
     is_pulled_in = any(set(show(unit, STARTED_BY)).difference(units) for unit in installed)
     for unit in units:
         guard.forbid_start(unit)
-        if not (request.keeps_guards or is_pulled_in):
-            asyncio.run(guard.remove_guard(system.run_async, unit))
-        elif not guard.guard_files(unit):
-            asyncio.run(guard.install_guard(system.run_async, unit))
+    if request.keeps_guards or is_pulled_in:
+        system.close_guards([unit for unit in units if not guard.guard_files(unit)], [])
+    else:
+        asyncio.run(guard.remove_guard(system.run_async, *units))
     record = forget(state_dir, request.hierarchy)
     replace_file(_retirement_path(state_dir, request.hierarchy), request.receipt.encode())
     return HostReport(

@@ -21,6 +21,7 @@ MAX_ACCOUNTS = 1_000  # Of each kind.
 MAX_UNITS = 2_000
 ENABLED = frozenset({"enabled", "enabled-runtime"})
 POSTGRESQL_CONFIGS = Path("/etc/postgresql")
+_UNIT_DIRECTORIES = {"/etc/systemd/system", "/lib/systemd/system", "/usr/lib/systemd/system"}
 _DEBIAN_POSTGRESQL = re.compile(r"postgresql@([^-]+)-(.+)\.service")
 _START_MODE = re.compile(r"^[ \t]*(auto|manual)\b", re.MULTILINE)
 _SYSTEM_UNIT = re.compile(
@@ -33,6 +34,7 @@ _PROPERTIES = (
     "ActiveState",
     "UnitFileState",
     "FragmentPath",
+    "SourcePath",
     "MainPID",
     "TriggeredBy",
     "PartOf",
@@ -153,7 +155,7 @@ def unit_state(unit: str) -> UnitState:
 
 
 def set_enabled(unit: str, *, enabled: bool) -> None:
-    """Set whether a unit starts at boot, without starting or stopping it."""
+    """Set whether a unit starts at boot, if systemd allows that, without starting or stopping it."""
     if unit_state(unit).enabled == enabled:
         return
     if (start := start_conf(unit)) is not None:
@@ -162,8 +164,30 @@ def set_enabled(unit: str, *, enabled: bool) -> None:
         systemctl("daemon-reload")
     if not enabled:
         disable(unit)
-    elif start is None:
+    elif start is None and _can_enable(unit):
         systemctl("enable", "--", unit)
+
+
+def set_all_enabled(units: Sequence[str], *, enabled: bool) -> None:
+    """Apply `set_enabled` to several units. Those with an ordinary unit file share one reload of systemd."""
+    ordinary = list[str]()
+    for unit in units:
+        properties = show_unit(unit)
+        file = Path(properties["FragmentPath"]).resolve()
+        must_change = properties["UnitFileState"] == ("disabled" if enabled else "enabled")
+        if must_change and str(file.parent) in _UNIT_DIRECTORIES and start_conf(unit) is None:
+            ordinary.append(unit)
+        else:
+            set_enabled(unit, enabled=enabled)
+    if ordinary:
+        systemctl("enable" if enabled else "disable", "--", *ordinary)
+
+
+def _can_enable(unit: str) -> bool:
+    """Return whether `systemctl enable` applies to a unit. Of the generated ones, it accepts init scripts."""
+    properties = show_unit(unit)
+    is_fixed = properties["UnitFileState"] in {"generated", "static", "transient"}
+    return not is_fixed or Path(properties["SourcePath"]).parent.name == "init.d"
 
 
 def close_guards(units: Sequence[str], mounts: Sequence[Path]) -> None:

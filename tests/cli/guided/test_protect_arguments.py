@@ -82,3 +82,10 @@ def test_mirror_names_one_disk_for_all_nodes_or_one_for_each() -> None:
 def test_database_units_are_not_protected_as_plain_units(service: str, kit: str | None) -> None:
     engine = find_engine(service)
     assert (engine and engine.kit) == kit
+
+
+@pytest.mark.parametrize(
+    ("length", "has_mirror", "expected"), [(55, False, 55), (56, False, 31), (32, True, 31)]
+)
+def test_default_name_is_shortened_only_if_it_would_be_invalid(length, has_mirror, expected):
+    assert tables.default_name(f"{'a' * length}.service", has_mirror=has_mirror) == "a" * expected

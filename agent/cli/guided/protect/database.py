@@ -26,6 +26,7 @@ from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import pending_settings_path
 from agent.system.atomic_file import replace_file
 from recovery_kits.contract import CommandFailed, Health, KitError, VerifiesTakeover
+from recovery_kits.systemd.unit import split_list
 
 COPY_ATTEMPTS = 3
 CHECK_TIMEOUT_S = 300.0
@@ -34,7 +35,7 @@ CHECK_TIMEOUT_S = 300.0
 def managing_hierarchy(cluster: Cluster, unit: str) -> str | None:
     """Return the hierarchy that manages a unit, by its name or by the data directory of its server."""
     properties = host.show_unit(unit)
-    units = {unit, properties["Id"], *properties["PartOf"].split()}
+    units = {unit, properties["Id"], *split_list(properties["PartOf"])}
     data = Path(f"/proc/{properties['MainPID']}/cwd").resolve()
     for name, _, resource in cluster.resources("systemd", *ENGINES):
         if resource.get("unit") in units or ("data" in resource and Path(resource["data"]).resolve() == data):

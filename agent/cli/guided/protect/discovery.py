@@ -24,7 +24,7 @@ from agent.services.hosts import system
 from agent.services.hosts.directories import mounts_in
 from agent.services.hosts.mirror_setup import mount_point
 from agent.system.text import shell_word
-from recovery_kits.systemd.guard import GUARDABLE
+from recovery_kits.systemd.guard import GUARDABLE, MAX_UNIT_LENGTH
 
 _EDIT_HINT = "change the configuration with `kage config edit`"
 
@@ -53,7 +53,9 @@ class Discovery:
             raise StepError("a database is checked with a query", "omit --check", exits.USAGE)
         self._homes = {service: home for service in self.named if (home := self._find_home(service))}
         engine = find_engine(self.named[0])
-        default = engine.kit if engine else tables.default_name(self.named[0])
+        default = (
+            engine.kit if engine else tables.default_name(self.named[0], has_mirror=bool(options.mirror))
+        )
         self.name = str(options.hierarchy or next(iter(self._homes.values()), default))
         self._require_same_settings()
 
@@ -70,6 +72,7 @@ class Discovery:
         paths = self._find_paths(servers, has_units=bool(reasons))
         is_standalone = self._is_standalone(servers, list(reasons), paths)
         for unit in reasons:
+            self._require_manageable(unit)
             self._require_compatible(unit, paths)
         order = graph.order(list(reasons))
         tags = {unit: self._new_tag(f"{self.name}-server" if unit in servers else unit) for unit in order}
@@ -214,6 +217,19 @@ class Discovery:
             )
         return True
 
+    def _require_manageable(self, unit: str) -> None:
+        """Raise StepError if the cluster could not guard a unit, or could not start it again."""
+        if self._graph.values(unit, "Transient") == ["yes"]:
+            raise StepError(
+                f"{unit} is a transient unit, which systemd deletes when it stops",
+                "stop it, or replace it with a unit file on every node",
+            )
+        if len(unit) > MAX_UNIT_LENGTH and unit.endswith(GUARDABLE):
+            raise StepError(
+                f"the name of {unit} is too long for its start guard",
+                f"give the unit a name of at most {MAX_UNIT_LENGTH} characters",
+            )
+
     def _require_compatible(self, unit: str, paths: Sequence[Path]) -> None:
         """Raise StepError if systemd's dependencies contradict what the cluster already manages."""
         graph, required = self._graph, set(self._graph.requirements(unit))
@@ -246,8 +262,9 @@ class Discovery:
         ]
 
     def _new_tag(self, text: str) -> str:
-        stem = text if text == f"{self.name}-server" else tables.slug(text)
-        candidates = (stem if number == 1 else f"{stem}-{number}" for number in count(1))
+        stem = text if text == f"{self.name}-server" else tables.slug(text).lstrip("_-")
+        suffixes = ("" if number == 1 else f"-{number}" for number in count(1))
+        candidates = (stem[: tables.MAX_TAG_LENGTH - len(suffix)] + suffix for suffix in suffixes)
         self._tags.add(tag := next(tag for tag in candidates if tag not in self._tags))
         return tag
 

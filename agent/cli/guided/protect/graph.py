@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Mapping, Sequence
 from graphlib import TopologicalSorter
 
@@ -10,12 +9,13 @@ from agent.cli.guided import host
 from agent.cli.guided.protect.engines import find_engine
 from agent.cli.guided.steps import StepError
 from agent.services.hosts.system import is_system_unit
+from recovery_kits.systemd.unit import split_list
 
 _UNIT_TYPES = ("service", "socket", "target", "timer", "mount", "path")
 _REQUIREMENTS = ("Requires", "Requisite", "BindsTo")
 _DEPENDENTS = ("RequiredBy", "RequisiteOf", "BoundBy", "ConsistsOf", "PropagatesStopTo")
 _PROPERTIES = (
-    *("Id", "LoadState", "ActiveState", "Type", "RemainAfterExit", "Restart", "StateDirectory"),
+    *("Id", "LoadState", "ActiveState", "Type", "RemainAfterExit", "Restart", "StateDirectory", "Transient"),
     *("After", "Wants", "PartOf", "Triggers", "TriggeredBy", *_REQUIREMENTS, *_DEPENDENTS),
 )
 
@@ -31,9 +31,7 @@ class UnitGraph:
         if unit not in self._units:
             output = host.systemctl("show", f"--property={','.join(_PROPERTIES)}", "--", unit)
             self._units[unit] = dict(line.partition("=")[::2] for line in output.splitlines())
-        words = (word for name in properties for word in self._units[unit].get(name, "").split())
-        # systemctl quotes a name that contains an escape sequence.
-        return [shlex.split(word)[0] if word[0] == word[-1] == '"' else word for word in words]
+        return [word for name in properties for word in split_list(self._units[unit].get(name, ""))]
 
     def resolve(self, given: str, node: str) -> str:
         """Return the canonical name of a unit that the operator has named."""

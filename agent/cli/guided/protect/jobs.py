@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.cli.guided import host
+from recovery_kits.systemd.unit import split_list
 
 ROOT = Path("/")
 MAX_FILE_BYTES = 65_536
@@ -52,12 +53,11 @@ def _cron_jobs() -> Iterator[tuple[str, set[str], str]]:
 
 def _timer_jobs(protected: Collection[str]) -> Iterator[tuple[str, set[str], str]]:
     """Yield the name, the user and the commands of each active timer that is not `protected`."""
-    services = host.systemctl("show", "--value", "--property=Triggers", "--", "*.timer").split()
-    names = [name.strip('"').replace("\\\\", "\\") for name in services]  # systemctl quotes an escaped name.
+    names = split_list(host.systemctl("show", "--value", "--property=Triggers", "--", "*.timer"))
     blocks = host.systemctl("show", f"--property={_PROPERTIES}", "--", *names) if names else ""
     for block in blocks.split("\n\n"):
         values = dict(line.partition("=")[::2] for line in block.splitlines())
-        for timer in values.get("TriggeredBy", "").split():
+        for timer in split_list(values.get("TriggeredBy", "")):
             if timer.endswith(".timer") and timer not in protected and host.is_running(timer):
                 yield timer, {values.get("User", "")}, block
 

@@ -20,6 +20,8 @@ from agent.config.toml.durations import format_duration
 from agent.config.toml.editor import TomlEditor
 from agent.config.toml.positions import quoted, show_key
 
+MAX_TAG_LENGTH = 63
+_MAX_MIRROR_NAME_LENGTH = 31
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
@@ -41,9 +43,11 @@ def append(text: str, tables: str) -> str:
     return text + ("" if text.endswith("\n") else "\n") + tables
 
 
-def default_name(unit: str) -> str:
-    """Return the name of a unit's hierarchy, such as "app" for app.service."""
-    return slug(unit.rpartition(".")[0])
+def default_name(unit: str, *, has_mirror: bool = False) -> str:
+    """Return the name of a unit's hierarchy, such as "app" for app.service, shortened if necessary."""
+    name = slug(unit.rpartition(".")[0]).lstrip("_-")
+    is_limited = has_mirror or len(slug(unit)) > MAX_TAG_LENGTH
+    return name[:_MAX_MIRROR_NAME_LENGTH].rstrip("-") if is_limited else name
 
 
 def slug(text: str) -> str:

@@ -80,20 +80,38 @@ def start(units: Sequence[str]) -> Iterator[str]:
 
 
 def enable(units: Sequence[str]) -> Iterator[str]:
-    """Start the units at boot, and yield a message for each that nothing starts."""
-    for unit in units:
-        # systemd cannot enable a mount unit that it has generated from /etc/fstab.
-        if set(show(unit, "TriggeredBy")).isdisjoint(units) and not _is_fstab_mount(unit):
-            system.set_enabled(unit, enabled=True)
-        if system.start_conf(unit) is not None:  # This wrapper starts the clusters whose mode is `auto`.
-            system.set_enabled("postgresql.service", enabled=True)
+    """Start the units at boot, and yield a message for each that nothing can start."""
+    untriggered = [unit for unit in units if set(show(unit, "TriggeredBy")).isdisjoint(units)]
+    system.set_all_enabled(untriggered, enabled=True)
+    if any(map(system.start_conf, units)):  # This wrapper starts the clusters whose mode is `auto`.
+        system.set_enabled("postgresql.service", enabled=True)
+    starters = {unit: set(show(unit, STARTED_BY)) for unit in units if not system.unit_state(unit).enabled}
+    missing = _find_unstarted(starters)
+    for unit in reversed(untriggered):  # A unit that starts later may pull in the earlier ones.
+        if unit not in missing:
+            continue
+        properties = system.show_unit(unit)
+        if properties["UnitFileState"] == "transient" or not properties["FragmentPath"]:
+            yield f"nothing starts {unit} at boot, because it has no unit file; write and enable one"
+        else:
+            _add_to_boot_target(unit, Path(properties["FragmentPath"]))
+            missing = _find_unstarted({other: starters[other] for other in missing - {unit}})
+    if starters:
+        system.systemctl("daemon-reload")
     flush_units()
-    for unit in units:
-        if not system.unit_state(unit).enabled and not show(unit, STARTED_BY):
-            command = f"systemctl add-wants multi-user.target {shell_word(unit)}"
-            remedy = "remove its option noauto in /etc/fstab" if _is_fstab_mount(unit) else f"run `{command}`"
-            yield f"nothing starts {unit} at boot; {remedy}"
 
 
-def _is_fstab_mount(unit: str) -> bool:
-    return unit.endswith(".mount") and show(unit, "UnitFileState") == ["generated"]
+def _find_unstarted(starters: Mapping[str, set[str]]) -> set[str]:
+    """Return the units that no unit outside `starters` pulls in, even indirectly."""
+    missing = set(starters)
+    while started := {unit for unit in missing if starters[unit] - missing}:
+        missing -= started
+    return missing
+
+
+def _add_to_boot_target(unit: str, file: Path) -> None:
+    """Create the link of `systemctl add-wants`, which itself rejects a generated unit."""
+    link = guard.UNITS / "multi-user.target.wants" / unit
+    link.parent.mkdir(mode=0o755, exist_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(file)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
 import msgspec
@@ -35,5 +36,5 @@ class Report(msgspec.Struct, kw_only=True):
         if host.guards:
             self.notes.append(
                 f"start guards keep {node} from running a second or outdated instance. To reuse the units "
-                f"there, delete {' '.join(host.guards)} and run `systemctl daemon-reload`."
+                f"there, delete {shlex.join(host.guards)} and run `systemctl daemon-reload`."
             )
