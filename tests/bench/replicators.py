@@ -110,7 +110,7 @@ class Mirror:
     name, device = "mirror", "/dev/md/dir1"
 
     def __init__(self, pair: EbsPair, **parameters: Any) -> None:
-        self.pair, self.kit = pair, MirrorLab(pair.lab, tls=True, fast_resync=True, **parameters)
+        self.pair, self.kit = pair, MirrorLab(pair.lab, tls=True, **parameters)
         self.kit.dead_after_ms = _DEAD_AFTER_MS * pair.scale
         self.kit.set_up_without_resync()
         self._agreements = len(self.kit.requested_sets(SOURCE))
@@ -209,4 +209,4 @@ class CoarseMirror(Mirror):
     """A mirror of 1 TiB with a coarse bitmap, whose missed blocks a recorder notes."""
 
     def __init__(self, pair: EbsPair) -> None:
-        super().__init__(pair, bitmap_chunk_kib=256 << 10)
+        super().__init__(pair, bitmap_chunk_kib=256 << 10, fast_resync=True)

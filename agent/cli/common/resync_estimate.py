@@ -1,11 +1,14 @@
-"""Estimates the duration of a mirror's full resync, for `kage protect` and `kage doctor`."""
+"""Notes on the duration of a mirror's resyncs, for `kage protect` and `kage doctor`."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
 from contextlib import closing
+from pathlib import Path
 
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
 from agent.aws import AwsError, AwsSession
 from agent.cli.ui.units import format_bytes, format_seconds
 from recovery_kits.linux.disks import ebs_volume_id
@@ -30,6 +33,22 @@ async def describe_full_resync(
         f"about {format_seconds(size_bytes / rate)} at {format_bytes(rate)}/s ({basis}), or twice as long "
         f"under load. That standby cannot take over meanwhile. To shorten it, {remedy}."
     )
+
+
+def describe_coarse_bitmaps(socket: Path) -> list[str]:
+    """Return a note for each running mirror with a coarse bitmap. The agent does not have to be running."""
+    try:
+        mirrors = AgentClient(socket).mirrors()
+    except ApiError:
+        return []
+    return [
+        f"{mirror.tag} has a coarse bitmap, so a replica that returns can need a long resync. To shorten it, "
+        f"remove any bitmap_chunk_kib, run `kage mirror rebuild-bitmap {mirror.tag} --kind fine`, and then "
+        "switch over; see docs/how-to/operate-a-mirror.md"
+        for mirror in mirrors
+        for node in mirror.nodes.values()
+        if node.details and (bitmap := node.details.bitmap) and bitmap.chunk_bytes and bitmap.fine is False
+    ]
 
 
 async def _find_throughput(disks: Iterable[str], region: str | None) -> tuple[int, str]:

@@ -238,7 +238,7 @@ def _slow_resyncs(config: Config) -> Iterator[Finding]:
     return _finding(
         _of_kit(config, "mirror", lambda mirror: not mirror.fast_resync),
         "the resyncs of {} can be shortened",
-        "set fast_resync if the kernel supports it",
+        "convert a coarse bitmap as `kage doctor` advises; only a bitmap that stays coarse needs fast_resync",
     )
 
 

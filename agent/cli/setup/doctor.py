@@ -14,7 +14,7 @@ from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.common.host_checks import run_host_checks
 from agent.cli.common.proxy_warnings import find_proxy_warnings
-from agent.cli.common.resync_estimate import describe_full_resync
+from agent.cli.common.resync_estimate import describe_coarse_bitmaps, describe_full_resync
 from agent.cli.common.upgrade_warnings import describe_script_probes, find_upgrade_warnings
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
@@ -60,6 +60,8 @@ def show_doctor(options: Namespace) -> int:
             for check, find in (("trusted-proxies", find_proxy_warnings), ("upgrade", find_upgrade_warnings))
             for finding in find(config, options.socket)
         ]
+        if any(setup.kit == "mirror" for setup in config.resources.values()):
+            report.notes.extend(describe_coarse_bitmaps(options.socket))
     if options.json:
         print_json(report)
     else:

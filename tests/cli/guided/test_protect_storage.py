@@ -81,11 +81,8 @@ def test_confirmed_unrecognised_disk_is_used_without_overwriting_anything_else(
     assert cluster.resources("mirror")[0][2]["node"]["db-02"] == {"disk": "/dev/b"}
 
 
-@pytest.mark.parametrize("outdated", [[], ["db-02"]])
-def test_new_mirror_gets_fast_resync_unless_a_node_would_reject_the_key(outdated: list[str]) -> None:
-    cluster = FakeCluster(BLANK, erase="")
-    cluster.outdated = outdated
-    assert ("fast_resync = true" in Storage(cluster, "db").tables) == (not outdated)
+def test_new_mirror_has_no_key_for_a_coarse_bitmap() -> None:
+    assert "fast_resync" not in Storage(FakeCluster(BLANK, erase=""), "db").tables
 
 
 def test_creation_waits_until_formerly_in_sync_node_has_reported_its_blank_disk(created):

@@ -240,7 +240,6 @@ class Storage:
         port = next(port for port in count(MirrorParameters.port) if port not in used)
         mirror = {"kit": "mirror", "name": name, "tls": True, "port": port}
         mirror |= {"comm_path": self._cluster.options.mirror_path}
-        mirror |= {} if self._cluster.outdated else {"fast_resync": True}
         mirror |= {show_key(("node", node, "disk")): disk for node, disk in self._disks.items()}
         filesystem = {"kit": "filesystem", "depends_on": [self._tag], "device": f"/dev/md/{name}"}
         filesystem |= {"mount_point": str(mount_point(name)), "type": self._type}
