@@ -371,9 +371,13 @@ class Controls:
     async def _wait_until_equalized(self, source: Source) -> None:
         """Wait until a new mirror's unused space is identical, so that a difference indicates damage."""
         source.equalizer.is_awaited, idle_polls = True, 0
+        position = 0
         try:
             while not source.equalizer.is_complete:
-                idle_polls = 0 if source.state and source.state.sync_total_bytes else idle_polls + 1
+                has_advanced = source.equalizer.equal_bytes > position  # A step can fall between two polls.
+                position = source.equalizer.equal_bytes
+                is_active = has_advanced or (source.state and source.state.sync_total_bytes)
+                idle_polls = 0 if is_active else idle_polls + 1
                 is_stale = not all(controller.in_sync for controller in source.controllers.values())
                 is_stuck = idle_polls > _MAX_IDLE_POLLS or (is_stale and source.equalizer.percent is not None)
                 if source is not self.source or is_stuck:

@@ -113,6 +113,7 @@ class Source:
             self._may_sweep,
             self.preferred_chunk_bytes,
             apply_limit=self._pacer.apply,
+            resync_limit=lambda: self.resync_limit,
         )
         self._former_controllers = [LegController(node, hands) for node in former_peers(spec)]
         self._disk_stall = StallTimer(MAX_POLL_GAP_MS)

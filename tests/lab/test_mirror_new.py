@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.lab.disk import nothing
+from tests.lab.disk import nothing, some
 from tests.lab.guest import poll_until
 from tests.lab.lab import DEFAULT_GUEST, VmLab
 from tests.lab.leg_images import fill_with_garbage, read_image
@@ -22,6 +22,7 @@ from tests.released.checkout import checkout
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_200)]
 
 MIB, GIB, DEVICE = 1 << 20, 1 << 30, "/dev/md/dir1"
+STEP_BYTES = 16 * MIB  # The equalizer marks this much at 2 MiB/s.
 # Writes 200 pages of 8 KiB per second all over a file of 1,000 GiB.
 SCATTER = f"""
 import mmap, os, random, time
@@ -103,7 +104,51 @@ def test_target_takes_over_right_after_first_resync_and_finishes_equalizing(crea
         )
 
 
-def test_three_nodes_continue_equalizing_after_switchover_that_copies_nothing(create):
+def wait_copying_step(mirror, source):
+    """Wait until the equalizer is copying marked chunks."""
+    action = "cat /sys/block/md*/md/degraded /sys/block/md*/md/sync_action"
+    poll_until(lambda: mirror.call(source, "details")["equalized_percent"], TIMEOUT_S, "it has advanced")
+    poll_until(lambda: mirror.lab.guests[source].shell(action) == "0\nresync\n", TIMEOUT_S, "a step runs")
+
+
+def test_equalizer_copies_from_source_in_second_slot_despite_power_cuts(create):
+    line = "committed data."
+    read_digest = f"dd if={MOUNT}/table iflag=direct bs=1M status=none | md5sum"
+    with create(NODES, 96, resync_limit=MIB // 2) as mirror:
+        standby, owner = NODES
+        guest = mirror.lab.guests[owner]
+        mirror.wait_leg(standby, "in-sync")
+        fill = f"fallocate -l 70M {MOUNT}/other; yes '{line}' | head -c 4M >{MOUNT}/table; sync"
+        digest = mirror.lab.guests[standby].shell(f"{fill}; {read_digest}")
+        wait_copying_step(mirror, standby)
+        mirror.power_cut(standby, some(seed=1))
+        mirror.promote(owner, in_sync=NODES)
+        guest.run("mount", DEVICE, MOUNT)
+        mirror.start(standby)
+        wait_copying_step(mirror, owner)
+        mirror.power_cut(standby, some(seed=2))
+        mirror.wait_requested_set(owner, [owner])
+        mirror.start(standby)
+        wait_copying_step(mirror, owner)
+        mirror.wait_requested_set(owner, NODES)
+        requests = len(mirror.requested_sets(owner))
+
+        leg = read_image(mirror.lab.disk(owner))
+        damage_at = mirror.lab.disk(standby).read_bytes().rindex(f"{line}\n".encode() * 32)
+        assert leg.superblock.slot == 1
+        assert leg.blank_space.equal_bytes + 16 * MIB < damage_at
+        mirror.lab.guests[standby].shell(
+            f"dd if=/dev/zero of=/dev/vda seek={damage_at // 512} count=1 oflag=direct conv=fsync"
+        )
+        with mirror.writing(owner):
+            mirror.control(owner, "throttle", bytes_per_s="0")
+            mirror.wait_equalized(owner)
+        assert guest.shell(read_digest) == digest
+        assert_verified(mirror, owner)
+        assert mirror.requested_sets(owner)[requests:] == []
+
+
+def test_three_nodes_continue_equalizing_after_switchover(create):
     def read_percent(node):
         return mirror.call(node, "details")["equalized_percent"]
 
@@ -116,7 +161,7 @@ def test_three_nodes_continue_equalizing_after_switchover_that_copies_nothing(cr
         assert mirror.wait_job(SOURCE)["state"] == "done"
         switch_over(mirror, SOURCE, TARGET)
         for node in (SOURCE, "db-03"):
-            assert mirror.wait_leg(TARGET, "in-sync", node=node)["last_resync"]["bytes"] == 0
+            assert mirror.wait_leg(TARGET, "in-sync", node=node)["last_resync"]["bytes"] <= STEP_BYTES
         poll_until(lambda: read_percent(TARGET) is not None, TIMEOUT_S, "the new source has read the note")
         assert 0 < read_percent(TARGET) < 100
         assert_verified(mirror, TARGET)

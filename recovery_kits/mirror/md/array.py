@@ -13,6 +13,8 @@ Invariants:
 - The array gets a new bitmap before every full resync, so that an older leg is never mistaken for a leg that
   the current bitmap still describes (see rejoin.py).
 - A bitmap is removed only after its replacement is known to fit on every leg.
+- md copies data from the local leg, unless it cannot read that leg. A resync reads the first leg that is not
+  write-mostly. A `repair` pass would copy from the lowest slot, so none may cover any data.
 - Every method is idempotent and may be interrupted.
 """
 
@@ -381,18 +383,48 @@ class Array:
             await self._stop_sweep()
             state = await self.state()
             if state is None or state.sync_action != CHECK:
-                await self._write("sync_min", "0")  # Otherwise md would continue an interrupted pass.
-                await self._write("sync_action", CHECK)
+                await self.check_from(0)
 
-    async def start_sweep(self) -> None:
-        """Start to copy the dirty chunks between the legs, unless the array is degraded or busy."""
+    async def check_from(self, offset_bytes: int) -> None:
+        """Start an md `check` pass at `offset_bytes`, which must be a multiple of 4096."""
+        await self._write("sync_min", str(offset_bytes // SECTOR))
+        await self._write("sync_action", CHECK)
+
+    async def start_sweep(self, chunks: range = range(0)) -> bool:
+        """Start to copy the dirty chunks and `chunks` from the local leg to the others.
+
+        Return False, and do nothing, if the array is degraded or busy.
+        """
+
+        def schedule() -> None:
+            # Between these writes, md may serve reads from a target (see `SWEEP_START`).
+            directory = self._md_directory()
+            if chunks:
+                _write(directory / "bitmap_set_bits", f"{chunks[0]}-{chunks[-1]}")
+            _write(directory / "resync_start", SWEEP_START)
+
         async with self._pass_lock:
             state = await self._sysfs_reader.run(self._running)
-            is_idle = state.sync_action == IDLE and await self._attribute("resync_start") == _NO_RESYNC
-            if is_idle and state.chunk_bytes and not state.degraded:
-                async with self._frozen():
-                    await self._write("resync_start", SWEEP_START)
-                self.needs_sweep = False
+            is_busy = state.sync_action != IDLE or await self._attribute("resync_start") != _NO_RESYNC
+            if is_busy or state.degraded or not state.chunk_bytes:
+                return False
+            await self._prefer_local_leg(state)
+            async with self._frozen():
+                await self._blocking.run(schedule)
+            self.needs_sweep = False
+            return True
+
+    async def has_swept(self) -> bool:
+        """Return whether the last sweep has reached its end with every leg."""
+        if await self._attribute("resync_start") != _NO_RESYNC:
+            return False
+        return not ((await self._sysfs_reader.run(self._running)).degraded or self.needs_sweep)
+
+    async def _prefer_local_leg(self, state: ArrayState) -> None:
+        """Make every other leg write-mostly. An interrupted `add` leaves the flag unset."""
+        for member in state.members:
+            if member.name != kernel_name(self.disk) and not member.write_mostly:
+                await self._set_member_state(member.name, "writemostly")
 
     async def stop_sweep(self) -> None:
         """Cancel any sweep, and set `needs_sweep`. The chunks that it has not reached stay dirty."""
@@ -413,12 +445,12 @@ class Array:
         await self._write("sync_action", REPAIR)
 
     async def has_reached_end(self) -> bool:
-        """Return whether the last `repair` pass was completed, provided that it did not start at 0."""
+        """Return whether the last `check` pass was completed, provided that it did not start at 0."""
         return await self._attribute("sync_min") == "0"
 
     async def interrupt_repair(self) -> None:
-        """End a running `repair` pass."""
-        if (await self._sysfs_reader.run(self._running)).sync_action == REPAIR:
+        """End a running `repair` or `check` pass."""
+        if (await self._sysfs_reader.run(self._running)).sync_action in {REPAIR, CHECK}:
             await self._write("sync_action", IDLE)
             await self._settled_state()
 
@@ -475,6 +507,7 @@ class Array:
             raise self._error(
                 "cannot start the resync: the array currently has no write-intent bitmap; repeat the command"
             )
+        await self._prefer_local_leg(state)
         async with self._frozen():
             await self._mark_dirty(_chunks_from(offset_bytes, state), resync=True)
 

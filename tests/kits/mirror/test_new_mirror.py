@@ -85,14 +85,14 @@ async def test_interrupted_attachment_passes_its_seed_on_until_md_has_used_it(mo
 class Mirror:
     """An `Equalizer` with a fake array, and the notes on that array's legs."""
 
-    def __init__(self, monkeypatch, note=NEW):
+    def __init__(self, monkeypatch, note=NEW, mode="sync", limit=0):
         self.notes = {"/dev/sdx": note}
         monkeypatch.setattr(equalizer, "write_note", self.notes.__setitem__)
         self.array = AsyncMock(needs_sweep=False)
-        self.leg = SimpleNamespace(is_responsive=True, link=SimpleNamespace(device="nbd0"))
+        self.leg = SimpleNamespace(is_responsive=True, details=dict, link=SimpleNamespace(device="nbd0"))
         self.may_run = True
         context = SimpleNamespace(
-            spec=SPEC,
+            spec=replace(SPEC, mode=mode),
             array=self.array,
             read_local=AsyncMock(side_effect=lambda: SimpleNamespace(blank_space=self.notes["/dev/sdx"])),
             are_all_responsive=lambda: self.leg.is_responsive,
@@ -101,13 +101,19 @@ class Mirror:
             log=lambda _line: None,
         )
         self.equalizer = equalizer.Equalizer(
-            context, [self.leg], lambda: self.may_run, lambda _size: 64 * MIB, apply_limit=AsyncMock()
+            context,
+            [self.leg],
+            lambda: self.may_run,
+            lambda _size: 64 * MIB,
+            apply_limit=AsyncMock(),
+            resync_limit=lambda: limit,
         )
 
     async def poll(self, **state):
         members = (member("sdx"), member("nbd0", slot=1, write_mostly=True))
         self.array.state.return_value = replace(
-            RUNNING, **{"degraded": 0, "members": members, "chunk_bytes": 2 * MIB, **state}
+            RUNNING,
+            **{"degraded": 0, "members": members, "chunk_bytes": 2 * MIB, "size_bytes": 2_047 * MIB, **state},
         )
         await self.equalizer._advance()
 
@@ -116,17 +122,18 @@ class Mirror:
 async def test_pass_is_throttled_and_recorded_on_every_leg_until_it_reaches_the_end(monkeypatch):
     mirror = Mirror(monkeypatch)
     await mirror.poll(degraded=1)
-    mirror.array.repair_from.assert_not_called()
+    mirror.array.check_from.assert_not_called()
     await mirror.poll()
     mirror.array.renew_bitmap.assert_awaited_once_with(64 * MIB)
     assert mirror.equalizer.default_limit
-    await mirror.poll(sync_action="repair", sync_done_bytes=5 * MIB + 512)
+    await mirror.poll(sync_action="check", sync_done_bytes=5 * MIB + 512)
     assert mirror.notes == dict.fromkeys(("/dev/sdx", "/dev/nbd0"), BlankSpace(FIRST.created, 5 * MIB))
     mirror.array.has_reached_end.return_value = False
-    await mirror.poll(last_sync_action="repair")
-    mirror.array.repair_from.assert_awaited_with(5 * MIB)
+    await mirror.poll(last_sync_action="check")
+    await mirror.poll(last_sync_action="check")
+    mirror.array.check_from.assert_awaited_with(5 * MIB)
     mirror.array.has_reached_end.return_value = True
-    await mirror.poll(last_sync_action="repair")
+    await mirror.poll(last_sync_action="check")
     await mirror.poll()
     assert set(mirror.notes.values()) == {None}
     assert (mirror.equalizer.is_complete, mirror.equalizer.default_limit) == (True, 0)
@@ -137,10 +144,10 @@ async def test_pass_is_throttled_and_recorded_on_every_leg_until_it_reaches_the_
 async def test_pass_that_lost_a_leg_does_not_count(monkeypatch):
     mirror = Mirror(monkeypatch)
     await mirror.poll()
-    await mirror.poll(sync_action="repair", sync_done_bytes=5 * MIB, degraded=1)
-    await mirror.poll(last_sync_action="repair", degraded=1)
+    await mirror.poll(sync_action="check", sync_done_bytes=5 * MIB, degraded=1)
+    await mirror.poll(last_sync_action="check", degraded=1)
     assert not mirror.equalizer.default_limit
-    await mirror.poll(last_sync_action="repair")
+    await mirror.poll(last_sync_action="check")
     assert set(mirror.notes.values()) == {BlankSpace(FIRST.created)}
 
 
@@ -148,9 +155,10 @@ async def test_pass_that_lost_a_leg_does_not_count(monkeypatch):
 @on_loop
 async def test_pass_yields_to_shutdown_of_target_unless_that_would_block(monkeypatch, is_responsive):
     mirror = Mirror(monkeypatch)
+    await mirror.poll()
     mirror.may_run = False
     mirror.leg.is_responsive = is_responsive
-    await mirror.poll(sync_action="repair")
+    await mirror.poll(sync_action="check")
     assert mirror.array.interrupt_repair.called is is_responsive
 
 
@@ -160,4 +168,68 @@ async def test_pass_starts_only_after_a_due_sweep(monkeypatch):
     mirror = Mirror(monkeypatch)
     mirror.array.needs_sweep = True
     await mirror.poll()
+    mirror.array.check_from.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("mode", "limit", "start_mib", "chunks"),
+    [
+        ("sync", 0, 5, range(2, 130)),
+        ("sync", 1, 5, range(2, 3)),
+        ("sync", 900 * MIB, 5, range(2, 514)),
+        ("async", 0, 5, range(2, 18)),
+        ("sync", 0, 2_040, range(1_020, 1_024)),
+    ],
+)
+@on_loop
+async def test_difference_is_copied_by_a_bounded_sweep(monkeypatch, mode, limit, start_mib, chunks):
+    mirror = Mirror(monkeypatch, BlankSpace(FIRST.created, start_mib * MIB), mode, limit)
+    await mirror.poll()
+    await mirror.poll(sync_action="check", sync_done_bytes=2_045 * MIB, mismatch_bytes=512)
+    mirror.array.start_sweep.assert_awaited_once_with(chunks)
     mirror.array.repair_from.assert_not_called()
+
+
+@on_loop
+async def test_only_completed_steps_count_and_comparison_continues_after_a_gibibyte(monkeypatch):
+    mirror = Mirror(monkeypatch, BlankSpace(FIRST.created, 2 * MIB))
+    await mirror.poll()
+    await mirror.poll(last_sync_action="check", mismatch_bytes=512)
+    await mirror.poll(sync_action="sweep", sync_done_bytes=2_000 * MIB)
+    mirror.array.has_swept.return_value = False
+    await mirror.poll()
+    assert mirror.notes["/dev/sdx"].equal_bytes == 2 * MIB
+    mirror.array.has_swept.return_value = True
+    for _ in range(4):
+        await mirror.poll()
+    mirror.array.check_from.assert_awaited_with(1_026 * MIB)
+
+
+@on_loop
+async def test_next_step_waits_for_backlog_of_async_target(monkeypatch):
+    mirror = Mirror(monkeypatch, mode="async")
+    await mirror.poll()
+    await mirror.poll(sync_action="check", mismatch_bytes=512)
+    for lag_s, steps in ((5.0, 1), (0.1, 2)):
+        mirror.leg.details = {"lag_s": lag_s}.copy
+        await mirror.poll()
+        assert mirror.array.start_sweep.await_count == steps
+
+
+@on_loop
+async def test_pause_stops_the_step(monkeypatch):
+    mirror = Mirror(monkeypatch)
+    await mirror.poll()
+    await mirror.poll(sync_action="check", mismatch_bytes=512)
+    async with mirror.equalizer.paused():
+        mirror.array.stop_sweep.assert_awaited_once()
+        assert not mirror.equalizer.default_limit
+
+
+@pytest.mark.parametrize("action", ["repair", "check"])
+@on_loop
+async def test_pass_of_previous_agent_is_interrupted_and_does_not_count(monkeypatch, action):
+    mirror = Mirror(monkeypatch)
+    await mirror.poll(sync_action=action, sync_done_bytes=5 * MIB)
+    mirror.array.interrupt_repair.assert_awaited_once()
+    assert mirror.notes == {"/dev/sdx": NEW}

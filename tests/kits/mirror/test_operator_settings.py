@@ -248,7 +248,9 @@ async def test_verify_waits_until_unused_space_is_equalized(
     monkeypatch.setattr("recovery_kits.mirror.control._POLL_INTERVAL_S", 0.001)
     await run_verify(world, monkeypatch)
     source: Any = world.kit._controls.source
-    source.equalizer = equalizer = SimpleNamespace(is_complete=False, percent=3.0, is_awaited=False)
+    source.equalizer = equalizer = SimpleNamespace(
+        is_complete=False, percent=3.0, equal_bytes=4096, is_awaited=False
+    )
     source.state = replace(RUNNING, sync_action="repair", sync_total_bytes=1 << 30)
     verifying = asyncio.ensure_future(run_verify(world, monkeypatch))
     await until(lambda: equalizer.is_awaited)
@@ -263,7 +265,10 @@ async def test_verify_fails_if_equalizing_does_not_start(world, monkeypatch):
     monkeypatch.setattr("recovery_kits.mirror.control._POLL_INTERVAL_S", 0)
     await run_verify(world, monkeypatch)
     source = world.kit._controls.source
-    source.state, source.equalizer = RUNNING, SimpleNamespace(is_complete=False, percent=3.0)
+    source.state, source.equalizer = (
+        RUNNING,
+        SimpleNamespace(is_complete=False, percent=3.0, equal_bytes=4096),
+    )
     assert "not equalized yet" in await run_verify(world, monkeypatch)
 
 
