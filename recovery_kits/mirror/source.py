@@ -33,6 +33,7 @@ from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.recording.supervisor import Recording
 from recovery_kits.mirror.relay.launcher import RelayLauncher
+from recovery_kits.mirror.replication.crash_cost import CrashCost
 from recovery_kits.mirror.replication.equalizer import Equalizer
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 from recovery_kits.mirror.replication.leg_controller import LegContext, LegController
@@ -84,6 +85,7 @@ class Source:
         self._resync_limit, self._relays = resync_limit, relays
         self._chunk_kib = chunk_kib
         self._tender = PageTender(array, max_hot_pages, tools.log)
+        self._crash_cost = CrashCost(spec, array)
         self._pacer = ResyncPacer(array, lambda: self.resync_limit or self.equalizer.default_limit, tools.log)
         self.bitmap_lock = asyncio.Lock()  # held while a leg is added or the bitmap is replaced
         self._in_sync_set = InSyncSet(tools.replicas, tools.log, self._notify_change)
@@ -191,6 +193,7 @@ class Source:
                 )
                 group.create_task(self.equalizer.run())
                 group.create_task(self._tender.run(lambda: self.state))
+                group.create_task(self._crash_cost.run(lambda: self.state))
                 group.create_task(self._pacer.run(lambda: self.state is not None and self.state.is_resyncing))
                 if self._spec.uses_relays:
                     group.create_task(self._relays.keep_ready(self._spec.tag, self._tools.log))
@@ -341,6 +344,7 @@ class Source:
             "fine": self.state.is_fine,
             "wrapped": self.state.is_wrapped,
             "hot_bytes": self._tender.hot_bytes,
+            "crash_resync_bytes": self._crash_cost.resync_bytes,
             "why": self._tender.problem,
         }
 

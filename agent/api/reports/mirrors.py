@@ -79,6 +79,7 @@ class BitmapDetails(msgspec.Struct, frozen=True, kw_only=True):
     wrapped: bool = False  # The array runs on the devices that can keep pages of a fine bitmap in RAM.
     hot_bytes: int = 0  # The data that the pages in RAM cover, which a crash of the source would resync.
     why: str = ""  # The reason why the last attempt to move pages has failed.
+    crash_resync_bytes: int | None = None  # The size of the resync if the source crashed now, if it is known.
 
 
 class JobDetails(msgspec.Struct, frozen=True, kw_only=True):

@@ -125,6 +125,9 @@ def _activity(mirror: MirrorReport) -> Iterator[Cell]:
             yield Cell(f"{node}: the start waited {attach_ms / 1_000:.1f} s to attach the replicas", "dim")
         if replica.details is not None and (equal := replica.details.equalized_percent) is not None:
             yield Cell(f"unused space: {equal:.0f} % equalized; a takeover does not depend on it", "dim")
+        bitmap = replica.details.bitmap if replica.details is not None else None
+        if bitmap is not None and bitmap.crash_resync_bytes is not None:
+            yield Cell(f"{node}: a crash now would resync {format_bytes(bitmap.crash_resync_bytes)}", "dim")
         job = replica.details.job if replica.details is not None else None
         if job is not None and job.state != "failed":  # A failed job is already shown among the warnings.
             percent = f" {job.percent:.0f} %" if job.percent is not None and job.state == "running" else ""

@@ -313,3 +313,16 @@ def test_downgrade_plan_names_conversion_of_fine_bitmap(
     assert kage("upgrade", "--plan", f"./kagemusha_{version}-1+py3.11_amd64.deb") == 0
     plan = capsys.readouterr().out
     assert [step for step in ("--kind coarse", "kage switchover") if step in plan] == steps
+
+
+@pytest.mark.parametrize("size_bytes", [None, 0, 64 << 30])
+def test_status_shows_what_a_crash_would_resync_if_that_is_known(
+    kage, agent, capsys, monkeypatch, size_bytes
+):
+    owner = kit_details(role="source", bitmap={"crash_resync_bytes": size_bytes})
+    report = mirror_report(BOTH, db_01=owner, db_02=target_details())
+    monkeypatch.setattr("agent.api.client.AgentClient.mirrors", lambda _client: [report])
+    agent.statuses = [BOTH]
+    kage("mirror", "status")
+    line = f"db-01: a crash now would resync {format_bytes(size_bytes or 0)}"
+    assert (line in capsys.readouterr().out) == (size_bytes is not None)

@@ -115,6 +115,9 @@ class Kernel:
         self.polls += 1
         return replace(RUNNING, members=tuple(self._members), chunk_bytes=65536)
 
+    async def traffic(self) -> None:
+        raise TimeoutError
+
     async def fail(self, device: str) -> None:
         self.actions.append(f"fail {device}")
 
