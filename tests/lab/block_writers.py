@@ -1,9 +1,11 @@
-"""Concurrent writers of self-describing blocks, run in a guest: `block_writers.py write|read DEVICE ...`.
+"""Concurrent writers of self-describing blocks, run in a guest: `block_writers.py VERB DEVICE ...`.
 
 `write DEVICE BLOCKS FIRST` writes to the first BLOCKS blocks until SIGTERM. One logical clock, which starts
 at FIRST, stamps the start and the end of each write; the start is also the write's id. Once a write is
 durable, the program prints "START END BLOCK COUNT". Lines appear in the order of END; the last is "stopped".
 With a further argument BURST_MS, all writers start one write together at that interval.
+
+`fill DEVICE BLOCKS ID` writes each of the first BLOCKS blocks once.
 
 `read DEVICE BLOCKS` prints the id that each block holds.
 """
@@ -31,6 +33,7 @@ _LENGTHS = (1, 1, 1, 2, 4, 16)  # in blocks
 _MAX_PAUSE_S = (
     0.01  # Maximum pause between writes. It leaves CPU time for the kit on the guest's single core.
 )
+_FILL_BLOCKS = 256
 _SIGNAL_POLL_S = 0.1
 _STAMP = struct.Struct("<QQ")  # the block's number and the write's id, repeated throughout the block
 
@@ -54,6 +57,16 @@ def read_ids(path: Path, blocks: int, offset: int = 0) -> Iterator[int]:
         file.seek(offset)
         for block in range(blocks):
             yield decode(block, file.read(BLOCK_BYTES))
+
+
+def fill(device: str, blocks: int, write_id: int) -> None:
+    """Durably write the first `blocks` blocks of a device, in large requests."""
+    file = os.open(device, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC)
+    aligned = memoryview(mmap.mmap(-1, _FILL_BLOCKS * BLOCK_BYTES))
+    for first in range(0, blocks, _FILL_BLOCKS):
+        content = b"".join(encode(block, write_id) for block in range(first, blocks)[:_FILL_BLOCKS])
+        aligned[: len(content)] = content
+        assert os.write(file, aligned[: len(content)]) == len(content)
 
 
 class Writers:
@@ -100,5 +113,7 @@ if __name__ == "__main__":
     if verb == "write":
         Writers(device, *map(int, numbers)).run()
         print("stopped")
+    elif verb == "fill":
+        fill(device, *map(int, numbers))
     else:
         print(" ".join(map(str, read_ids(Path(device), *map(int, numbers)))))

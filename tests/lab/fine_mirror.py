@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import contextmanager
 from itertools import combinations
 
 from recovery_kits.mirror import kit
 from recovery_kits.mirror.fine import helper
-from tests.lab import fine_traps
+from tests.lab import block_writers, fine_traps
 from tests.lab.block_writers import BLOCK_BYTES, read_ids
 from tests.lab.guest import poll_until
 from tests.lab.lab import DEFAULT_GUEST, NODES, VmLab
 from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import MirrorLab
-from tests.lab.recorded_mirror import FEW_BLOCKS, RecordedMirror
+from tests.lab.recorded_mirror import DEVICE, FEW_BLOCKS, RecordedMirror
 from tests.lab.write_history import WriteHistory
 from tests.lab.writes import TIMEOUT_S
 from tests.machines.machine import wait_until
@@ -56,6 +57,13 @@ class FineMirror(RecordedMirror):
         """Restart the writers. To save CPU time, those that accompany a boot or a resync work in bursts."""
         self.is_light = blocks == FEW_BLOCKS
         super().write(blocks)
+
+    def fill(self, blocks):
+        """Write to each of the first `blocks` blocks, so that a resync cannot skip any without notice."""
+        write_id = self.history.start_run()
+        argv = (block_writers.__file__, "fill", DEVICE, str(blocks), str(write_id))
+        self.guest.run(sys.executable, "-I", "-S", *argv, timeout_s=TIMEOUT_S)
+        self.history.record(f"{write_id} {write_id + 1} 0 {blocks}")
 
     def take_target_away(self):
         """Cut the target's power under load, and wait until writes continue without it."""

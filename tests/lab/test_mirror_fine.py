@@ -10,6 +10,7 @@ from tests.lab.block_writers import BLOCK_BYTES
 from tests.lab.fine_mirror import BLOCKS, fine_mirror
 from tests.lab.guest import poll_until
 from tests.lab.lab import ADDRESSES, NODES
+from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import wait_settled
 from tests.lab.recorded_mirror import FEW_BLOCKS
 from tests.lab.writes import TIMEOUT_S
@@ -48,6 +49,83 @@ def rebuild(rig, kind):
     assert job["state"] == "done", job
     poll_until(lambda: rig.bitmap()["fine"] == (kind == "fine"), TIMEOUT_S, f"the bitmap is {kind}")
     return job["text"]
+
+
+def throttle(rig, bytes_per_s):
+    rig.mirror.control(rig.source, "throttle", bytes_per_s=str(bytes_per_s))
+
+
+def halt_resync_after(rig, offset_bytes):
+    """Let a resync run until the target's disk has a checkpoint beyond an offset, and slow it down there."""
+
+    def has_passed():
+        return (read_image(rig.lab.disk(rig.target)).superblock.recovered_bytes or 0) > offset_bytes
+
+    throttle(rig, 8 << 20)
+    poll_until(has_passed, TIMEOUT_S, "the resync has advanced")
+    throttle(rig, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_interrupted_resync_continues_without_copying_hot_pages(mode):
+    def return_target():
+        rig.mirror.start(rig.target)
+        rig.mirror.wait_leg(rig.source, "copying")
+        return rig.leg()["bytes_left"]
+
+    with fine_mirror(mode=mode) as rig:
+        rig.guest.shell("echo 1 | tee /sys/block/md*/md/bitmap/time_base")  # A lost mark is soon cleared.
+        rig.heat()
+        rig.stop_writers()
+        rig.mirror.control(rig.source, "pause", node=rig.target)
+        rig.mirror.wait_leg(rig.source, "paused")
+        rig.fill(BLOCKS // 2)
+        throttle(rig, 1)
+        rig.mirror.control(rig.source, "resume", node=rig.target)
+        for offset_mib in (30, 70):
+            rig.write(FEW_BLOCKS)
+            halt_resync_after(rig, offset_mib << 20)
+            rig.heat()
+            rig.cut(rig.target)
+            throttle(rig, 8 << 20)  # md sends data that never arrives.
+            rig.mirror.wait_leg(rig.source, "unreachable")
+            rig.stop_writers()
+            throttle(rig, 1)
+            if offset_mib == 70:  # Without the planned chunks, only md's own marks are copied.
+                rig.guest.shell(
+                    "for file in $(find /run -path '*/members/*'); do printf '\\0' >$file; done; ls $file"
+                )
+            bytes_left = return_target()
+            print(f"{bytes_left >> 20} MiB are left after {offset_mib} MiB")
+        assert bytes_left < HALF_BYTES or mode == "async"  # The relay's record has large regions.
+        throttle(rig, 0)
+        assert rig.check_rejoin()["kind"] == "union"
+
+
+@pytest.mark.long
+def test_crashes_during_resync_after_crash_lose_no_write():
+    with fine_mirror(resync_limit=8 << 20) as rig:
+        rig.heat()
+        poll_until(
+            lambda: rig.bitmap()["crash_resync_bytes"] >= 2 * HALF_BYTES, TIMEOUT_S, "the cost is shown"
+        )
+        rig.fail_over()
+        rig.heat()
+        rig.write(FEW_BLOCKS)
+        halt_resync_after(rig, 30 << 20)
+        rig.cut(rig.source)
+        rig.boot_source()
+        rig.mirror.wait_leg(rig.source, "copying")
+        rig.heat()
+        rig.write(FEW_BLOCKS)
+        halt_resync_after(rig, 60 << 20)
+        rig.cut(rig.target)
+        throttle(rig, 0)
+        rig.mirror.start(rig.target)
+        resync = rig.check_rejoin()
+        assert resync["kind"] == "union"
+        assert resync["bytes"] < 2 * HALF_BYTES
 
 
 def test_hot_pages_survive_killed_agent_and_power_cut_of_source():

@@ -42,7 +42,8 @@ class FineArray(Array):
         self.wrappers, self._log = Wrappers(spec, tools.run), tools.log
         self._protocol_version = tools.protocol_version
         self.placement_lock = asyncio.Lock()  # held while pages are placed or the bitmap is replaced
-        self._members = self.wrappers.directory / "members"  # has the UUID of each leg since the assembly
+        # Each leg since the assembly has a file here, named after its UUID, with the bits of its last resync.
+        self._members = self.wrappers.directory / "members"
 
     @property
     def may_be_fine(self) -> bool:
@@ -69,25 +70,39 @@ class FineArray(Array):
         """Drop the bits of a leg that has left this very wrapped array as a target, and was not used since.
 
         md has marked everything that such a leg lacks, so the ones of its hot pages need no resync.
+
+        After an interrupted resync, the leg keeps the bits of that resync from its checkpoint onwards. md
+        would lose the mark of a half-copied chunk if its resync thread saw the leg's failure before the
+        request to abort, which raid1_error in the kernel's drivers/md/raid1.c makes a moment later.
         """
         if isinstance(returning, NoLeg) or returning.bitmap is None:
             return returning
         ours, theirs = running.superblock, returning.superblock
-        was_only_target = theirs.write_mostly and theirs.device_in_slot(ours.slot) == ours.number
-        was_member = (self._members / str(theirs.device_uuid)).exists()
-        if not (was_member and was_only_target) or theirs.is_recovering:
+        if not theirs.write_mostly or theirs.device_in_slot(ours.slot) != ours.number:
             return returning
-        return replace(returning, bitmap=replace(returning.bitmap, dirty=Chunks()))
+        try:
+            planned = (self._members / str(theirs.device_uuid)).read_bytes()
+        except OSError:
+            return returning
+        bits = 0
+        if theirs.recovered_bytes is not None:
+            if not planned:  # Release 0.5.0 has added the leg.
+                return returning
+            checkpoint = theirs.recovered_bytes // returning.bitmap.header.chunk_bytes
+            bits = returning.bitmap.dirty.bits & (
+                int.from_bytes(planned, "little") >> checkpoint << checkpoint
+            )
+        return replace(returning, bitmap=replace(returning.bitmap, dirty=Chunks(bits=bits)))
 
     async def re_add(self, device: str, chunks: Chunks) -> None:
         """Re-add a returning leg, and record that it is a member."""
         await super().re_add(device, chunks)
-        await self._record_member(device)
+        await self._record_member(device, chunks)
 
     async def add(self, device: str) -> None:
         """Add a new leg, and record that it is a member."""
         await super().add(device)
-        await self._record_member(device)
+        await self._record_member(device, Chunks())  # md/resume.py derives the rest of a full resync.
 
     async def remove(self, device: str) -> None:
         """Remove a faulty leg from the array, and then its wrapper."""
@@ -241,11 +256,12 @@ class FineArray(Array):
     def _is_wrapped(self) -> bool:
         return self.wrappers.is_wrapped(self.disk)
 
-    async def _record_member(self, device: str) -> None:
+    async def _record_member(self, device: str, planned: Chunks) -> None:
         if self._is_wrapped:
             with suppress(OSError):  # Without the record, the leg's next resync is only larger.
                 self._members.mkdir(exist_ok=True)
-                (self._members / str((await self.read_member(device)).superblock.device_uuid)).touch()
+                record = self._members / str((await self.read_member(device)).superblock.device_uuid)
+                record.write_bytes(planned.bits.to_bytes(planned.bits.bit_length() // 8 + 1, "little"))
 
     async def _write_back(self, leg: str) -> None:
         try:
