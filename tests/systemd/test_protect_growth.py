@@ -48,7 +48,10 @@ def assert_protected(box):
 
 def test_directories_join_protected_service_with_one_stop_and_lose_no_write(cluster):
     owner, standby = cluster.boxes.values()
-    standby.run("touch", "/srv/second/own")
+    standby.run("truncate", "--size=2M", "/srv/second/own")
+    assert "db-02 has far more data in /srv/second" in kage(cluster, GROW, code=1)
+    assert "db-02: 2.0 MiB in 1 file" in kage(cluster, f"{GROW} --use-local-data --dry-run", code=0)
+    standby.run("truncate", "--size=0", "/srv/second/own")
     before = client(owner).config().text
     assert "Moves its own /srv/second" in kage(cluster, f"{GROW} --dry-run", code=0)
     assert "app runs as it did before" in kage(cluster, GROW, fault="fail:_with_mounts")
@@ -61,6 +64,8 @@ def test_directories_join_protected_service_with_one_stop_and_lose_no_write(clus
     assert rows(owner, "/srv/second")[:-1] == earlier
     assert "ConditionPathIsMountPoint=/srv/second" in owner.run("systemctl", "cat", "app")
     assert "Nothing needs to be changed" in kage(cluster, GROW, code=0)
+    rollback = f"config rollback {client(owner).versions()[-2].number}"
+    assert "without its current data in /srv/second" in kage(cluster, rollback, code=1)
 
     # The first kill precedes the copy's last pass, and the second one the commit. A stop replaces a reboot.
     third = GROW.replace("second", "third")

@@ -97,3 +97,31 @@ def test_application_is_protected_and_compared_beside_release_0_4(tmp_path: Path
             owner.run("kage", "switchover", "blog")
     finally:
         mixed.stop()
+
+
+def test_service_keeps_its_data_beside_release_0_5(tmp_path: Path) -> None:
+    require(SYSTEMD)
+    setup = f"""mkdir -p /mnt/disk/mirror /mnt/disk/unused /srv/mirror /mnt/app /srv/one /srv/two
+systemctl enable --now app
+! grep -x db-02 /etc/hostname || echo PYTHONPATH={checkout("f90a3c59")} >/etc/kagemusha/environment"""
+    command = "protect app --data /srv/one --mirror /dev/none --no-vip --yes"
+    mixed = SharedDiskCluster(tmp_path, CLUSTER_TABLES, FILES, setup)
+    try:
+        mixed.start()
+        newer, older = mixed.boxes.values()
+        assert "that of db-02 cannot be measured" in kage(mixed, command, code=0)
+        shell(newer, "cp /etc/kagemusha/cluster.toml /mnt/disk/one.toml")
+        kage(mixed, "protect app --data /srv/two --no-vip --yes", code=0)
+        kage(mixed, "stop app --hierarchy", code=0)
+        apply = "config apply /mnt/disk/one.toml"
+        for box in (newer, older):
+            assert "without its current data in /srv/two" in shell(box, f"! kage {apply} 2>&1")
+        for words in (f"{apply} --detach-data", "start app --hierarchy", "unprotect app --yes"):
+            kage(mixed, words, code=0)
+        assert "moved the data to db-01" in kage(mixed, apply, code=1)
+        shell(newer, "touch /srv/one/later; find /mnt/disk/mirror -mindepth 1 -delete")
+        kage(mixed, command, code=0)
+        kage(mixed, "switchover app", code=0)
+        assert older.run("ls", "/srv/one") == "later"
+    finally:
+        mixed.stop()

@@ -81,7 +81,7 @@ _NEWER_OPTIONS = {
     "keygen": {"--drop-new"},
     "mirror": {"--copy-to", "--hierarchy"},
     "protect": {"--data", "--dns-name", "--elastic-ip", "--name", "--target-group", "--test"}
-    | {"--export", "--mirror-path", *_BACKUP_OPTIONS},
+    | {"--export", "--mirror-path", "--use-local-data", *_BACKUP_OPTIONS},
     "start": {"--hierarchy", "--node"},
     "status": {"--check"},
     "stop": {"--all", "--hierarchy"},

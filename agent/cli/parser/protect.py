@@ -115,6 +115,11 @@ def _protect(commands: CommandGroup) -> None:
         help="with --mirror, accept instance store volumes, which EC2 erases when an instance stops",
     )
     parser.add_argument(
+        "--use-local-data",
+        action="store_true",
+        help="move this node's data to the mirror although a standby has far more",
+    )
+    parser.add_argument(
         "--accept",
         metavar="FILE[:SETTING]",
         type=absolute_path,

@@ -45,11 +45,11 @@ function ProtectForm({ model, node, command = {} }) {
     ...nodes.map((name) => ({ key: `disk-${name}`, value: command.disks?.[name] ?? "", label: t("protect-disk", { node: name }), help: t("protect-disk-help"), suggestions: offer("disk", name) })),
     field("erase_unrecognised", false, { value: command.erase_unrecognised?.length > 0 }),
     field("vip", ""), field("no_vip", false), field("check", ""), field("name", "", { group }), field("accept", [], { group }),
-    field("export", [], { group }), field("mirror_path", "", { group }),
+    field("export", [], { group }), field("mirror_path", "", { group }), field("use_local_data", false, { group }),
   ];
   const submit = ({ node: chosen, erase_unrecognised: erases, ...values }) => {
     const trim = (value) => (Array.isArray(value) ? value.map(trim) : value.trim?.() ?? value); // Pasted text often ends in a space.
-    const entries = Object.entries(values).map(([key, value]) => [key, trim(value)]).filter(([, value]) => value !== "");
+    const entries = Object.entries(values).map(([key, value]) => [key, trim(value)]).filter(([, value]) => value !== "" && value !== false); // An older node rejects a newer option.
     const isDisk = ([key]) => key.startsWith("disk-");
     const disks = Object.fromEntries(entries.filter(isDisk).map(([key, disk]) => [key.slice("disk-".length), disk]));
     return start(model, "plan", { node: chosen, command: { verb: "protect", ...Object.fromEntries(entries.filter((entry) => !isDisk(entry))), disks, erase_unrecognised: erases ? nodes : [] } });

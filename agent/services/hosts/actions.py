@@ -12,7 +12,7 @@ import socket
 from pathlib import Path
 from typing import assert_never
 
-from agent.services.hosts import directories, guided_runs, mirror_setup, removal, system
+from agent.services.hosts import data_size, directories, guided_runs, mirror_setup, removal, system
 from agent.services.hosts.messages import (
     ConfirmPlan,
     Delegate,
@@ -22,6 +22,7 @@ from agent.services.hosts.messages import (
     Inspect,
     ListDisks,
     ListRuns,
+    Measure,
     Prepare,
     PrepareMirror,
     Retire,
@@ -50,7 +51,7 @@ def _dispatch(request: HostRequest, state_dir: Path) -> HostReport:
     match request:
         case Inspect():
             return _inspect(request, state_dir)
-        case ListDisks() | Survey():
+        case ListDisks() | Survey() | Measure():
             return _survey(request)
         case PrepareMirror():
             _prepare_mirror(request, state_dir)
@@ -75,7 +76,9 @@ def _require_application_units(request: HostRequest) -> None:
             raise HostError(f"{unit} is needed on every node", "name only the application's own units")
 
 
-def _survey(request: ListDisks | Survey) -> HostReport:
+def _survey(request: ListDisks | Survey | Measure) -> HostReport:
+    if isinstance(request, Measure):
+        return HostReport(sizes=data_size.measure_directories(request.directories))
     disks = mirror_setup.list_free_disks()
     if isinstance(request, ListDisks):
         return HostReport(free_disks=disks)

@@ -50,6 +50,8 @@ def build_arguments(command: Protect | Unprotect) -> list[str]:
     values += [("vip", command.vip), ("check", command.check), *(("accept", path) for path in command.accept)]
     values += [*(("export", entry) for entry in command.export), ("mirror-path", command.mirror_path)]
     options = [f"--{name}={value}" for name, value in values if value] + ["--no-vip"] * command.no_vip
+    if command.use_local_data:
+        options.append("--use-local-data")
     if disks or command.erase_unrecognised:  # With an empty list, even the dry run refuses such a disk.
         options.append(f"--erase-unrecognised={','.join(command.erase_unrecognised)}")
     return ["protect", *options, "--", *command.units]

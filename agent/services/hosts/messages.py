@@ -44,6 +44,10 @@ class Inspect(Request, frozen=True, kw_only=True, tag="inspect"):
     disk: AbsolutePath | None = None  # The disk of a new mirror.
 
 
+class Measure(Request, frozen=True, kw_only=True, tag="measure"):
+    """A request to determine the size of the directories. An agent before 0.6.0 rejects it."""
+
+
 class ListDisks(Request, frozen=True, kw_only=True, tag="list-disks"):
     """A request to list the EBS volumes that hold no recognised data. An agent of 0.4.0 rejects it."""
 
@@ -102,6 +106,7 @@ class Protect(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field
     accept: list[AbsolutePath] = []
     export: list[AbsolutePath] = []  # Each is DIRECTORY=NETWORK,NETWORK.
     mirror_path: Name | None = None
+    use_local_data: bool | msgspec.UnsetType = msgspec.UNSET  # An agent before 0.6.0 rejects the field.
 
 
 class Unprotect(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="verb", tag="unprotect"):
@@ -133,7 +138,16 @@ class ListRuns(Request, frozen=True, kw_only=True, tag="list-runs"):
 
 GuidedRequest = StartPlan | ConfirmPlan | ListRuns
 HostRequest = (
-    GuidedRequest | Inspect | ListDisks | Survey | PrepareMirror | Prepare | Revert | Retire | Delegate
+    GuidedRequest
+    | Inspect
+    | Measure
+    | ListDisks
+    | Survey
+    | PrepareMirror
+    | Prepare
+    | Revert
+    | Retire
+    | Delegate
 )
 
 
@@ -179,6 +193,15 @@ class DiskState(msgspec.Struct, frozen=True, kw_only=True):
     is_instance_store: bool = False  # An agent of 0.4.0 does not report this.
 
 
+class DataSize(msgspec.Struct, kw_only=True):
+    """The regular files in a directory tree."""
+
+    size_bytes: int = 0
+    files: int = 0
+    modified_time: float = 0.0  # The Unix time of the latest change of a file's content.
+    is_complete: bool = True  # After a timeout, the other fields are lower bounds.
+
+
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     """The response to a request."""
 
@@ -187,6 +210,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     record: HostRecord = msgspec.field(default_factory=HostRecord)
     units: dict[str, UnitState] = {}
     disk: DiskState | None = None
+    sizes: dict[str, DataSize] = {}  # The result of `Measure`, by directory.
     free_disks: list[DiskState] = []  # The result of `ListDisks` and `Survey`.
     unit_names: list[str] = []  # The applications' services, for `Survey`.
     devices: dict[str, list[str]] = {}  # The IP addresses of each network device, for `Survey`.

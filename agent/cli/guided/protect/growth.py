@@ -34,6 +34,7 @@ from agent.cli.guided.protect.migration import (
     journal_path,
     load_journal,
 )
+from agent.cli.guided.protect.source_check import require_plausible_source
 from agent.cli.guided.protect.standby import describe_moves
 from agent.cli.guided.protect.tree_copy import measure
 from agent.cli.guided.steps import Step, StepError
@@ -152,6 +153,7 @@ class Growth:
         preflight.require_working(cluster, application, cluster.me)
         usages = {path: measure(Path(path)) for path in application.paths}
         notes = preflight.require_movable_data(cluster, application, usages, reports)
+        notes += require_plausible_source(cluster, name, application.paths, self._standbys)
         codes = ("missing-source", "missing-mount-point", "hidden-files")
         fixable = {(directory.tag, code) for directory in application.directories for code in codes}
         cluster.validate(

@@ -47,6 +47,7 @@ from agent.cli.guided.protect.migration import (
     load_journal,
 )
 from agent.cli.guided.protect.outside_clients import OutsideClients
+from agent.cli.guided.protect.source_check import require_plausible_source
 from agent.cli.guided.protect.standby import describe_moves
 from agent.cli.guided.protect.tree_copy import measure
 from agent.cli.guided.steps import Step, StepError
@@ -167,6 +168,7 @@ class Procedure:
             preflight.require_working(cluster, application, self._active)
             self._findings += preflight.describe_missing_votes(cluster)
             if self._storage:
+                self._findings += require_plausible_source(cluster, name, self._data, self._all_nodes)
                 usages = {path: measure(Path(path)) for path in self._data}
                 self._storage.require_usable_disk(sum(usage.size for usage in usages.values()))
                 self._findings += preflight.require_movable_data(cluster, application, usages, reports)

@@ -92,6 +92,7 @@ def command_line(options: Namespace) -> str:
         options.route
     ]
     words += ["--use-instance-store"] * options.use_instance_store
+    words += ["--use-local-data"] * options.use_local_data
     return shlex.join(["kage", "protect", options.service, *options.more_services, *words])
 
 

@@ -1,0 +1,72 @@
+"""Compares the data that `kage protect` would move to the mirror with the standbys' own data.
+
+Invariants:
+- Without `--use-local-data`, a directory does not replace one that is known to hold far more data.
+- The time of the last change decides nothing, because a fresh installation is newer than the real data.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+
+from agent.api.errors import ApiError
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.steps import StepError
+from agent.cli.ui.units import format_bytes
+from agent.services.hosts.messages import DataSize, Measure
+
+# A standby has far more data if it exceeds the source by both a factor and a number of bytes. Two fresh
+# installations differ by less: by a PID file, an empty dump, a log, or a few segments of a write-ahead log.
+_MARGINS = ((1_000, 1 << 10), (10, 1 << 20), (2, 64 << 20))
+_LATEST_TIME = 253_402_300_799  # The end of the year 9999. A file can have any time.
+
+
+def require_plausible_source(
+    cluster: Cluster, name: str, paths: Sequence[str], nodes: Sequence[str]
+) -> list[str]:
+    """Return notes on each node's data. Raise StepError if a standby seems to have the real data."""
+    me = cluster.me
+    request = Measure(hierarchy=name, directories=list(paths))
+    sizes = {me: cluster.change_host(me, request).sizes}
+    warnings = list[str]()
+    for node in nodes:
+        try:
+            if node != me:
+                sizes[node] = cluster.change_host(node, request).sizes
+        except (ApiError, StepError) as error:
+            warnings.append(
+                f"make sure that {me} has the current data, because that of {node} cannot be measured, which "
+                f"needs 0.6.0 or later ({error.text})."
+            )
+    notes = list[str]()
+    for path in paths:
+        copies = {node: by_path[path] for node, by_path in sizes.items()}
+        largest = max(copies, key=lambda node: copies[node].size_bytes)
+        if _is_far_smaller(copies[me], copies[largest]) and not cluster.options.use_local_data:
+            raise StepError(
+                f"{largest} has far more data in {path} than {me}, whose copy would be used{_list(copies)}",
+                f"run this command on {largest}, with the service running there. If {me} has the current "
+                "data, add --use-local-data",
+            )
+        notes.append(f"every node will use the data that {me} has in {path}.{_list(copies)}")
+    return notes + warnings
+
+
+def _is_far_smaller(source: DataSize, other: DataSize) -> bool:
+    return source.is_complete and any(
+        other.size_bytes >= max(factor * source.size_bytes, source.size_bytes + margin)
+        for factor, margin in _MARGINS
+    )
+
+
+def _list(copies: Mapping[str, DataSize]) -> str:
+    return "".join(f"\n  {node}: {_describe(size)}" for node, size in copies.items())
+
+
+def _describe(size: DataSize) -> str:
+    amount = f"{format_bytes(size.size_bytes)} in {size.files:,} {'file' if size.files == 1 else 'files'}"
+    changed = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(size.modified_time, _LATEST_TIME)))
+    if not size.is_complete:
+        return f"at least {amount}, last changed {changed} or later"
+    return f"{amount}, last changed {changed}" if size.files else "no files"
