@@ -96,6 +96,7 @@ class _Hierarchy:
             for tag, resource in self.resources.items()
             if resource["kit"] == "filesystem"
         }
+        self._tags_by_path = {path: tag for tag, path in self.mount_points.items()}
 
     def find_dependencies(self, tag: str, ends: Collection[str] = ()) -> set[str]:
         """Return the direct and indirect dependencies of a resource, without following those of `ends`."""
@@ -121,10 +122,9 @@ class _Hierarchy:
         if {"bind", "rbind"}.isdisjoint(resource.get("options", "").split(",")):
             mirror = self._find_mirror(tag)
             return mirror and replace(mirror, path=path, volume=path)
-        parents = [other for other, point in self.mount_points.items() if source.is_relative_to(point)]
-        if not (parents := [other for other in parents if other != tag]):
+        enclosing = map(self._tags_by_path.get, (source, *source.parents))
+        if (parent := next((other for other in enclosing if other not in {None, tag}), None)) is None:
             return None
-        parent = max(parents, key=self.mount_points.__getitem__)
         # A directory on any other volume that moves with the hierarchy is lost just as silently.
         volume = self.locate(parent, {*visited, tag}) or Location(
             hierarchy=self.name,

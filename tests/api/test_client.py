@@ -37,6 +37,12 @@ def test_client_returns_reports_unchanged(agent: FakeAgent, socket_path: Path) -
     assert client.config() == agent.config()
 
 
+def test_misspelt_override_is_rejected(agent: FakeAgent, socket_path: Path) -> None:
+    with pytest.raises(ApiError, match='"detach" is not an override'):
+        AgentClient(socket_path).apply_config("", dry_run=False, allow=["use-outdated-mirror", "detach"])
+    assert not agent.applied
+
+
 def test_client_commands_reach_agent(agent: FakeAgent, socket_path: Path) -> None:
     client, groupware = AgentClient(socket_path), HierarchyId("groupware")
     assert client.bring_in_service("groupware", "db-02") == AnswerReport(accepted=True, text="begun")

@@ -18,7 +18,10 @@ import pytest
 from agent.cli.main import main
 from agent.comm import keys
 from agent.comm.passive_probe import collect_heartbeats
+from agent.config.load import load
+from agent.reconfig.active import save_config
 from agent.reconfig.history import HISTORY_FILE
+from recovery_kits.registry import kits
 from tests.support.loopback import Loopback, loopback
 from tests.support.waiting import wait_until
 
@@ -77,6 +80,23 @@ def test_restore_recreates_config_and_key_with_private_modes(
     assert capsys.readouterr().out.endswith(
         "the configuration and the cluster key already match the backup.\n"
     )
+
+
+def test_restore_warns_that_the_agent_will_reject_the_loss_of_a_directory(cluster, capsys):
+    file, archive = cluster.home / "cluster.toml", str(cluster.home / "old.tar.gz")
+    before = f"""{file.read_text()}
+[hierarchy.shop]
+nodes = ["a", "b"]
+resource.shop-unit = {{ kit = "systemd", unit = "shop.service" }}
+resource.volume = {{ kit = "filesystem", device = "/dev/vdb", mount_point = "/mnt/shop" }}
+"""
+    mount = '{ kit = "filesystem", device = "/mnt/shop/new", mount_point = "/srv/new", options = "bind" }'
+    file.write_text(before)
+    assert kage(cluster, "create", archive) == 0
+    file.write_text(f"{before}resource.new = {mount}\n")
+    save_config(cluster.home / "a/state", load(file, kits(), None), 0.0)
+    assert kage(cluster, "restore", archive, "--yes") == 0
+    assert "shop-unit would run without its current data in /srv/new" in capsys.readouterr().out
 
 
 def test_backup_contains_only_config_history_and_key(cluster: Loopback) -> None:
