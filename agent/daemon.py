@@ -263,6 +263,7 @@ def build_backend(agent: Agent, services: Services) -> Backend:
         get_config=lambda: agent.config,
         progress_of=agent.progress_of,
         footprint_of=agent.footprints.get,
+        list_operations=agent.operations.records.list_open,
     )
     core = CoreCommands(agent.context, agent.feed)
     return Backend(reports=Facade(source, services), core=core, services=services)

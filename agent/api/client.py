@@ -55,6 +55,7 @@ from agent.pools.start_order import Together
 from agent.services.config_files import messages as config_files
 from agent.services.hosts import messages as hosts
 from agent.system.instance_lock import is_restarting
+from agent.system.operation_record import OperationRecord
 
 T = TypeVar("T")
 
@@ -455,6 +456,18 @@ class AgentClient:
         body |= {"program": program, "settle_s": settle_s}
         body |= {"with_all": True} if with_all else {}  # Older agents reject this field.
         return self._command(f"/v1/instances/{_path_segment(name)}", msgspec.json.encode(body))
+
+    def operations(self) -> list[OperationRecord]:
+        """Return the unfinished guided operations. Raise `NotOffered` if the agent is too old."""
+        return self._get("/v1/operations", list[OperationRecord])
+
+    def record_operation(self, record: OperationRecord) -> AnswerReport:
+        """Begin, update or end the record of a guided operation that runs on this node."""
+        return self._command("/v1/operations/record", msgspec.json.encode(record))
+
+    def abandon_operation(self, hierarchy: str) -> AnswerReport:
+        """End the record of an interrupted operation."""
+        return self._command(f"/v1/operations/{_path_segment(hierarchy)}/abandon")
 
     def together(self) -> list[Together]:
         """Return the order in which a cluster-wide start or stop processes hierarchies and pools."""

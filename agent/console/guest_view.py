@@ -11,6 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Set as AbstractSet
 from typing import Any
 
@@ -26,6 +27,8 @@ FREE_TEXT = frozenset(
     | {"shortfalls", "unproved", "warnings", "remarks", "rolling", "returned", "question", "error"}
     | {"changed_files"}
 )
+# The URL in the command of a guided operation may contain a token.
+_CHECK_URL = re.compile(r"(?<=--check )\S+")
 # The fields that map a configured name to a string. Such a name may equal the name of a field.
 NAMED_STRINGS = frozenset({"services", "troubles", "silent"})
 # The placeholders of an event that hold a name, a time or a figure. A string in any other one is hidden.
@@ -56,6 +59,8 @@ def _public_texts(report: Any) -> set[str]:
 def _filter(value: Any, field: str, public: AbstractSet[str]) -> Any:
     if field in ("why_phrase", "why_not_phrase", "shortfall_phrases"):
         return _filter_phrase(value, "")
+    if isinstance(value, str) and field == "command":
+        return _CHECK_URL.sub(HIDDEN, value)
     if isinstance(value, str):
         return HIDDEN if value and field in FREE_TEXT and value not in public else value
     if isinstance(value, list):
@@ -79,4 +84,6 @@ def _filter_phrase(value: Any, placeholder: str) -> Any:
         return {key: _filter_phrase(item, key) for key, item in value.items()}
     if isinstance(value, list):
         return [_filter_phrase(item, placeholder) for item in value]
+    if isinstance(value, str) and placeholder == "command":
+        return _CHECK_URL.sub(HIDDEN, value)
     return HIDDEN if value and isinstance(value, str) and placeholder not in _PUBLIC_PLACEHOLDERS else value

@@ -10,6 +10,8 @@ Invariants:
 
 from __future__ import annotations
 
+from agent.core.enums import GROWTH_REASON
+
 _WRONG_RESPONSES = ("the status is", "the body of the response does not contain the text")
 # A fragment of each finding that has had a code since 0.5.0.
 _FINDING_CODES = {
@@ -19,6 +21,11 @@ _FINDING_CODES = {
     " contains files, which the mount ": "hidden-files",
     " (systemctl disable ": "starts-at-boot",
 }
+
+
+def is_growth_reason(why: str) -> bool:
+    """Return whether `kage protect` has begun a maintenance mode in a cluster with an agent before 0.6.0."""
+    return why == GROWTH_REASON
 
 
 def identify_warning(text: str, reporter: str) -> tuple[str, str, str]:

@@ -24,7 +24,7 @@ from agent.executor.restore_gate import RestoreGate
 from agent.executor.standby_records import StandbyRecords
 from agent.system.clock import boottime_ms
 from agent.system.conditions import Conditions
-from recovery_kits.contract import Kit
+from recovery_kits.contract import Kit, Unanswered
 
 
 class KitExecutor:
@@ -45,7 +45,9 @@ class KitExecutor:
         redact: Callable[[str], str] = str,
         activity: ActivityLog | None = None,
         longest_start_ms: Callable[[Tag], int] = lambda _tag: 0,
+        check_start: Callable[[Tag], str] = lambda _tag: "",
     ) -> None:
+        self._check_start = check_start
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
         self._interruptions, self._restore_gate = Interruptions(), RestoreGate()
@@ -73,11 +75,16 @@ class KitExecutor:
             activity=activity,
             redact=redact,
             interruptions=self._interruptions,
-            before_start=self._restore_gate.require_open,
+            before_start=self._require_complete_data,
         )
         self.controls = KitControls(group, boottime_ms, feed)
         self._reachability = ReachabilityMonitor(group, feed)
         self._exit_monitor.open()
+
+    async def _require_complete_data(self, tag: Tag) -> None:
+        if reason := self._check_start(tag):
+            raise Unanswered(tag, "restore", reason)
+        await self._restore_gate.require_open(tag)
 
     def use(self, kits: Mapping[Tag, Kit[Any]], probes: Mapping[Tag, Probe]) -> None:
         """Use `kits` and the health checks `probes` for new work. Work in progress keeps its old kits."""

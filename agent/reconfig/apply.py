@@ -275,6 +275,8 @@ class ConfigCoordinator:
             config = await self._reloader.validator.read(request.text, request.name)
         except ConfigRejectedError:  # Every node reports the error below.
             config = context.config
+        if not dry_run and (reason := await context.check_change(config)):
+            return ChangeResult(Status.REJECTED, reason)
         checks = await self._send(nodes, request, VALIDATE_TIMEOUT_S)
         for node, check in checks.items():
             if check.accepted and check.lineage is UNSET and check.digest != config.digest:

@@ -278,9 +278,12 @@ class Reloader:
         return Result.done(self.validator.describe_effects(plan, config), warnings=warnings)
 
     async def _check_file_keeps_data(self, config: Config, allow: Collection[str]) -> None:
-        """Reject a file that separates a service from its data, unless the cluster has committed it."""
+        """Reject a file that endangers a service's data or a guided operation, unless it is committed."""
         try:
             await self.validator.check_data_stays(config, allow)
+            is_resumed = self.history.pending is not None and self.history.pending.version.text == config.text
+            if not is_resumed and (reason := await self._context.check_change(config)):
+                raise ConfigRejectedError(reason)
         except ConfigRejectedError:
             await self.history.check_loaded()  # The coordinator of a starting agent is ready by then.
             if self.is_committed is None or not await self.is_committed(config):

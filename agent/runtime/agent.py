@@ -74,6 +74,8 @@ from agent.runtime.gauges import node_metrics
 from agent.runtime.machine_identity import watch_addresses
 from agent.runtime.move_targets import MoveTargets
 from agent.runtime.notice_replication import NoticeReplicator
+from agent.runtime.operations.gate import OperationGate
+from agent.runtime.operations.records import OperationRecords
 from agent.runtime.path_monitor import PathMonitor
 from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.readiness import Readiness
@@ -141,6 +143,7 @@ class Agent:
         await agent.readiness.records.load()
         await agent.readiness.service.load()
         await agent.footprints.load()
+        await agent.operations.records.load()
         # Rewrite the first release's state file, so that the next start trusts the saved configuration.
         if loaded.is_from_first_release:
             with suppress(StoreError):
@@ -223,7 +226,14 @@ class Agent:
         )
         self.store_check = StoreCheck(me, state_dir, self.conditions)
         self.readiness = self._make_readiness()
-        self._obstacles = StopObstacles(self.node, lambda: self._kits.kits, rpc=self.rpc, redact=self.redact)
+        self.operations = self._make_operations(runtime_dir)
+        self._obstacles = StopObstacles(
+            self.node,
+            lambda: self._kits.kits,
+            rpc=self.rpc,
+            redact=self.redact,
+            list_known=self.operations.list_obstacles,
+        )
         self._move_targets = MoveTargets(
             self.node,
             lambda: self._kits.kits,
@@ -265,7 +275,20 @@ class Agent:
             awaits_client_path=lambda name: self.client_paths.is_pending(name),  # noqa: PLW0108 (created later)
             clear_trials=self.readiness.service.clear_everywhere,
             find_obstacles=self._obstacles.find,
+            operations=self.operations,
         )
+
+    def _make_operations(self, runtime_dir: Path) -> OperationGate:
+        view = ClusterView(self.node, self.comm.peer_info)
+        records = OperationRecords(
+            self.me,
+            view,
+            lambda: self.config,
+            rpc=self.rpc,
+            state_dir=self.state_dir,
+            runtime_dir=runtime_dir,
+        )
+        return OperationGate(records, view, lambda: self.config)
 
     def _make_comm(self) -> Comm:
         config = self.config
@@ -338,6 +361,7 @@ class Agent:
                     self._standbys,
                     fault_injector=self.fault_injector,
                     activity=self.activity,
+                    check_start=self.operations.check_start,
                     redact=self.redact,
                     longest_start_ms=lambda tag: longest_recent_start_ms(
                         self.history.notices_by_node().values(), tag
@@ -389,6 +413,7 @@ class Agent:
             restartable("readiness", self.readiness.run),
             restartable("shortfalls", self.readiness.known.run),
             restartable("switchback", self._move_targets.run),
+            restartable("operations", self.operations.records.run),
             restartable("paths", self.path_monitor.run),
             restartable("client paths", self.client_paths.run),
             restartable("aws", self._kits.keep_warm),
@@ -450,7 +475,7 @@ class Agent:
 
         The core responds to every command within its own timeout.
         """
-        return await self._pending_commands.submit(command, user)
+        return await self.operations.submit(command, partial(self._pending_commands.submit, command, user))
 
     @property
     def kits(self) -> Mapping[Tag, Kit[Any]]:

@@ -21,6 +21,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text
 from agent.core.protocol_version import CURRENT_VERSION
+from agent.runtime.operations.gate import OperationGate
 from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
@@ -75,6 +76,7 @@ class ServiceContext:
     awaits_client_path: Callable[[HierarchyId], bool] = lambda _name: False
     # Clears the failed trials of a hierarchy, and returns the nodes that had one; see `service_records`.
     clear_trials: Callable[[HierarchyId], Awaitable[list[NodeId]]] = lambda _name: asyncio.sleep(0, [])
+    operations: OperationGate | None = None  # Every agent has one.
 
     @property
     def config(self) -> Config:
@@ -88,6 +90,14 @@ class ServiceContext:
             for found in (*self.conditions.active(), *self.cluster.conditions())
         ]
 
+    def check_operation(self, name: HierarchyId) -> str:
+        """Return the reason why a guided operation forbids a planned move of a hierarchy, or ""."""
+        return self.operations.check_move(name) if self.operations else ""
+
+    async def check_change(self, config: Config) -> str:
+        """Return the reason why a guided operation forbids a change to `config`, or ""."""
+        return await self.operations.check_change(config) if self.operations else ""
+
     async def check_stop(self, *names: HierarchyId) -> str:
         """Return the reason why the owner of the hierarchies `names` could not stop them, or ""."""
         return describe_certain(await self.find_obstacles(names))
@@ -100,6 +110,8 @@ class ServiceContext:
 
     async def check_departure(self, node: NodeId) -> str:
         """Return the owner's or the targets' reasons not to move all hierarchies off `node`, or ""."""
+        if self.operations and (reason := self.operations.check_departure(node)):
+            return reason
         names = self.movable_hierarchies(node)
         return await self.check_stop(*names) or await self.check_successors(node, leaves=True)
 

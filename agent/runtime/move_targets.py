@@ -267,7 +267,7 @@ class MoveTargets:
         """Return the message that postpones a move, or None if the move may start."""
         machine = self._node.context.machines.get(name)
         tags = machine.state.resources if machine is not None else {}
-        reason = describe_certain(obstacle for obstacle in obstacles if obstacle.about in tags)
+        reason = describe_certain(obstacle for obstacle in obstacles if obstacle.about in {name, *tags})
         if cause is not Cause.SWITCHBACK:
             named = target if cause is Cause.REACH else None
             record = maintenance.node_record(self._node.state, self._node.state.me)

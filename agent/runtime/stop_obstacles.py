@@ -28,13 +28,14 @@ MAX_CONCURRENT_SEARCHES = 4
 MAX_CONCURRENT_CALLS = 2  # `kage ready` asks about every hierarchy, and must leave room for other requests.
 
 
-class Obstacle(msgspec.Struct, frozen=True):
+class Obstacle(msgspec.Struct, frozen=True, omit_defaults=True):
     """A reason why the stop of a resource would fail, or may fail if it is not `certain`."""
 
-    about: str  # a resource's tag, or the owner's name
+    about: str  # a resource's tag, or the name of the hierarchy or of its owner
     problem: str
     remedy: str
     certain: bool
+    is_operation: bool = False  # whether it is a guided operation, and not a kit's finding
 
     def __str__(self) -> str:
         """Return the obstacle and its remedy as one line."""
@@ -68,7 +69,9 @@ class StopObstacles:
         *,
         rpc: PeerRpc,
         redact: Callable[[str], str],
+        list_known: Callable[[Sequence[HierarchyId]], list[Obstacle]] = lambda _names: [],
     ) -> None:
+        self._list_known = list_known  # Returns the obstacles that need no search.
         self._node, self._kits, self._rpc, self._redact = node, kits, rpc, redact
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_SEARCHES)
         self._calls = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
@@ -76,6 +79,10 @@ class StopObstacles:
 
     async def find(self, names: Sequence[HierarchyId]) -> list[Obstacle]:
         """Return the obstacles to stopping the hierarchies `names`, which have the same owner, together."""
+        found = await self._find_on_owner(names)
+        return [*self._list_known(names), *found]
+
+    async def _find_on_owner(self, names: Sequence[HierarchyId]) -> list[Obstacle]:
         context = self._node.context
         owner = next(
             (context.authority.register(name).owner for name in names if name in context.machines), None

@@ -111,6 +111,8 @@ class DrillRunner:
         loss = self._context.cluster.quorum_loss(NodeId(name), at) if event in NODE_EVENTS else ""
         if loss and not options.force:
             return Result.rejected(message("drill-needs-force", why=loss))
+        if reason := "; ".join(filter(None, map(self._context.check_operation, self._hierarchies(request)))):
+            return Result.rejected(reason)
         if not options.force and (reason := await self._check_targets(request, options)):
             return Result.rejected(message("drill-target-not-ready", why=reason))
         owner = self._target(request)

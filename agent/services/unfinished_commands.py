@@ -1,7 +1,6 @@
 """Reports a `kage protect` or `kage unprotect` that has left its journal on this node and no longer runs.
 
 Such a command may have stopped units that the cluster does not manage, so no resource shows the outage.
-A running command holds a lock on the directory of its journal.
 
 `kage unprotect` takes bare mount points away. If it dies before its commit, this service creates them again,
 so that the cluster can start the hierarchy.
@@ -31,7 +30,6 @@ from agent.system.instance_lock import is_locked
 
 INTERVAL_S = 10.0  # A journal must be found twice in a row, because systemd repeats a command that is killed.
 IDLE_INTERVAL_S = 30.0  # Applies while there is no journal, because each check starts a thread.
-MAINTENANCE_INTERVAL_S = 5.0  # Applies during maintenance, in which `kage protect` adds a directory.
 DISK_TIMEOUT_S = 5.0
 # One of these entries marks the retired data directory of a standalone database.
 RETIRED_ENTRIES = ("global/pg_control.moved", "mysql.moved", "mysql.ibd.moved")
@@ -90,12 +88,12 @@ class UnfinishedCommands:
             await (asyncio.sleep(INTERVAL_S) if self._found else self._idle())
 
     async def _idle(self) -> None:
-        context = self._context
-        for _ in range(round(IDLE_INTERVAL_S / MAINTENANCE_INTERVAL_S)):
-            await asyncio.sleep(MAINTENANCE_INTERVAL_S)
-            names = (spec.name for spec in context.config.cluster.hierarchies)
-            if any(context.cluster.hierarchy_maintenance(name) for name in names):
-                return
+        gate = self._context.operations
+        interrupted = gate.records.interrupted if gate else asyncio.Event()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(IDLE_INTERVAL_S):
+                await interrupted.wait()
+        interrupted.clear()
 
     async def check(self) -> None:
         """Read the journals once, and update the conditions. Raise OSError if the disk fails."""
@@ -109,6 +107,9 @@ class UnfinishedCommands:
             if {config.resources[resource.tag].kit for resource in spec.resources} == {"mirror", "filesystem"}
         ]:
             found = await self._disk.run(lambda: _read_retirements(context.state_dir, only_storage)) | found
+        if gate := context.operations:
+            found = {name: command for name, command in found.items() if not gate.records.is_locked(name)}
+            handovers = {name: item for name, item in handovers.items() if not gate.records.is_locked(name)}
         for name, handover in handovers.items():
             if name in configured and handover.directories:
                 with suppress(OSError):  # `kage ready` reports a missing mount point.
@@ -168,5 +169,6 @@ def _read_retirements(state_dir: Path, names: Iterable[str]) -> dict[str, str]:
 
 
 def _abandoned(pattern: Path) -> list[Path]:
+    """Return the journals, unless a command that began under an agent before 0.6.0 locks their directory."""
     paths = list(pattern.parent.glob(pattern.name))
     return [] if paths and is_locked(pattern.parent) else paths

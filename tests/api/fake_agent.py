@@ -12,6 +12,7 @@ from collections.abc import Collection, Coroutine, Generator, Mapping
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 from msgspec.structs import asdict, replace
 
@@ -107,6 +108,7 @@ class FakeAgent:
         self.reports = self.core = self
         self.evidence = EvidenceCache(self)
         self.coordinator = _ConfigCoordinator(self)
+        self.records = Mock(synchronize=AsyncMock(), abandon=AsyncMock(), list_open=lambda *_: [])
         self.services = Services(
             reloader=_Reloader(self),
             config_coordinator=self.coordinator,

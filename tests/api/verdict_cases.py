@@ -22,6 +22,7 @@ from agent.api.reports import (
     WaitView,
 )
 from agent.core.enums import GROWTH_REASON
+from agent.system.operation_record import OperationRecord
 from tests.api.example_reports import hierarchy, peer, resources, status
 
 BROKEN = {"fs-dir1": ResourceOnNode(state="OSF", why="exited with 1")}
@@ -143,6 +144,19 @@ RETRYING = structs.replace(
     ),
     shared_fault=SharedFaultView(tag="fs-dir1", nodes=["db-01", "db-02"]),
 )
+OPERATION_VALUES = {"command": "kage protect app", "node": "db-01", "user": "root"}
+
+
+def during_addition(state):
+    record = OperationRecord(
+        hierarchy="groupware", id="1", kind="add-directory", state=state, awaited=("new",), **OPERATION_VALUES
+    )
+    view = structs.replace(
+        waiting_status("maintenance").hierarchies[0], maintenance=structs.replace(MAINTENANCE, why="")
+    )
+    return structs.replace(status(view, LOST), operations=[record])
+
+
 CASES = {
     "all is well": Case(
         status(),
@@ -330,6 +344,22 @@ CASES = {
             verdict_message("told", why=GROWTH_REASON),
         ],
     ),
+    **{
+        f"the addition of a directory is {state}": Case(
+            during_addition(state),
+            "down",
+            [
+                verdict_message("not-in-service"),
+                verdict_message(f"operation-{state}", **OPERATION_VALUES),
+                verdict_message("maintenance", until=END_TIME_VALUE),
+            ],
+            commands,
+        )
+        for state, commands in (
+            ("running", ()),
+            ("interrupted", ("kage protect app", "kage recover groupware --abandon")),
+        )
+    },
     "the other node is in maintenance": Case(
         status(
             hierarchy(why_not=("", "it is in maintenance")), structs.replace(peer(), maintenance=MAINTENANCE)

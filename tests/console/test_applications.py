@@ -17,7 +17,6 @@ from agent.cli.ui.terminal import ProgressLine
 from agent.console import ports
 from agent.services.hosts import actions, detached, guided_runs, system
 from agent.services.hosts.messages import HostError, Protect, StartPlan, Survey, Unprotect
-from agent.system.instance_lock import share_directory
 from tests.api.example_reports import hierarchy, resources, status
 from tests.console.browser_pages import ConsolePage, page_problems
 from tests.console.http_requests import console_request
@@ -139,8 +138,6 @@ def test_only_the_confirmed_plan_runs_and_only_one_at_a_time(cluster):
     assert (response.status, set(response.json["fields"])) == (400, invalid.keys())
     assert send("plan", node="db-02", command={"verb": "unprotect", "name": "--yes"}).status == 400
     assert send("plan", node="db-09", command=COMMAND).status == 409
-    with share_directory(cluster.agent.state_dir / "protect"):  # A command runs in a terminal.
-        assert "is running" in send("plan", node="db-01", command=COMMAND).json["error"]
     assert not units.started
 
     def plan():

@@ -246,8 +246,8 @@ def test_database_is_moved_to_a_mirror_without_loss_despite_interruptions(shop: 
     shop.wait_in_service("db-02")
     shop.lab.start("db-01", timeout_s=WAIT_TIMEOUT_S)
     shop.wait_in_sync("db-02")
-    assert "was started on db-01" in run(shop, Step(("db-02",), protect.text), 1)
-    assert "again on db-01" in run(shop, Step(("db-02",), "kage unprotect postgresql"), 1)
+    assert "was left unfinished on db-01" in run(shop, Step(("db-02",), protect.text), 1)
+    assert "was left unfinished on db-01" in run(shop, Step(("db-02",), "kage unprotect postgresql"), 1)
 
     # Only the command is killed, so systemd repeats it.
     run_and_kill(shop, protect, "true", also="true")

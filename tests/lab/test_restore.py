@@ -151,7 +151,9 @@ def undo_id(output: str) -> str:
 def test_killed_restore_blocks_the_service_until_a_repetition_brings_back_the_rows(scene: Scene) -> None:
     cluster = scene.cluster
     scene.age(FIRST)
-    pause(scene, FIRST, ("rename", 7)).send(signal.SIGKILL)
+    process = pause(scene, FIRST, ("rename", 7))
+    process.send(signal.SIGKILL)
+    process.wait(WAIT_TIMEOUT_S)
     assert cluster.api(FIRST).start_alone("db").accepted
     cluster.wait_until(
         lambda: any(

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from agent.cli.guided.protect.engines import ENGINES, Server
 from agent.cli.guided.protect.move import Move
-from agent.services import unfinished_commands
 from agent.services.hosts.record import move_journal_path
 from agent.services.hosts.removal import move_record_path
 from agent.services.unfinished_commands import UnfinishedCommands
-from agent.system.instance_lock import lock_directories, share_directory
+from agent.system.instance_lock import lock_directories
+from agent.system.operation_lock import Holder, hold_lock
 from tests.released.checkout import recorded
 from tests.support.in_process_agent import ME, NAME
 from tests.support.in_process_pair import running_node, text
@@ -46,16 +45,14 @@ async def test_journal_of_protect_makes_the_service_unknown_only_while_no_comman
     journal = json.loads(recorded("05dac57c", "formats.json")["protect journal"]["sample"])
     async with running_node(tmp_path, ME, text) as node:
         watcher = UnfinishedCommands(node.agent.context)
-        path = write(
-            move_journal_path(node.agent.state_dir, NAME), json.dumps(journal | {"command": COMMAND})
-        )
+        write(move_journal_path(node.agent.state_dir, NAME), json.dumps(journal | {"command": COMMAND}))
         await watcher.check()
         assert unfinished(node) == [], "systemd may be about to repeat the command"
         await watcher.check()
         (view,) = unfinished(node)
         assert (view.service, view.state) == (NAME, "unknown")
         assert view.text.endswith(f"run on a: sudo {COMMAND}")
-        with share_directory(path.parent):
+        with hold_lock(node.agent.operations.records._runtime_dir, [NAME], Holder()):
             await watcher.check()
             await watcher.check()
             assert unfinished(node) == []
@@ -126,20 +123,6 @@ async def test_mount_point_of_a_dead_unprotect_is_created_again(tmp_path, text) 
         assert point.is_dir()
 
 
-@pytest.mark.parametrize(("maintenance", "pause_s"), [(None, 30), (Mock(), 5)])
-@on_loop
-async def test_journals_are_checked_sooner_during_maintenance(monkeypatch, maintenance, pause_s) -> None:
-    context, sleep = Mock(), AsyncMock()
-    context.config.cluster.hierarchies = [Mock()]
-    context.cluster.hierarchy_maintenance.return_value = maintenance
-    monkeypatch.setattr(unfinished_commands, "asyncio", Mock(sleep=sleep))
-    watcher = UnfinishedCommands(context)
-    watcher.check = AsyncMock(side_effect=[None, asyncio.CancelledError])
-    with pytest.raises(asyncio.CancelledError):
-        await watcher.run()
-    assert sum(call.args[0] for call in sleep.call_args_list) == pause_s
-
-
 @on_loop
 async def test_damaged_journal_is_reported_too(tmp_path, text) -> None:
     async with running_node(tmp_path, ME, text) as node:
@@ -162,7 +145,7 @@ async def test_standalone_database_is_reported_from_its_retirement_until_it_is_a
         await watcher.check()
         return [condition.text["command"] for condition in context.conditions.active()]
 
-    context = SimpleNamespace(me=ME, state_dir=tmp_path, conditions=make_conditions())
+    context = SimpleNamespace(me=ME, state_dir=tmp_path, conditions=make_conditions(), operations=None)
     server = Server(
         kit=kit, unit="db.service", data=str(tmp_path), config=None, port=1, listens_everywhere=True
     )

@@ -78,6 +78,7 @@ def test_directories_join_protected_service_with_one_stop_and_lose_no_write(clus
     waiting = "systemctl list-units --no-legend 'kagemusha-resume-*'"
     wait_until(lambda: not shell(owner, waiting), 5 * TIMEOUT_S, "the repetition has ended", 2)
     assert client(standby).status().hierarchies[0].maintenance
+    assert "was left unfinished on db-01" in shell(standby, "kage switchover app --force 2>&1 || :")
     assert "first complete it with" in kage(cluster, GROW, code=2)
     shell(owner, "umount /srv/third; kage stop app --hierarchy")
     kage(cluster, third, code=0)

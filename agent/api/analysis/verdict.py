@@ -42,8 +42,9 @@ from agent.api.reports import (
     Verdict,
     WaitView,
 )
-from agent.core.enums import GROWTH_REASON
+from agent.core.legacy_text import is_growth_reason
 from agent.i18n import texts
+from agent.system.operation_record import RESTORE, OperationRecord
 
 TRANSITIONAL_PHASES = {
     "probing",
@@ -78,8 +79,33 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     if status.may_be_clone:
         advice = Advice(id="stop-clone", command="systemctl disable --now kagemusha")
         return Verdict(id="may-be-clone", tone="unknown", values={"node": status.node}, advice=[advice])
-    return with_headline(
-        status, hierarchy, _with_failure_expiry(hierarchy, _phase_verdict(status, hierarchy))
+    verdict = _with_failure_expiry(hierarchy, _phase_verdict(status, hierarchy))
+    for record in status.operations:
+        if record.hierarchy == hierarchy.name:
+            verdict = _with_operation(record, verdict)
+    return with_headline(status, hierarchy, verdict)
+
+
+def _with_operation(record: OperationRecord, verdict: Verdict) -> Verdict:
+    """Add a guided operation to a verdict, and drop the advice that it would refuse."""
+    values: Values = {"command": record.command, "node": record.node, "user": record.user}
+    advice = verdict.advice
+    if record.state == "running" or record.awaited:
+        end = _end_maintenance_advice(record.hierarchy)
+        advice = [step for step in advice if step.id not in STARTING_ADVICE and step != end]
+    if record.state == "running":
+        advice = advice or ([] if verdict.tone == "ok" else [WAIT])
+        return replace(
+            verdict, why=[Saying(id="operation-running", values=values), *verdict.why], advice=advice
+        )
+    finish = Advice(
+        id="finish-operation", command=record.command, node="" if record.kind == RESTORE else record.node
+    )
+    return replace(
+        verdict,
+        tone="warning" if verdict.tone == "ok" else verdict.tone,
+        why=[Saying(id="operation-interrupted", values=values), *verdict.why],
+        advice=[finish, *advice, Advice(id="abandon-operation", command=record.abandon_command)],
     )
 
 
@@ -162,7 +188,7 @@ def _in_maintenance(hierarchy: HierarchyView, maintenance: MaintenanceView, verd
     reasons = [Saying(id="maintenance", values={"until": f"{maintenance.until_time:.0f}"})]
     reasons += [Saying(id="told", values={"why": maintenance.why})] if maintenance.why else []
     end = _end_maintenance_advice(hierarchy.name)
-    if maintenance.why == GROWTH_REASON:
+    if is_growth_reason(maintenance.why):
         end = Advice(id="finish-protect")
         verdict = replace(verdict, advice=[step for step in verdict.advice if step.id not in STARTING_ADVICE])
     if maintenance.stops and hierarchy.owner is None:

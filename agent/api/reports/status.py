@@ -9,6 +9,7 @@ import msgspec
 from agent.api.reports.commands import TaskView
 from agent.pools.reports import PolicyStatus, PoolShown
 from agent.system.condition_view import ConditionView
+from agent.system.operation_record import OperationRecord
 from agent.system.service_view import ServiceView
 
 Values = dict[str, str | list[str]]  # Placeholder values of a message, by placeholder name.
@@ -342,6 +343,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     may_be_clone: bool = False  # The host has none of the node's addresses, so it vouches for nothing else.
     # The lowest protocol version of any node, including those that are down. 0 before 0.5.0.
     protocol_version: int = 0
+    operations: list[OperationRecord] = []  # The guided operations that are running or were interrupted.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 

@@ -16,7 +16,9 @@ from agent.core.messages import Command
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import SEQUENCE_VERSION
 from agent.runtime.context import ServiceContext
+from agent.runtime.operations.records import OperationRecords
 from agent.runtime.result import Result
+from agent.runtime.stop_obstacles import describe_certain
 
 # The request is whether the caller starts everything, and the response whether the opposite was cancelled.
 BEGIN_SEQUENCE = Method("begin-sequence", json_of(bool), json_of(bool), 10.0)
@@ -32,6 +34,12 @@ class CoreCommands:
         """Submit a command to the core. An accepted command has started, but may not have finished yet."""
         answer = await self._context.submit(command, current_caller())
         return AnswerReport(accepted=answer.accepted, text=answer.text, timed_out=answer.timed_out or UNSET)
+
+    @property
+    def records(self) -> OperationRecords:
+        """Return the records of the guided operations."""
+        assert self._context.operations is not None
+        return self._context.operations.records
 
     async def clear_trials(self, name: HierarchyId) -> list[NodeId]:
         """Clear the failed trials of a hierarchy on all reachable nodes, and return those that had one."""
@@ -57,6 +65,8 @@ class CoreCommands:
 
     async def check_target(self, name: HierarchyId, node: NodeId) -> str:
         """Return the reason not to move a running hierarchy to `node`, or "" if there is none."""
+        if self._context.check_operation(name):
+            return ""  # The command itself is refused, without the advice to use --force.
         return await self._context.check_move(name, node)
 
     async def check_successors(self) -> str:
@@ -65,7 +75,10 @@ class CoreCommands:
 
     async def check_stop(self, name: HierarchyId) -> str:
         """Return the reason why the owner of a hierarchy could not stop it, or ""."""
-        return await self._context.check_stop(name)
+        # A guided operation refuses the command itself, if the stop would harm it.
+        return describe_certain(
+            found for found in await self._context.find_obstacles([name]) if not found.is_operation
+        )
 
     async def check_evacuation(self, node: NodeId) -> str:
         """Return the reason why `node` could not move its hierarchies for maintenance, or ""."""

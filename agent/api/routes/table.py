@@ -19,6 +19,7 @@ from agent.api.routes.instances import InstanceEndpoints
 from agent.api.routes.maintenance import MaintenanceEndpoints
 from agent.api.routes.mirrors import MirrorEndpoints
 from agent.api.routes.openapi import Guard, Operation, console_get
+from agent.api.routes.operation_records import RecordEndpoints
 from agent.api.routes.plan import PlanEndpoints
 from agent.api.routes.protection import ProtectionEndpoints
 from agent.api.routes.quorum import QuorumEndpoints
@@ -56,6 +57,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *backend.sequences.operations(with_timeout),
         *FileEndpoints(services.config_files).operations(),
         *HostEndpoints(services.hosts).operations(),
+        *RecordEndpoints(core).operations(),
         *FormEndpoints(reports, services.hosts).operations(guard),
         *ProtectionEndpoints(reports, services.hosts).operations(guard),
         *QuorumEndpoints(services.forced_quorum).operations(),

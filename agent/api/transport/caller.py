@@ -11,12 +11,14 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
+from agent.system.operation_record import REQUESTER
 from agent.system.text import one_line
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
 HEADER = "From"  # RFC 9110, section 10.1.2. The value is a percent-encoded user name.
+OPERATION_HEADER = "Kage-Operation"  # The ID of the guided operation that sends the request.
 MAX_NAME_LENGTH = 64
 
 _caller: ContextVar[str] = ContextVar("asker", default="")
@@ -47,6 +49,8 @@ def caller_headers() -> dict[str, str]:
         {HEADER: quote(local_user()[:MAX_NAME_LENGTH], safe="")},
         os.environ.get("KAGE_RIGHT"),
     )
+    if operation := REQUESTER.get():
+        identity[OPERATION_HEADER] = operation
     return identity | ({"Authorization": f"Bearer {admin_token}"} if admin_token else {})
 
 
@@ -60,4 +64,5 @@ class CallerMiddleware:
         """Store the caller's name in a context variable, then call the wrapped application."""
         header = dict(scope["headers"]).get(HEADER.lower().encode(), b"").decode("latin-1")
         _caller.set(one_line(unquote(header))[:MAX_NAME_LENGTH])
+        REQUESTER.set(dict(scope["headers"]).get(OPERATION_HEADER.lower().encode(), b"").decode("latin-1"))
         await self._app(scope, receive, send)

@@ -76,6 +76,9 @@ class Facade:
         arbiter = arbiter_view(agent, node, self._services.collision_detector)
         conditions = status_conditions(agent, self._services, arbiter)
         unwritable = unwritable_voters([*conditions, *self._services.conditions.last_collected()])
+        operations = agent.list_operations()
+        # A verdict shows the operation on any hierarchy that is configured.
+        unlisted = [record.refusal for record in operations if record.hierarchy not in node.context.machines]
         return StatusReport(
             cluster=cluster.name,
             node=agent.me,
@@ -83,7 +86,8 @@ class Facade:
             config_digest=agent.config.digest,
             quorum=cluster.quorum.value,
             time=time.time(),
-            warnings=status_warnings(conditions, agent.config.notes),
+            warnings=[*unlisted, *status_warnings(conditions, agent.config.notes)],
+            operations=operations,
             conditions=conditions,
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
             hierarchies=[hierarchy_view(agent, node, spec, unwritable) for spec in cluster.hierarchies],

@@ -14,6 +14,7 @@ from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.readiness import Readiness
 from agent.storage.notice_log import NoticeLog
+from agent.system.operation_record import OperationRecord
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +35,7 @@ class ReportSource:
     get_config: Callable[[], Config]
     progress_of: Callable[[Tag], str]  # Returns the progress of a resource's running action.
     footprint_of: Callable[[HierarchyId, Tag], Footprint | None] = lambda _name, _tag: None
+    list_operations: Callable[[], list[OperationRecord]] = list
 
     @property
     def config(self) -> Config:

@@ -13,6 +13,7 @@ from agent.cli.common.polling import Waiter, pending
 from agent.cli.guided.outage import POLL_INTERVAL_S, REPETITION_VARIABLE, await_earlier_command
 from agent.cli.guided.steps import StepError
 from agent.system.operation_lock import Holder, LockHeldError, hold_lock
+from agent.system.operation_record import REQUESTER
 
 REPETITION_TIMEOUT_S = 24 * 3_600.0  # The holder may have to copy a large mirror.
 
@@ -48,4 +49,5 @@ def lock_host(options: Namespace, subjects: Collection[str], command: str) -> It
         if refusal:
             hint = "wait until it has ended, or press Ctrl-C in its terminal; `fg` continues it after Ctrl-Z"
             raise StepError(f"{refusal}; nothing was changed", hint)
+        held.callback(REQUESTER.reset, REQUESTER.set(holder.id))
         yield holder

@@ -25,9 +25,11 @@ from agent.cli.ui.terminal import ProgressLine, print_error, print_line
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
 from agent.system.operation_lock import EVERYTHING, find_holders
+from agent.system.operation_record import REQUESTER
 
 PREFIX = "kagemusha-resume"
-REPETITION_VARIABLE = "KAGE_REPETITION"  # Set in the environment of the repeated command.
+REPETITION_VARIABLE = "KAGE_REPETITION"  # The repeated command finds the ID of the killed run here.
+UNKNOWN_RUN = "1"  # The value that a command before 0.6.0 sets.
 POLL_INTERVAL_S = 1.0
 
 
@@ -61,7 +63,10 @@ class Outage(ExitStack):
         script = f"(flock 0 <{lock.name} && rm {lock.name}) 2>/dev/null && exec {command} || true"
         system.run(
             *("systemd-run", "--collect", f"--unit={Path(lock.name).name}"),
-            *(f"--property=SyslogIdentifier={PREFIX}", f"--setenv={REPETITION_VARIABLE}=1"),
+            *(
+                f"--property=SyslogIdentifier={PREFIX}",
+                f"--setenv={REPETITION_VARIABLE}={REQUESTER.get() or UNKNOWN_RUN}",
+            ),
             f"--setenv=SUDO_USER={local_user()}",
             f"--description=Repetition of kage {self._arguments[0]} in case it is killed",
             *("sh", "-c", script.replace("$", "$$")),  # systemd expands variables.

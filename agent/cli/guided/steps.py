@@ -70,12 +70,14 @@ def run_plan(
     options: Namespace,
     *,
     roll_back: Callable[[], Sequence[str]] | None = None,
+    on_confirmed: Callable[[], object] = tuple,
 ) -> Outcome:
     """Show the plan, ask for confirmation, and apply the pending steps in order.
 
     `options` has the attributes `dry_run`, `yes` and `json`. With `json`, the plan is one line of JSON. Raise
     StepError if the operator declines or a step fails. After a failure or an interrupt, `roll_back` runs
-    without interruption, and the sentences that it returns are added to the error.
+    without interruption, and the sentences that it returns are added to the error. `on_confirmed` precedes
+    the first step, and its failure is not rolled back.
     """
     pending = [step for step in steps if not step.done]
     _show_plan(title, steps, json=options.json)
@@ -91,6 +93,7 @@ def run_plan(
         return Outcome.DRY_RUN if options.dry_run else Outcome.UNCHANGED
     if not options.yes:
         _confirm()
+    on_confirmed()
     with _transaction(roll_back) if roll_back else nullcontext():
         for step in pending:
             _apply(step)

@@ -176,6 +176,18 @@ def _note_whole_stop(status: StatusReport, name: str) -> None:
 def recover(options: Namespace) -> int:
     """Run `kage recover`: retry a failed resource and wait until it is in service."""
     client = AgentClient(options.socket)
+    if getattr(options, "abandon", False):
+        status, name = client.status(), options.name
+        if all(record.hierarchy != name for record in status.operations):  # Its hierarchy may be deleted.
+            name = require_hierarchy(status, name).name
+        response = client.abandon_operation(name)
+        if not response.accepted:
+            return refuse(options, response.text, "")
+        if options.json:
+            print_json(MoveReport(accepted=True, reached=True, text=response.text, took_ms=0))
+        else:
+            print_line(response.text)
+        return exits.OK
     return await_result(client, options, client.recover(options.name), recovered(options.name))
 
 

@@ -157,6 +157,12 @@ def _recover(commands: CommandGroup) -> None:
         "run local recovery of a resource, and clear the recorded failures of its hierarchy",
     )
     parser.add_argument("name", metavar="TAG", help="the tag of the resource to recover")
+    parser.add_argument(
+        "--abandon",
+        action="store_true",
+        help="instead, give up the interrupted `protect`, `unprotect` or `mirror restore` of the hierarchy "
+        "that TAG names; the service may then start on incomplete data",
+    )
     add_wait_options(parser)
 
 

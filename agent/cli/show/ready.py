@@ -169,7 +169,10 @@ def ready_page(report: Sequence[ReadyView]) -> Page:
             (Cell("may be unable to stop the hierarchy", "yellow"), view.possible_obstacles),
         ):
             if obstacles:
-                page += [Row((Cell(f"{view.owner}  "), label), indent=2), *_shortfall_rows(obstacles)]
+                page += [
+                    Row((Cell(f"{view.owner or 'The cluster'}  "), label), indent=2),
+                    *_shortfall_rows(obstacles),
+                ]
         for standby in view.standbys:
             page += _standby_rows(standby)
         if not view.standbys:

@@ -21,9 +21,9 @@ from dataclasses import replace
 
 from agent.core.context import NodeContext
 from agent.core.effects import AskArbiter, Effect, Kind, Severity, notify
-from agent.core.enums import GROWTH_REASON
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.ineligibility import describe
+from agent.core.legacy_text import is_growth_reason
 from agent.core.messages import Maintenance
 from agent.core.phrases import Phrase, message
 from agent.core.policy import maintenance_timers
@@ -121,8 +121,8 @@ def takeover_suppressed_alarm(
     """Return the alarm that this node would take over the hierarchy now if it were not in maintenance."""
     state = message("node-lost", node=owner) if owner is not None else message("not-in-service")
     text = message("left-in-maintenance", state=state, hierarchy=name)
-    if record is not None and record.why == GROWTH_REASON:
-        text = message("about", what=state, why=GROWTH_REASON)
+    if record is not None and is_growth_reason(record.why):
+        text = message("about", what=state, why=record.why)
     return notify(at, Kind.MAINTENANCE, Severity.ALARM, text, hierarchy=name, peer=owner)
 
 

@@ -5,7 +5,7 @@ Each of the two has a directory and a unit. The confirmation renames the directo
 Invariants:
 - A field of a request becomes the value of one option or an operand, and never an option.
 - A plan is confirmed at most once, and only with the name of every disk that it formats.
-- No command is started while another is running on this host.
+- No command is started while another of the console's is running on this host.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.decoding import decode_json
-from agent.services.hosts import detached, removal, system
+from agent.services.hosts import detached, system
 from agent.services.hosts.messages import (
     ConfirmPlan,
     GuidedRequest,
@@ -30,9 +30,7 @@ from agent.services.hosts.messages import (
     StartPlan,
     Unprotect,
 )
-from agent.services.hosts.record import move_journal_path
 from agent.system.atomic_file import replace_file
-from agent.system.instance_lock import is_locked
 from agent.system.pinned_plan import PLAN_VARIABLE, load_plan
 from agent.system.text import PROGRESS_VARIABLE
 
@@ -79,9 +77,7 @@ def execute(request: GuidedRequest, state_dir: Path) -> list[GuidedRun]:
 def _require_idle(state_dir: Path) -> None:
     detached.require_default_directories(state_dir)
     runs = (_describe(state_dir / name) for name in (_PLAN, _RUN))
-    # A command that was started in a terminal holds one of these locks.
-    locks = (move_journal_path(state_dir, "any").parent, state_dir / removal.DIRECTORY)
-    if any(run and run.state == "running" for run in runs) or any(map(is_locked, filter(Path.exists, locks))):
+    if any(run and run.state == "running" for run in runs):
         raise HostError("another `kage protect` or `kage unprotect` is running", "wait until it has ended")
 
 

@@ -90,6 +90,7 @@ class Delegate(Request, frozen=True, kw_only=True, tag="delegate"):
     destroys: bool = False  # Run `kage cluster destroy --this-node` instead.
     dry_run: bool = False
     keep_address: bool = False
+    user: str | msgspec.UnsetType = msgspec.UNSET  # Agents before 0.6.0 reject this field.
 
 
 class Protect(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="verb", tag="protect"):

@@ -10,6 +10,7 @@ from agent.decoding import decode_json
 from agent.services.hosts.messages import HostError, HostRecord
 from agent.system import leftovers
 from agent.system.atomic_file import replace_file
+from agent.system.operation_record import move_journal_path as move_journal_path  # noqa: PLC0414
 
 
 def load_record(state_dir: Path, hierarchy: str) -> HostRecord:
@@ -35,11 +36,6 @@ def save_record(state_dir: Path, hierarchy: str, record: HostRecord) -> None:
         _path(state_dir, hierarchy).unlink(missing_ok=True)
     else:
         replace_file(_path(state_dir, hierarchy), msgspec.json.encode(record))
-
-
-def move_journal_path(state_dir: Path, hierarchy: str) -> Path:
-    """Return the file that exists while `kage protect` has not finished moving this host's data."""
-    return state_dir / "protect" / f"{hierarchy}.journal"
 
 
 def pending_settings_path(state_dir: Path, hierarchy: str) -> Path:

@@ -118,7 +118,7 @@ def delegate(request: Delegate, state_dir: Path) -> HostReport:
         "--dry-run" if request.dry_run else "--yes",
         *["--keep-address"] * request.keep_address,
     ]
-    detached.start(DELEGATE_UNIT, base, [*verb, *flags], {})
+    detached.start(DELEGATE_UNIT, base, [*verb, *flags], {"SUDO_USER": request.user} if request.user else {})
     return HostReport()
 
 

@@ -23,6 +23,8 @@ APPLICATION = Application(
 
 def make_growth(tmp_path, *, owner, is_copied):
     cluster = Mock(me="a")
+    cluster.claim.withheld = ()
+    cluster.client.status().protocol_version = 5
     cluster.options.state_dir = tmp_path
     cluster.resources.return_value, cluster.tags.return_value = [("app", "unit", {})], ["unit"]
     cluster.hierarchy.return_value = {}
@@ -41,7 +43,7 @@ def called(cluster, *names):
 def test_failover_is_suspended_before_any_directory_or_unit_changes(tmp_path):
     cluster, addition = make_growth(tmp_path, owner="a", is_copied=False)
     addition._begin_downtime()
-    expected = ["maintain", "await_goal", "change_host", "stop_alone", "await_goal"]
+    expected = ["claim.withhold", "maintain", "await_goal", "change_host", "stop_alone", "await_goal"]
     assert called(cluster, *expected) == expected
     assert cluster.client.maintain.call_args.kwargs["why"].endswith(
         "but repeat that command on the same node"

@@ -50,6 +50,8 @@ from agent.services.pools import messages, override_sync
 from agent.services.pools.hooks import HookRecord
 from agent.storage.notice_log import LoggedNotice
 from agent.system.condition_view import ConditionView
+from agent.system.operation_lock import Holder
+from agent.system.operation_record import OperationRecord
 from agent.system.pinned_plan import PinnedPlan
 from recovery_kits.container.kit import MainProcess
 from recovery_kits.haproxy import runtime_state
@@ -165,6 +167,10 @@ FORMATS: dict[str, Any] = {
     "protect journal": Journal,
     "moved database": Server,
     "handover": Handover,
+    "operations.json": dict[str, list[OperationRecord]],
+    "operations request": list[OperationRecord],
+    "operations response": list[OperationRecord],
+    "operation lock": Holder,
     "sign-outs request": sign_outs._Entries,
     "sign-outs response": sign_outs._Entries,
     "conditions response": list[ConditionView],

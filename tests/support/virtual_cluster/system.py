@@ -160,6 +160,7 @@ async def _serve_api(backend: Backend, _socket: Path) -> None:
 def _exchange(client: AgentClient, method: str, target: str, body: bytes | None) -> tuple[int, bytes]:
     """Pass a request of the `kage` command to the ASGI application of its host's agent."""
     host = current_process().host
+    headers = caller_headers()
 
     async def exchange() -> tuple[int, bytes]:
         process = host.process
@@ -169,7 +170,7 @@ def _exchange(client: AgentClient, method: str, target: str, body: bytes | None)
             api = server.ClusterEndpoints(process.backend)  # type: ignore[attr-defined]
             process.application = server._build_application(process.backend, api, console=False)
         async with asyncio.timeout(client._timeout_s):
-            return await host.call(_request(process.application, method, target, body or b""))
+            return await host.call(_request(process.application, method, target, body or b"", headers))
 
     try:
         return current_program().wait(exchange)
@@ -177,9 +178,11 @@ def _exchange(client: AgentClient, method: str, target: str, body: bytes | None)
         raise client._connection_error(error) from error
 
 
-async def _request(application: Any, method: str, target: str, body: bytes) -> tuple[int, bytes]:
+async def _request(
+    application: Any, method: str, target: str, body: bytes, headers: dict[str, str]
+) -> tuple[int, bytes]:
     path, _, query = target.partition("?")
-    headers = {**caller_headers(), "Content-Type": "application/json", "Content-Length": str(len(body))}
+    headers = {**headers, "Content-Type": "application/json", "Content-Length": str(len(body))}
     scope = {
         "type": "http",
         "method": method,

@@ -9,15 +9,15 @@ import tomllib
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
-from agent.api.errors import NotOffered
+from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import HierarchyView, StatusReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S, ChangeReport, RefusalView
 from agent.cli import exits
@@ -28,10 +28,12 @@ from agent.cli.common.goals import (
 )
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided import host
+from agent.cli.guided.claim import Claim
 from agent.cli.guided.outage import Outage
 from agent.cli.guided.protect import tables
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.setup.config import follow_change
+from agent.config.definition import read_definition
 from agent.config.errors import ConfigError
 from agent.config.load import digest_of, parse
 from agent.config.tables import new_hierarchy_keys
@@ -43,12 +45,14 @@ from agent.runtime.comparison.usage import Observer
 from agent.services.hosts import actions
 from agent.services.hosts.messages import HostReport, HostRequest, Inspect
 from agent.system.data_overrides import DATA_OVERRIDES
+from agent.system.operation_record import PROTECT
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
 Table = dict[str, Any]
 JOIN_TIMEOUT_S = 20.0  # After `kage join`, the agents may need this long to reach each other and the arbiter.
 ADOPTION_TIMEOUT_S = 300.0  # A new resource is probed and then restored, and may report no progress.
+CHANGE_ATTEMPTS = 5  # An operation on another hierarchy may change the configuration at the same time.
 _AWS_HINT = "if you have skipped `kage aws setup`, run it on your workstation"
 _SOURCE = "the new configuration"
 _TRIAL = "protect-trial"
@@ -70,10 +74,14 @@ class Plan:
     notes: Sequence[str] = ()  # Shown before the plan.
     closing_notes: Sequence[str] = ()  # Shown before the result.
     roll_back: Callable[[], Sequence[str]] = tuple  # Runs after a failed step, and describes the state.
+    kind: str = PROTECT  # The kind of the operation's record.
+    recheck: Callable[[], object] = tuple  # Raises StepError if the hosts have changed since the planning.
 
 
 class Cluster:
     """The cluster's nodes and active configuration. `nodes` are those that can run services, `me` first."""
+
+    claim: Claim | None = None  # The claim on the hierarchy that this run changes.
 
     def __init__(self, options: Namespace) -> None:
         self.options, self.client = options, AgentClient(options.socket, APPLIED_WITHIN_S + 5)
@@ -244,13 +252,20 @@ class Cluster:
 
     def change(self, edit: Callable[[str], str]) -> None:
         """Edit the active configuration and apply it on every node, as `kage config apply` does."""
-        before = self.client.config().text
-        if (text := edit(before)) == before:
-            self.text = text
-            return
-        report = self.client.apply_config(
-            text, dry_run=False, instead_of=digest_of(before), name=_SOURCE, allow=_ALLOW
-        )
+        attempts_left = CHANGE_ATTEMPTS
+        while True:
+            before = self.client.config().text
+            self._require_planned(before)
+            if (text := edit(before)) == before:
+                self.text = text
+                return
+            report = self.client.apply_config(
+                text, dry_run=False, instead_of=digest_of(before), name=_SOURCE, allow=_ALLOW
+            )
+            attempts_left -= 1
+            is_final = report.accepted or report.outcome == "pending" or not attempts_left
+            if is_final or not self._await_other_change(before):
+                break
         if report.outcome == "pending":
             following = Namespace(socket=self.options.socket, json=self.options.json, timeout=None)
             report = follow_change(following, report, time.monotonic())
@@ -260,6 +275,25 @@ class Cluster:
             hint = "run `kage config wait`, and then the same command again"
             raise StepError(report.text, hint, exits.TIMED_OUT)
         self.text = text
+
+    def _require_planned(self, text: str) -> None:
+        """Raise RejectedError if another command has changed the claimed hierarchy."""
+        if self.claim and read_definition(text, self.claim.name) != read_definition(
+            self.text, self.claim.name
+        ):
+            raise RejectedError(f"the configuration of {self.claim.name} has changed since the plan was made")
+
+    def _await_other_change(self, before: str) -> bool:
+        """Wait for a concurrent change, and return whether there was one that may explain a rejection."""
+        waiter = Waiter(timeout_s=APPLIED_WITHIN_S, reconnects=False, interrupt_hint="")
+        latest = partial(self.client.config_change, "latest")
+        with suppress(ApiError):  # The caller reports the rejection, which is certain.
+            if latest().outcome != "pending":
+                return self.client.config().text != before
+            return waiter.until(latest, lambda seen: Observation(reached=seen.outcome != "pending"))[
+                0
+            ].reached
+        return False
 
     def add(self, new_tables: str, edit: Callable[[str], str] = str) -> None:
         """Append tables to the configuration of every node, and make a further `edit` in the same change."""

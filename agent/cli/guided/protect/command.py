@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import replace
 from tomllib import TOMLDecodeError
 from typing import TypeVar
 
 from agent.cli import exits
 from agent.cli.guided import host
+from agent.cli.guided.claim import Claim, stale_plan_error
 from agent.cli.guided.exclusion import lock_host
 from agent.cli.guided.protect import growth, procedure, standby, tables, takeover
 from agent.cli.guided.protect.cluster import Cluster, Plan
@@ -21,6 +22,7 @@ from agent.cli.guided.steps import Outcome, StepError, run_plan
 from agent.cli.ui.terminal import print_line
 from agent.config.toml.editor import ConfigEditError
 from agent.system.instance_lock import share_directory
+from agent.system.operation_record import ADD_DIRECTORY, PROTECT
 
 _Planned = TypeVar("_Planned")
 
@@ -54,8 +56,17 @@ def _run(options: Namespace) -> int:
         return exits.OK
     discovery = _plan(Discovery, cluster)
     subjects = [discovery.name, *discovery.arguments]  # Another --name must not admit the same application.
-    with nullcontext() if options.dry_run else lock_host(options, subjects, tables.command_line(options)):
-        plan, outcome = _plan_and_apply(cluster, services)
+    with ExitStack() as scope:
+        command = tables.command_line(options)
+        holder = None if options.dry_run else scope.enter_context(lock_host(options, subjects, command))
+        cluster.await_members()
+        cluster.claim = claim = Claim(options, discovery.name, holder)
+        claim.require_admission(PROTECT, ADD_DIRECTORY)
+        journal = journal_path(cluster, claim.name)
+        if holder and not claim.is_supported:  # An older agent recognises a running command by this lock.
+            scope.enter_context(share_directory(journal.parent))
+        with claim.ending(journal.exists):
+            plan, outcome = _plan_and_apply(cluster, claim, services)
     if outcome is Outcome.DRY_RUN:
         return exits.OK
     code = report_result(cluster, plan)
@@ -64,14 +75,17 @@ def _run(options: Namespace) -> int:
     return code
 
 
-def _plan_and_apply(cluster: Cluster, services: str) -> tuple[Plan, Outcome]:
-    cluster.await_members()
+def _plan_and_apply(cluster: Cluster, claim: Claim, services: str) -> tuple[Plan, Outcome]:
     grown, outcome = _plan(growth.plan, cluster), Outcome.UNCHANGED
-    if grown and (outcome := _apply(cluster, grown, services)) is Outcome.DRY_RUN:
+    if grown and (outcome := _apply(cluster, claim, grown, services)) is Outcome.DRY_RUN:
         return grown, outcome
     plan = procedure.plan(cluster) if grown else _plan(procedure.plan, cluster)
     if not (grown and all(step.done for step in plan.steps)):
-        outcome = _apply(cluster, plan, services)
+        outcome = _apply(cluster, claim, plan, services)
+    if outcome is Outcome.UNCHANGED and not claim.withheld:
+        for record in claim.earlier:
+            if record.kind in {PROTECT, ADD_DIRECTORY}:  # That run was killed after its last step.
+                claim.begin(record.kind)
     if grown:
         notes = [*grown.closing_notes, *plan.closing_notes]
         plan = replace(plan, steps=[*grown.steps, *plan.steps], closing_notes=notes)
@@ -88,11 +102,16 @@ def _plan(planner: Callable[[Cluster], _Planned], cluster: Cluster) -> _Planned:
         ) from error
 
 
-def _apply(cluster: Cluster, plan: Plan, services: str) -> Outcome:
+def _apply(cluster: Cluster, claim: Claim, plan: Plan, services: str) -> Outcome:
+    def begin() -> None:
+        if plan.hierarchy != claim.name:
+            raise stale_plan_error(f"the hierarchy of {services} has changed")
+        claim.begin(plan.kind)
+        if not options.yes:  # The prompt may have waited for hours.
+            plan.recheck()
+
     options = cluster.options
     notes = [*plan.notes, *([takeover.TEST_NOTE] if options.test else [])]
     title = "\n".join([*(f"Note: {note}" for note in notes), f"Protect {services}:"])
-    # Without the lock, the agent takes a journal for that of an interrupted run.
-    journals = journal_path(cluster, plan.hierarchy).parent
-    with nullcontext() if options.dry_run else share_directory(journals), cluster.outage:
-        return run_plan(title, plan.steps, options, roll_back=plan.roll_back)
+    with cluster.outage:
+        return run_plan(title, plan.steps, options, roll_back=plan.roll_back, on_confirmed=begin)

@@ -5,7 +5,8 @@ the configuration change that makes the units depend on the new mounts.
 
 Invariants:
 - From the first change of a directory on any node until the commit or the rollback, the hierarchy is in
-  maintenance mode. Neither a failover nor a reboot therefore starts the units without their files.
+  maintenance mode, and the operation's record withholds the units. Neither a failover, a reboot nor an
+  operator therefore starts them without their files.
 - A copy has its final name before it becomes authoritative, so it can be committed after a reboot, when the
   mirror cannot be mounted without starting the units.
 """
@@ -19,9 +20,10 @@ from pathlib import Path
 from agent.api.errors import ApiError
 from agent.api.reports import AnswerReport, HierarchyView
 from agent.cli import exits
-from agent.cli.common.goals import resource_stopped
+from agent.cli.common.goals import out_of_service, resource_stopped
 from agent.cli.common.polling import Observation, pending
 from agent.cli.guided import host
+from agent.cli.guided.claim import Claim
 from agent.cli.guided.protect import preflight, storage, tables
 from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.discovery import Discovery
@@ -40,11 +42,14 @@ from agent.cli.guided.protect.tree_copy import measure
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.terminal import ProgressLine, print_line
 from agent.core.enums import GROWTH_REASON
+from agent.core.legacy_text import is_growth_reason
 from agent.services.hosts import directories
 from agent.services.hosts.messages import HostError, HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
+from agent.system.operation_record import ADD_DIRECTORY, FIRST_VERSION
 
-MAINTENANCE_MS = 7 * 24 * 3_600_000  # The operator has this long to repeat the command after a crash.
+MAINTENANCE_MS = 7 * 24 * 3_600_000  # After this time, only the operation's record withholds the units.
+MAINTENANCE_REASON = "kage protect is adding a data directory"
 
 
 def plan(cluster: Cluster) -> Plan | None:
@@ -90,7 +95,8 @@ class Growth:
         self._migration = _ManagedMigration(cluster, journal, self._begin_downtime)
         self._tags = [tag for _, tag, _ in cluster.resources("systemd", *ENGINES, of=name)]
         self._standbys = [node for node in self._view().nodes if node != cluster.me]
-        self._is_resumed = journal_path(cluster, name).exists()
+        self._claim = cluster.claim or Claim(cluster.options, name, None)
+        self._is_resumed = journal_path(cluster, name).exists() or bool(self._claim.withheld)
         self._is_committed = journal.application.directories[0].tag in cluster.tags(name)
         self._stopped_at_s: float | None = None
         self._closing_notes = list[str]()
@@ -100,7 +106,7 @@ class Growth:
         """Verify the prerequisites, and return the plan."""
         application, journal = self._application, self._migration.journal
         me, owner = self._cluster.me, self._view().owner
-        if journal.is_copied and not self._is_committed and owner not in {None, me}:
+        if journal.is_copied and not (self._is_committed or self._claim.withheld) and owner not in {None, me}:
             raise StepError(
                 f"{self._name} was started on {owner} after an earlier run had copied the files",
                 f"to use that copy, run `kage start {self._name} --node {me}` and repeat this command; "
@@ -128,6 +134,7 @@ class Growth:
             notes=notes,
             closing_notes=self._closing_notes,
             roll_back=self._roll_back,
+            kind=ADD_DIRECTORY,
         )
 
     def _verify(self) -> tuple[list[str], dict[str, HostReport]]:
@@ -176,6 +183,12 @@ class Growth:
     def _run(self) -> None:
         cluster, migration = self._cluster, self._migration
         if not self._is_committed:
+            if self._claim.withheld and self._view().owner not in {None, cluster.me}:
+                # The maintenance mode has expired, and a standby waits to start the units.
+                _require_accepted(cluster.client.take_out_of_service(self._name))
+                cluster.await_goal(self._name, out_of_service)
+            if migration.journal.is_sealed:  # The earlier record may have been abandoned.
+                self._withhold_units()
             if self._is_resumed and not migration.journal.is_copied:
                 self._closing_notes += self._undo()  # The service runs again while the files are copied.
             self._move()
@@ -213,7 +226,10 @@ class Growth:
             return pending("" if view.maintenance and not view.maintenance.unheard else "awaiting the peers")
 
         cluster = self._cluster
-        _require_accepted(cluster.client.maintain(self._name, for_ms=MAINTENANCE_MS, why=GROWTH_REASON))
+        self._withhold_units()
+        has_older_agent = cluster.client.status().protocol_version < FIRST_VERSION
+        reason = GROWTH_REASON if has_older_agent else MAINTENANCE_REASON
+        _require_accepted(cluster.client.maintain(self._name, for_ms=MAINTENANCE_MS, why=reason))
         cluster.await_goal(self._name, is_protected)
         if self._view().owner != cluster.me:
             raise StepError(f"{self._name} has left {cluster.me} in the meantime")
@@ -224,6 +240,9 @@ class Growth:
             print_line(f"The downtime begins: stopping {', '.join(self._tags)}.")
         self._stop_units()
 
+    def _withhold_units(self) -> None:
+        self._claim.withhold(self._tags, [directory.tag for directory in self._application.directories])
+
     def _stop_units(self) -> None:
         self._stopped_at_s = time.monotonic()
         for tag in self._tags:
@@ -233,7 +252,11 @@ class Growth:
 
     def _end_downtime(self) -> None:
         client, view = self._cluster.client, self._view()
-        is_suspended = view.maintenance is not None and view.maintenance.why == GROWTH_REASON
+        is_suspended = bool(
+            self._claim.withheld or (view.maintenance and is_growth_reason(view.maintenance.why))
+        )
+        if is_suspended and not self._is_committed:
+            self._claim.withhold(self._tags, awaited=())  # The originals are back in place.
         if view.owner is not None and (is_suspended or self._stopped_at_s is not None):
             for resource in view.resources:
                 _require_accepted(client.start_alone(resource.tag))
@@ -241,6 +264,7 @@ class Growth:
             _require_accepted(client.bring_in_service(self._name, self._cluster.me))
         if is_suspended:
             _require_accepted(client.maintain(self._name, for_ms=0))
+            self._claim.withhold(())
 
     def _undo(self) -> list[str]:
         """Run the units on the originals again, and return what the operator has to know."""

@@ -24,6 +24,7 @@ from agent.api.errors import ApiError
 from agent.cli import exits
 from agent.cli.common.config_files import describe_unmatched
 from agent.cli.guided import host
+from agent.cli.guided.claim import stale_plan_error
 from agent.cli.guided.protect import (
     backups,
     compared,
@@ -132,7 +133,17 @@ class Procedure:
             notes=[*(self._notes() if application.units else ()), *self._outside.notes],
             closing_notes=self._result_notes,
             roll_back=self._roll_back,
+            recheck=self._recheck,
         )
+
+    def _recheck(self) -> None:
+        """Raise StepError if a unit has started or stopped, because another node may now have the data."""
+        for node, planned in self._reports.items():
+            for unit, state in preflight.inspect_host(self._cluster, self._application, node).units.items():
+                if state.running != planned.units[unit].running:
+                    raise stale_plan_error(
+                        f"{unit} has {'started' if state.running else 'stopped'} on {node}"
+                    )
 
     def _find_journal(self) -> Journal:
         """Return the journal of an interrupted move, or else a new one."""

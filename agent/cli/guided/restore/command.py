@@ -7,6 +7,7 @@ import fcntl
 from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -16,6 +17,7 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.aws import AwsError, AwsFault
 from agent.cli import exits
+from agent.cli.guided.claim import Claim, stale_plan_error
 from agent.cli.guided.exclusion import lock_host
 from agent.cli.guided.restore import copies, sandbox
 from agent.cli.guided.restore.account import Account
@@ -30,6 +32,8 @@ from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
 from agent.executor.restore_gate import WORK_DIRECTORY, start_lock_path
+from agent.system.operation_lock import Holder
+from agent.system.operation_record import RESTORE
 from recovery_kits.mirror.validation import assembly_findings
 from recovery_kits.registry import kits
 
@@ -55,12 +59,12 @@ def restore(options: Namespace) -> int:
         replaces = not (options.test or options.to or options.release)
         command = f"kage mirror restore {layout.name}"
         with (
-            lock_host(options, [layout.name], command) if replaces else nullcontext(),
+            lock_host(options, [layout.name], command) if replaces else nullcontext() as holder,
             _lock_volumes(options, layout),
             asyncio.Runner() as runner,
             open_session(config.aws.region) as aws,
         ):
-            return _Command(options, client, layout, Account(runner, aws, config, layout)).run()
+            return _Command(options, client, layout, Account(runner, aws, config, layout)).run(holder)
     except (AwsError, ConfigError, SnapshotError, StepError) as error:
         return _as_step_error(error).report()
 
@@ -99,7 +103,7 @@ class _Command:
         self._options, self._client, self._layout, self._account = options, client, layout, account
         self._cluster = options.from_cluster or account.cluster
 
-    def run(self) -> int:
+    def run(self, holder: Holder | None) -> int:
         options = self._options
         if options.release:
             return self._release()
@@ -108,7 +112,9 @@ class _Command:
         copies.unmount_copies(self._layout, "restore")  # A killed command leaves its mounts.
         try:
             with interrupt_on_signals():
-                return self._test() if options.test else self._mount() if options.to else self._restore()
+                return (
+                    self._test() if options.test else self._mount() if options.to else self._restore(holder)
+                )
         finally:
             hint = f"run: kage mirror restore {self._layout.name} --release"
             with _best_effort("a temporary volume may remain, and is billed", hint):
@@ -121,10 +127,20 @@ class _Command:
             owner = self._owner()
         self._account.delete_abandoned(owner, ["files"] if copies.mounted_at(self._layout, "files") else [])
 
-    def _restore(self) -> int:
+    def _restore(self, holder: Holder | None) -> int:
         procedure, name = Restore(self._options, self._client, self._layout, self._account), self._layout.name
+        claim = Claim(self._options, name, holder)
+        claim.require_admission(RESTORE)
+
+        def begin() -> None:
+            claim.begin(RESTORE)
+            layout = _read_layout(self._client, name)[1]
+            if replace(layout, managed=self._layout.managed) != self._layout:
+                raise stale_plan_error(f"the configuration of {name} has changed")
+
         try:
-            report = procedure.run()
+            with claim.ending(lambda: procedure.is_unfinished(default=bool(claim.earlier))):
+                report = procedure.run(begin, claim.end)
         finally:
             with _best_effort("a backup may remain exempt from retention", "delete its tag kagemusha:hold"):
                 for cluster in dict.fromkeys(procedure.held):

@@ -14,6 +14,7 @@ import fcntl
 import os
 import time
 from argparse import Namespace
+from collections.abc import Callable
 from contextlib import ExitStack
 
 import msgspec
@@ -65,19 +66,32 @@ class Restore:
         self._base = self._lock_path.with_suffix(".backup")  # The backup is mounted here.
         self._line = ProgressLine(enabled=not options.json)
         self.held: list[str | None] = []  # The clusters on whose backups a finished run must end its holds.
+        self._has_read_journal = False
         self.stale_undo = ""  # The backup of the old data, if the restore was then abandoned.
 
-    def run(self) -> RestoreReport | None:
-        """Restore the data, or finish doing so. Return None if an automatic repetition finds no work."""
+    def is_unfinished(self, *, default: bool) -> bool:
+        """Return whether the mirror has a journal, or `default` if this run has not been able to look."""
+        return self._exchange.journal is not None if self._has_read_journal else default
+
+    def run(
+        self, claim: Callable[[], object] = tuple, release: Callable[[], object] = tuple
+    ) -> RestoreReport | None:
+        """Restore the data, or finish doing so. Return None if an automatic repetition finds no work.
+
+        `claim` precedes the plan, because even the planning mounts the filesystems and keeps them busy.
+        `release` follows the last change, because repeating the command would then begin another restore.
+        """
         view, is_repetition = self._view(), REPETITION_VARIABLE in os.environ
         if is_repetition and (view.owner != self._layout.me or view.held):
             return None
         self._require_supported(view)
+        claim()
         with self._exchange as exchange, self._line:
             if view.owner is None:
                 self._mount_without_service()
             else:
                 exchange.open()
+            self._has_read_journal = True
             if is_repetition and exchange.journal is None:
                 return None
             if self._is_untouched():
@@ -88,6 +102,7 @@ class Restore:
                     stopped_at_s, journal = time.monotonic(), self._replace(journal, outage)
                     self._request_start(journal)
                     exchange.end()
+                    release()
             except BaseException:
                 ignore_signals()
                 self._give_up()
@@ -226,6 +241,7 @@ class Restore:
             self._say(plan)
         elif not confirm_by_typing(self._name, plan):
             raise StepError("not confirmed; the data is unchanged", f"type {self._name}, or add --yes")
+        self._require_supported(self._view())  # The prompt may have waited for hours.
 
     def _stage(self, journal: Journal) -> Journal:
         if journal.phase is not Phase.STAGING:

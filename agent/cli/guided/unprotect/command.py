@@ -6,27 +6,27 @@ import shlex
 import signal
 from argparse import Namespace
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 
 from agent.cli import exits
 from agent.cli.guided import host
 from agent.cli.guided.exclusion import lock_host
 from agent.cli.guided.steps import Outcome, Step, StepError, interrupt_on_signals, run_plan
 from agent.cli.guided.unprotect import destruction
+from agent.cli.guided.unprotect.claims import Claims
 from agent.cli.guided.unprotect.report import Report
 from agent.cli.guided.unprotect.service import Planner
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.toml.editor import ConfigEditError
-from agent.services.hosts.removal import DIRECTORY
-from agent.system.instance_lock import share_directory
 from agent.system.operation_lock import EVERYTHING
 
 
 def unprotect(options: Namespace) -> int:
     """Run `kage unprotect`: return a service to systemd on the node that runs it."""
 
-    def plan(report: Report) -> list[Step]:
-        planner = Planner(options, report)
+    def plan(report: Report, claims: Claims) -> list[Step]:
+        planner = Planner(options, report, claims)
         steps = planner.plan(options.name)
         report.text = f"{options.name} is no longer protected; systemd manages it on {planner.keeper}."
         return steps
@@ -37,16 +37,21 @@ def unprotect(options: Namespace) -> int:
 def destroy(options: Namespace) -> int:
     """Run `kage cluster destroy`: unprotect every service, and remove the cluster from its hosts."""
     title = "Remove the cluster from this host:" if options.this_node else "Destroy the cluster:"
-    return _run(title, lambda report: destruction.plan(options, report), options, EVERYTHING)
+    return _run(title, partial(destruction.plan, options), options, EVERYTHING)
 
 
-def _run(title: str, plan: Callable[[Report], list[Step]], options: Namespace, name: str) -> int:
+def _run(title: str, plan: Callable[[Report, Claims], list[Step]], options: Namespace, name: str) -> int:
     report = Report()
     try:
-        with host.step_errors(), _exclusive(options, name):
-            steps = plan(report)
+        with host.step_errors(), _exclusive(options, name) as claims:
+            steps = plan(report, claims)
             shown = list(report.notes)
-            outcome = run_plan("\n".join([*(f"Note: {note}" for note in shown), title]), steps, options)
+            outcome = run_plan(
+                "\n".join([*(f"Note: {note}" for note in shown), title]),
+                steps,
+                options,
+                on_confirmed=claims.begin,
+            )
     except StepError as error:
         for problem in report.problems:
             print_error(problem)
@@ -65,16 +70,19 @@ def _run(title: str, plan: Callable[[Report], list[Step]], options: Namespace, n
 
 
 @contextmanager
-def _exclusive(options: Namespace, name: str) -> Iterator[None]:
+def _exclusive(options: Namespace, name: str) -> Iterator[Claims]:
     """Exclude other operations. Survive a lost terminal, which may have used the virtual address."""
-    needs_lock = not options.dry_run and options.state_dir.exists()
+    needs_lock = not options.dry_run and (options.state_dir.exists() or options.socket.exists())
     on_hangup = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with interrupt_on_signals(), ExitStack() as locks:
-            if needs_lock:
-                locks.enter_context(lock_host(options, [name], _command_line(options, name)))
-                locks.enter_context(share_directory(options.state_dir / DIRECTORY))
-            yield
+        with (
+            interrupt_on_signals(),
+            lock_host(options, [name], _command_line(options, name))
+            if needs_lock
+            else nullcontext() as holder,
+            Claims(options, holder) as claims,
+        ):
+            yield claims
     finally:
         signal.signal(signal.SIGHUP, on_hangup)
 

@@ -23,6 +23,7 @@ from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided import conventions, host
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.guided.unprotect import archive, remote
+from agent.cli.guided.unprotect.claims import Claims
 from agent.cli.guided.unprotect.inventory import Inventory
 from agent.cli.guided.unprotect.records import Receipt
 from agent.cli.guided.unprotect.report import Report
@@ -37,11 +38,11 @@ _ARBITER_LEASE_MS = 20_000  # It gives each request to the arbiter 10 s.
 _LOCAL_COMMAND = "`sudo kage cluster destroy --this-node`"
 
 
-def plan(options: Namespace, report: Report) -> list[Step]:
+def plan(options: Namespace, report: Report, claims: Claims | None = None) -> list[Step]:
     """Return the steps that remain. Raise StepError if one of them is known to be impossible."""
     report.text = "This host belongs to no cluster. You can remove the package, or run `kage init`."
     try:
-        planner = Planner(options, report)
+        planner = Planner(options, report, claims)
     except Unreachable:
         if not archive.may_proceed_without_agent(options):
             raise

@@ -13,11 +13,13 @@ from msgspec.structs import replace
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView
+from agent.api.transport.caller import local_user
 from agent.cli import exits
 from agent.cli.guided import host
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.guided.unprotect import boot, data, records, remote
+from agent.cli.guided.unprotect.claims import Claims
 from agent.cli.guided.unprotect.inventory import Inventory
 from agent.cli.guided.unprotect.records import Handover, Receipt
 from agent.cli.guided.unprotect.report import Report
@@ -28,6 +30,7 @@ from agent.config.load import parse
 from agent.core.ids import HierarchyId, NodeId
 from agent.services.hosts import removal
 from agent.services.hosts.messages import Delegate, HostError, HostReport, Inspect, Retire
+from agent.system.operation_record import FIRST_VERSION
 from agent.system.programs import find_program
 from recovery_kits.registry import kits
 
@@ -35,7 +38,8 @@ from recovery_kits.registry import kits
 class Planner:
     """The cluster as the local agent sees it, and the steps that return its services to systemd."""
 
-    def __init__(self, options: Namespace, report: Report) -> None:
+    def __init__(self, options: Namespace, report: Report, claims: Claims | None = None) -> None:
+        self._claims = claims or Claims(options, None)
         self.options, self.client, self.report = options, AgentClient(options.socket), report
         self.config = parse(self.client.config().text, options.config, kits(), None)
         self.status = self.client.status()
@@ -74,6 +78,7 @@ class Planner:
         if self._is_protected_again(receipt):
             return steps
         if handover is not None and handover.receipt.id == receipt.id:
+            self._claims.add_local(name)
             return self._plan_handover(handover, partial(self._start, name), "It has left the cluster.")
         if handover is not None:  # Another node has taken over since this node's attempt.
             summary = f"unfinished copy on {self.me} deleted"
@@ -99,13 +104,18 @@ class Planner:
     def _plan_configured(self, view: HierarchyView) -> list[Step]:
         name, options = view.name, self.options
         self._require_peers(view)
-        self._require_no_move(view)
         self.keeper = view.owner or self.me
-        if view.owner is not None and view.owner != self.me:
-            return [self._remote_step(name, view.owner)]
+        if self.keeper != self.me:
+            self._claims.add_remote(name)
+            self._require_no_move(view)
+            return [self._remote_step(name, self.keeper)]
+        claim = self._claims.add_local(name)
+        self._require_no_move(view)
         earlier = records.load_handover(options.state_dir, name)
         self._require_current_node(view, earlier)
         cluster, inventory = Cluster(options), Inventory(self.config, name, self.me)
+        cluster.claim = claim
+        cluster.text = self.config.text  # The commit compares the hierarchy with the source of the plan.
         handover = self._describe_handover(view, inventory, earlier)
         self._require_removable(cluster, handover, is_stopped=view.owner is None)
         detail = "The units keep running."
@@ -286,6 +296,7 @@ class Planner:
         state_dir = self.options.state_dir
         self.report.problems += boot.enable(receipt.units)
         self.report.add_leftovers(self.me, HostReport(record=removal.forget(state_dir, receipt.name)))
+        self._claims.end(receipt.name)
         records.handover_path(state_dir, receipt.name).unlink()
 
     def _discard(self, handover: Handover) -> None:
@@ -296,6 +307,8 @@ class Planner:
         def run(*, dry_run: bool = False) -> list[remote.PlannedStep]:
             keeps, attempt = self.options.keep_address, remote.new_attempt()
             request = Delegate(hierarchy=name, attempt=attempt, dry_run=dry_run, keep_address=keeps)
+            if self.status.protocol_version >= FIRST_VERSION:
+                request = replace(request, user=local_user())
             result = remote.run(self.client, node, request)
             self.report.notes += result.notes
             self.report.problems += result.problems

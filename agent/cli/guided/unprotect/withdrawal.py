@@ -203,6 +203,7 @@ class Withdrawal:
                 for unit in self._handover.receipt.units:
                     guard.set_released(unit, released=False)
             if self._unconfined and self._client.config().text == self._confine(self._unconfined):
+                cluster.text = self._confine(self._unconfined)  # That change may have seemed to fail.
                 cluster.change(lambda _: self._unconfined)
             # The next attempt needs the handover if an earlier one has left a stop, or dropped a standby.
             if restart and set(self._handover.receipt.standbys) <= self._view().nodes.keys():

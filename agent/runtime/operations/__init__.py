@@ -1,0 +1,1 @@
+"""The cluster-wide records of guided operations, and the requests that they exclude."""

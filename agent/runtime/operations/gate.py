@@ -1,0 +1,138 @@
+"""Refuses the commands, configuration changes and starts that conflict with a guided operation.
+
+Invariants:
+- While an operation runs, only its own requests move, start, stop or redefine its hierarchy.
+- An interrupted operation excludes only what would separate the service from data that is on its way.
+- A failover or a shutdown never waits for a record. Whatever its cause, no start reaches a withheld resource.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from agent.config.definition import read_definition
+from agent.config.model import Config
+from agent.core.effects import Answer
+from agent.core.enums import PeerStanding
+from agent.core.ids import HierarchyId, RequestId, Tag
+from agent.core.messages import (
+    AskKit,
+    BringInService,
+    Command,
+    Maintain,
+    Restart,
+    TakeOutOfService,
+    TrustReplica,
+)
+from agent.core.resources.manual_stop import START, STOP
+from agent.runtime.operations.records import OperationRecords
+from agent.runtime.stop_obstacles import Obstacle
+from agent.runtime.view import ClusterView
+from agent.system.operation_record import ADD_DIRECTORY, REQUESTER, UNPROTECT, OperationRecord
+
+RECHECK_TIMEOUT_S = 2.0
+_ERASING_VERBS = frozenset({"create", "convert"})  # The subcommands that replace the content of a mirror.
+
+
+class OperationGate:
+    """The rules that this node applies to the open records."""
+
+    def __init__(
+        self, records: OperationRecords, cluster: ClusterView, get_config: Callable[[], Config]
+    ) -> None:
+        self.records = records
+        self._cluster = cluster
+        self._get_config = get_config
+
+    async def submit(self, command: Command, execute: Callable[[], Awaitable[Answer]]) -> Answer:
+        """Call `execute`, unless `command` conflicts with an operation."""
+        if self._find_conflict(command):
+            await self.records.synchronize(RECHECK_TIMEOUT_S)  # The operation may just have died.
+            if record := self._find_conflict(command):
+                return Answer(RequestId(""), accepted=False, text=record.refusal)
+        answer = await execute()
+        if answer.accepted and isinstance(command, BringInService):
+            # A start is the way back from an interrupted `kage unprotect`.
+            others = self._list_foreign(command.hierarchy)
+            await self.records.abandon(
+                other for other in others if (other.kind, other.state) == (UNPROTECT, "interrupted")
+            )
+        return answer
+
+    def check_move(self, name: str) -> str:
+        """Return the reason why a hierarchy must stay where it is, or ""."""
+        return next((record.refusal for record in self._list_foreign(name) if self._forbids_move(record)), "")
+
+    def check_departure(self, node: str) -> str:
+        """Return the reason why an operation needs `node`, even if its hierarchy would not move, or ""."""
+        records = (record for record in self._list_foreign() if record.node == node)
+        return next((record.refusal for record in records if self._forbids_move(record)), "")
+
+    def list_obstacles(self, names: Sequence[str]) -> list[Obstacle]:
+        """Return the operations on the hierarchies as obstacles, which postpone the core's planned moves."""
+        return [
+            Obstacle(
+                name, record.problem, record.remedy, certain=self._forbids_move(record), is_operation=True
+            )
+            for name in names
+            for record in self._list_foreign(name)
+        ]
+
+    def check_start(self, tag: Tag) -> str:
+        """Return the reason why a resource would start on incomplete data, or ""."""
+        for record in self.records.list_open():
+            if tag in record.withheld and self._lacks_data(record):
+                return record.refusal
+        return ""
+
+    async def check_change(self, config: Config) -> str:
+        """Return the reason why `config` must not be proposed now, or ""."""
+        if self.records.is_abandoned(REQUESTER.get()):
+            return "the operation has been abandoned"
+        for record in self._list_foreign():
+            old = await asyncio.to_thread(read_definition, self._get_config().text, record.hierarchy)
+            new = await asyncio.to_thread(read_definition, config.text, record.hierarchy)
+            if record.state == "running" and old != new:
+                return record.refusal
+            # After an interruption, the operator may have to repair a setting or to remove a lost node.
+            if record.is_pinned and old.resources.keys() != new.resources.keys():
+                return record.refusal
+        return ""
+
+    def _list_foreign(self, name: str | None = None) -> list[OperationRecord]:
+        return [record for record in self.records.list_open(name) if record.id != REQUESTER.get()]
+
+    def _find_conflict(self, command: Command) -> OperationRecord | None:
+        name = command.word.hierarchy if isinstance(command, Maintain) else command.hierarchy
+        records = self._list_foreign(name) if name else []
+        return next((record for record in records if self._conflicts(record, command)), None)
+
+    def _conflicts(self, record: OperationRecord, command: Command) -> bool:
+        is_running = record.state == "running"
+        match command:
+            case Maintain(word=maintenance):
+                return self._lacks_data(record) or (
+                    is_running and (maintenance.stops or record.kind == ADD_DIRECTORY)
+                )
+            case BringInService(node=node) if not is_running and node in {None, record.node}:
+                return self._lacks_data(record)
+            case BringInService() | Restart() | TrustReplica():
+                return self._forbids_move(record)
+            case AskKit(verb=verb) if verb in _ERASING_VERBS:
+                return is_running or record.is_pinned
+            case AskKit(verb=verb) if verb in {START, STOP}:
+                return is_running or (verb == START and self._lacks_data(record))
+            case _:
+                return is_running and isinstance(command, TakeOutOfService)
+
+    def _forbids_move(self, record: OperationRecord) -> bool:
+        if self._lacks_data(record):
+            return True
+        owner = self._cluster.owner_of(HierarchyId(record.hierarchy))
+        if owner is not None and self._cluster.peer_status(owner) not in {None, PeerStanding.ALIVE}:
+            return False  # The operator completes a failover.
+        return record.state == "running" or (record.is_pinned and owner == record.node)
+
+    def _lacks_data(self, record: OperationRecord) -> bool:
+        return any(tag not in self._get_config().resources for tag in record.awaited)

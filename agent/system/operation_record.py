@@ -1,0 +1,81 @@
+"""The record of a guided operation, as it is stored, sent to peers and returned by the API."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from pathlib import Path
+
+import msgspec
+
+FIRST_VERSION = 6  # The first protocol version whose agents have these records.
+PROTECT = "protect"
+ADD_DIRECTORY = "add-directory"
+UNPROTECT = "unprotect"  # `kage cluster destroy` has one such record for each hierarchy.
+RESTORE = "restore"
+
+# The ID of the operation on whose behalf this process sends requests, or this task serves one.
+REQUESTER = ContextVar("operation", default="")
+
+
+class OperationRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of `kage protect`, `unprotect`, `cluster destroy` or `mirror restore` for one hierarchy."""
+
+    hierarchy: str
+    id: str  # The ID of the holder of the lock on `node`.
+    kind: str  # "protect" | "add-directory" | "unprotect" | "restore"
+    node: str
+    user: str
+    command: str  # The command that finishes the operation.
+    pid: int = 0
+    time: float = 0.0  # The Unix time at which the run began.
+    state: str = "running"  # "running" | "interrupted" | "done" | "failed" | "abandoned"
+    is_pinned: bool = False  # Data may be on its way to the mirror, so only `node` can finish the operation.
+    # The resources that the operation stops, under a maintenance mode of its own.
+    withheld: tuple[str, ...] = ()
+    # The mounts that the configuration must contain before the withheld resources have all of their data.
+    awaited: tuple[str, ...] = ()
+    number: int = 0  # Orders the runs of one node.
+    revision: int = 0  # Orders the states of one run.
+
+    @property
+    def is_open(self) -> bool:
+        """Return whether the operation still has to be finished or abandoned."""
+        return self.state in {"running", "interrupted"}
+
+    @property
+    def abandon_command(self) -> str:
+        """Return the command with which an operator gives the operation up."""
+        return f"kage recover {self.hierarchy} --abandon"
+
+    @property
+    def problem(self) -> str:
+        """Describe an open operation."""
+        if self.state == "running":
+            return f"`{self.command}` is running on {self.node} (user {self.user}, process {self.pid})"
+        return f"`{self.command}` was left unfinished on {self.node} (user {self.user})"
+
+    @property
+    def remedy(self) -> str:
+        """Return the operator's next step for an open operation."""
+        if self.state == "running":
+            return "wait until it has ended, or interrupt that process"
+        place = "on the active node" if self.kind == RESTORE else "there"
+        return f"repeat that command {place}; if that is impossible, run `{self.abandon_command}`"
+
+    @property
+    def refusal(self) -> str:
+        """Return the response to a request that conflicts with the operation."""
+        return f"{self.problem}: {self.remedy}"
+
+    def admits(self, kind: str, node: str) -> bool:
+        """Return whether a new run of `kind` on `node` may replace this one."""
+        if self.state != "interrupted":
+            return not self.is_open
+        if self.is_pinned:
+            return (kind, node) == (self.kind, self.node)
+        return self.kind != RESTORE or kind == RESTORE
+
+
+def move_journal_path(state_dir: Path, hierarchy: str) -> Path:
+    """Return the file that exists while `kage protect` has not finished moving this host's data."""
+    return state_dir / "protect" / f"{hierarchy}.journal"

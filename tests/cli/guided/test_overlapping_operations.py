@@ -1,0 +1,263 @@
+"""Pauses or interrupts each guided operation in each phase, and runs every changing command on both nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import product
+from random import Random
+
+import pytest
+
+from agent.cli.guided import steps
+from agent.cli.guided.outage import REPETITION_VARIABLE
+from agent.cli.guided.protect import growth
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.growth import Growth
+from agent.cli.guided.protect.migration import Migration
+from agent.cli.guided.protect.procedure import Procedure
+from agent.cli.guided.protect.tree_copy import TreeCopy
+from agent.cli.guided.restore.exchange import Exchange
+from agent.cli.guided.restore.procedure import Restore
+from agent.cli.guided.unprotect.service import Planner
+from agent.cli.guided.unprotect.withdrawal import Withdrawal
+from agent.runtime.operations.gate import OperationGate
+from tests.cli.guided.virtual_application import UNIT, VirtualApplication
+from tests.support.virtual_cluster import resource_toml, simulate
+
+pytestmark = pytest.mark.timeout(600)
+
+LAST_PASS = (TreeCopy, "copy_idle")
+COPY = [(TreeCopy, "copy_live"), LAST_PASS]
+HANDOVER = [*COPY, (Withdrawal, "_stop"), (Cluster, "change"), (Planner, "_start"), (Planner, "_enable")]
+# Each phase is named after the function with which it begins.
+PHASES = {
+    "protect": [
+        (Procedure, "_migrate"),
+        *COPY,
+        (Migration, "_mount"),
+        (Procedure, "_commit"),
+        (Cluster, "await_in_service"),
+    ],
+    "add-directory": [
+        *COPY,
+        (Growth, "_stop_units"),
+        (Migration, "_mount"),
+        (Cluster, "change"),
+        (Growth, "_end_downtime"),
+    ],
+    "unprotect": HANDOVER,
+    "destroy": HANDOVER,
+    "restore": [
+        (Restore, "_confirm"),
+        (Restore, "_stop_service"),
+        (Exchange, "replace_data"),
+        (Restore, "_request_start"),
+    ],
+}
+COMMANDS = (
+    "switchover app",
+    "switchover app --force",
+    "start app --hierarchy",
+    "start app --node b --force",
+    "start app-service",
+    "start --all",
+    "restart app",
+    "recover app-service",
+    "stop app-service",
+    "stop app --hierarchy",
+    "stop --all",
+    "maintenance on app --stop",
+    "maintenance on a --move",
+    "drill switchover app --yes --force",
+)
+TABLE = [
+    (operation, phase, fault)
+    for operation, phases in PHASES.items()
+    for phase, fault in product(phases, ("pause", "kill", "power-cut"))
+]
+SAMPLE = [("add-directory", LAST_PASS, "pause"), *Random(1).sample(TABLE, 3)]
+
+
+@pytest.fixture
+def app(tmp_path, monkeypatch):
+    return VirtualApplication(tmp_path, monkeypatch)
+
+
+async def prepare(app, cluster, operation):
+    await app.start(cluster)
+    if operation != "protect":
+        await app.must("a", app.command("protect"))
+    if operation != "add-directory":
+        del app.acknowledged[app.second]
+    if operation == "restore":
+        app.make_backup()
+    await asyncio.sleep(2)
+
+
+def edit(app, change):
+    """Return the command that applies a changed configuration."""
+    path = app.mirror.with_name("new.toml")
+    path.write_text(change(app.cluster["b"].agent.config.text))
+    return f"config apply {path}"
+
+
+def retune(text):
+    return text.replace('type = "xfs"', 'type = "xfs"\ncheck_interval = "7s"')
+
+
+def assert_finished(app):
+    app.write()
+    assert app.cluster.hosts_running(UNIT)
+    assert [app.cluster[node].status().operations for node in "ab"] == [[], []]
+
+
+async def run_commands(app, *, is_running):
+    cluster = app.cluster
+    commands = [f"{words} --timeout 3s" for words in COMMANDS]
+    refused = [*map(app.command, PHASES), "recover app --abandon", "leave", edit(app, retune)]
+    is_configured = bool(cluster["b"].status().hierarchies)
+    attempts = list(product("ab", commands + refused * (is_running and is_configured)))
+    cluster.random.shuffle(attempts)
+    for node, words in attempts:
+        if (node, words) == ("b", "leave"):  # A standby may leave at any time.
+            continue
+        result = await app.kage(node, words)
+        assert "usage:" not in result.stderr
+        assert words not in refused or "` is running on " in result.stdout + result.stderr, (words, result)
+        if words.startswith("maintenance"):
+            await asyncio.sleep(1.5)  # The agents begin a move for maintenance within this time.
+            await app.kage(node, "maintenance off --all")
+            await asyncio.sleep(0.1)
+        status = cluster[node].status()
+        is_explained = status.operations or status.hierarchies[0].verdict.tone != "ok"
+        assert cluster.hosts_running(UNIT) or is_explained
+
+
+@pytest.mark.parametrize(
+    ("operation", "phase", "fault"),
+    [
+        pytest.param(
+            *row,
+            id=f"{row[0]}-{row[1][1]}-{row[2]}",
+            marks=pytest.mark.slow if row in SAMPLE else pytest.mark.long,
+        )
+        for row in TABLE
+    ],
+)
+def test_service_has_all_its_data_or_is_stopped_with_a_reason(app, operation, phase, fault):
+    async def scenario(cluster):
+        await prepare(app, cluster, operation)
+        task = await app.run_until(app.command(operation), *phase)
+        if fault == "kill":
+            task.cancel()
+        elif fault == "power-cut":
+            if phase == COPY[0]:  # A failover still leaves a directory behind that is not replicated yet.
+                app.acknowledged.pop(app.second, None)
+            cluster["a"].power_off()
+            await asyncio.sleep(20)
+            cluster["a"].boot()
+            await cluster.until(lambda: cluster["a"].is_up)
+        await asyncio.sleep(3)
+        for node in "ab":
+            (record,) = cluster[node].status().operations
+            assert (record.node, record.state) == ("a", "running" if fault == "pause" else "interrupted")
+            assert " ".join(record.command.split()[:3]) in (await app.kage(node, "status")).stdout
+        await run_commands(app, is_running=fault == "pause")
+        app.is_paused = False
+        if fault == "pause":
+            assert (await task).code == 0
+        else:  # The commands that were accepted may have stopped the service or moved it.
+            await app.kage("a", "start app --node a --force --timeout 10s")
+            await app.kage("a", "start app-service --timeout 3s")
+            await app.must("a", app.command(operation))
+        assert_finished(app)
+        assert not app.has_backup
+
+    simulate(scenario, seed=TABLE.index((operation, phase, fault)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("returns", [False, True])
+def test_units_stay_withheld_after_the_maintenance_has_expired(app, monkeypatch, returns):
+    async def scenario(cluster):
+        await prepare(app, cluster, "add-directory")
+        await app.run_until(app.command("add-directory"), *LAST_PASS)
+        await cluster["b"].restart_agent()
+        await cluster["a"].shut_down()
+        await cluster.until(lambda: cluster["b"].status().hierarchies[0].owner == "b")
+        await asyncio.sleep(5)
+        assert not cluster.hosts_running(UNIT)
+        assert "was left unfinished on a" in (await app.kage("b", "ready")).stdout
+        if not returns:
+            del app.acknowledged[app.second]
+            assert "may be empty" in await app.must("b", "recover app --abandon")
+            await cluster.until(lambda: cluster.hosts_running(UNIT))
+        cluster["a"].boot()
+        await asyncio.sleep(8)
+        if returns:
+            await app.must("a", app.command("add-directory"))
+        else:
+            monkeypatch.setenv(REPETITION_VARIABLE, "0123")
+            assert "finished or abandoned" in (await app.kage("a", app.command("add-directory"))).stderr
+        assert_finished(app)
+
+    monkeypatch.setattr(growth, "MAINTENANCE_MS", 20_000)
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_plan_is_stale_after_a_change_of_its_own_hierarchy_only(app):
+    async def confirm_after(operation, words):
+        task = await app.run_until(app.command(operation).removesuffix(" --yes"), steps, "_confirm", None)
+        await app.must("b", words)
+        app.is_paused = False
+        return await task
+
+    async def scenario(cluster):
+        await prepare(app, cluster, "unprotect")
+        for operation, words, aspect in (
+            ("unprotect", edit(app, retune), "configuration"),
+            ("destroy", "maintenance on app", "maintenance mode"),
+            ("unprotect", "maintenance off app", "maintenance mode"),
+            ("add-directory", "switchover app --force", "active node"),
+        ):
+            assert f"the {aspect} of app has changed" in (await confirm_after(operation, words)).stderr
+            assert_finished(app)
+        await app.must("a", "switchover app --force")
+        web = '\n[hierarchy.web]\nnodes = ["b"]\n' + resource_toml("web", "httpd")
+        assert (await confirm_after("add-directory", edit(app, lambda text: text + web))).code == 0
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_commit_is_rolled_back_after_a_change_that_an_older_node_has_admitted(app, monkeypatch):
+    async def scenario(cluster):
+        await prepare(app, cluster, "add-directory")
+        task = await app.run_until(app.command("add-directory"), *LAST_PASS)
+        text = cluster["b"].agent.config.text
+        cluster["b"].edit_config(retune(text))
+        assert "` is running on a" in (await app.kage("b", "config reload")).stderr
+        cluster["b"].edit_config(text)
+        monkeypatch.setattr(OperationGate, "check_change", lambda *_: asyncio.sleep(0, ""))
+        await app.must("b", edit(app, retune))
+        app.is_paused = False
+        assert "app has changed since the plan was made" in (await task).stderr
+        assert_finished(app)
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_commit_waits_for_a_concurrent_change_of_another_hierarchy(app):
+    async def scenario(cluster):
+        await prepare(app, cluster, "add-directory")
+        web = '\n[hierarchy.web]\nnodes = ["b"]\n' + resource_toml("web", "httpd")
+        task = await app.run_until(app.command("add-directory"), Cluster, "_require_planned")
+        await app.must("b", edit(app, lambda text: text + web))
+        app.is_paused = False
+        assert (await task).code == 0
+        assert len(cluster["a"].status().hierarchies) == 2
+        assert_finished(app)
+
+    simulate(scenario)
