@@ -58,6 +58,7 @@ class Host(Cluster):
         for module, name, fake in (
             (system, "run", self._operate),
             (system, "unit_state", lambda _: UnitState(running=self.is_up, guarded=self.is_guarded)),
+            (system, "set_all_enabled", lambda *_, **__: None),
             (system, "start_unit", self.start),
             (system, "stop_units", self._stop),
             (guard, "install_guard", set_guard),
