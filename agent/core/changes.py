@@ -17,6 +17,7 @@ from agent.core.events import (
     CopyFound,
     DrainChanged,
     Event,
+    GenerationWritten,
     HeartbeatHeard,
     MessageHeard,
     Persisted,
@@ -45,7 +46,9 @@ def mark_affected(context: NodeContext, event: Event) -> None:
         _mark_reported_changes(context, event)
     elif isinstance(event, MessageHeard) and isinstance(event.message, (VoteRequest, VoteReply)):
         deadlines.mark_dirty(event.message.hierarchy)
-    elif isinstance(event, (CopyFound, DrainChanged, ReachFound, ReplicasChanged, SwitchbackCleared)):
+    elif isinstance(
+        event, (CopyFound, DrainChanged, GenerationWritten, ReachFound, ReplicasChanged, SwitchbackCleared)
+    ):
         deadlines.mark_dirty(event.hierarchy)
     elif isinstance(event, ReadinessChecked):
         for name, _ in event.results:

@@ -30,6 +30,7 @@ from agent.core.events import (
     DrainChanged,
     Event,
     FencingEnded,
+    GenerationWritten,
     HeartbeatHeard,
     KitAnswered,
     MessageHeard,
@@ -57,6 +58,7 @@ from agent.core.events import (
 from agent.core.messages import Forward, Reply, VoteReply, VoteRequest
 from agent.core.phrases import message
 from agent.core.policy import (
+    generations,
     in_sync_set,
     maintenance,
     maintenance_timers,
@@ -102,6 +104,8 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
             return handle_kit_response(context, event)
         case ReplicasChanged():
             return in_sync_set.handle_replicas_changed(context, event)
+        case GenerationWritten():
+            return generations.handle_generation_written(context, event)
         case CopyFound():
             return in_sync_set.handle_replica_report(context, event)
         case ReportHeard():

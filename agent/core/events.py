@@ -10,6 +10,7 @@ from agent.core.messages import (
     ArbiterRecord,
     ClientPathReport,
     Command,
+    Generation,
     Message,
     ReachabilityReport,
     Register,
@@ -212,6 +213,15 @@ class ReplicasChanged:
 
 
 @dataclass(frozen=True)
+class GenerationWritten:
+    """A local kit reports that a generation is durable on the disks of the nodes that it names."""
+
+    at: Instant
+    hierarchy: HierarchyId
+    generation: Generation
+
+
+@dataclass(frozen=True)
 class CopyFound:
     """A local kit reports the state of this node's replica of one resource's data."""
 
@@ -403,6 +413,7 @@ Event = (
     | KitAnswered
     | ReplicasChanged
     | CopyFound
+    | GenerationWritten
     | ReachFound
     | DrainChanged
     | ReadinessChecked

@@ -23,6 +23,10 @@ TEXTS = {
     "unfit-failed": "{tag} failed on {node}: {why}",
     "unfit-replica-blank": "the node's replica of {tag} is blank",
     "unfit-replica-foreign": "the node's replica of {tag} does not exist (the disk holds other data)",
+    "unfit-replica-restored": (
+        "the node's replica of {tag} was restored from a copy, and may lack writes. For the next step, run: "
+        "kage mirror status"
+    ),
     "unfit-replica-stale": "the node's replica is stale: {nodes} may have newer writes",
     "unfit-no-replica": "no replica of {tags} is in sync yet",
     "unfit-removed": "the node was removed from the cluster",

@@ -26,6 +26,16 @@ class Definition:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Generation:
+    """A point in the history of one resource's replicated data. See `agent.core.policy.generations`."""
+
+    tag: Tag
+    origin: str  # distinguishes the data from that of an earlier resource with the same tag
+    number: int
+    nodes: tuple[NodeId, ...]  # the nodes whose disks have reached it
+
+
+@dataclass(frozen=True, kw_only=True)
 class Register:
     """The replicated ownership record of a hierarchy. The one with the highest (term, revision) is valid.
 
@@ -45,6 +55,7 @@ class Register:
     # Nodes whose replica has every acknowledged write; empty if there is no replica.
     in_sync: tuple[NodeId, ...] = ()
     definition: Definition | None = None  # None until it is recorded, or if an older agent dropped it
+    generations: tuple[Generation, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,6 +149,9 @@ class ReplicaReport:
     holds: Holds
     # For a consistent but stale replica: the Unix time up to which it received every write. 0 if unknown.
     as_of_s: int = 0
+    behind: bool = False  # whether the disk lacks the generation that the register records for it
+    copied: bool = False  # whether the replica was written to another volume than the one that holds it now
+    outdated: bool = False  # whether the node's core rejects the replica for one of these two reasons
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -36,6 +36,7 @@ from agent.core.messages import (
     Maintain,
     Message,
     Register,
+    ReplicaReport,
     Report,
     Restart,
     RpcRequest,
@@ -71,6 +72,7 @@ FOOTPRINT_VERSION = 6  # the first version with the RPC `footprints` (`agent.run
 CONDITIONS_VERSION = 4  # the first version with the RPC `conditions` (`agent.services.conditions`)
 DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
 CAMPAIGN_ROUNDS_VERSION = 4  # the first version whose turns grow with the hierarchies (`policy.placement`)
+GENERATION_VERSION = 6  # the first version that records generations in registers (`policy.generations`)
 RESTART_VERSION = 4  # the first version with the command `Restart`
 START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)
 
@@ -119,6 +121,11 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     # An older agent drops the definition, and the others restore it (`registers.inherit_definition`).
     (Register, "definition"): FIRST_VERSION,
     (HierarchyReport, "differs"): FIRST_VERSION,
+    (Register, "generations"): FIRST_VERSION,  # It is empty below `GENERATION_VERSION`.
+    # An older agent learns from `eligible` that a node does not use its replica.
+    (ReplicaReport, "behind"): FIRST_VERSION,
+    (ReplicaReport, "copied"): FIRST_VERSION,
+    (ReplicaReport, "outdated"): FIRST_VERSION,
     # These six are only displayed.
     (HierarchyReport, "draining"): FIRST_VERSION,
     (HierarchyReport, "shared_tag"): FIRST_VERSION,

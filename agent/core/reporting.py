@@ -10,6 +10,7 @@ from agent.core.messages import HierarchyReport, Report, shorten_reason
 from agent.core.model import VoterList
 from agent.core.policy import (
     definitions,
+    generations,
     maintenance_timers,
     ordering,
     planned_work,
@@ -62,7 +63,7 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
     """Return this node's status report for one hierarchy."""
     ineligible_reason, failed = ineligibility(context, name, at), active_failure(context, name, at)
     machine = context.machines[name]
-    replicas, epoch_ms = machine.state.copies, context.state.epoch_ms
+    epoch_ms = context.state.epoch_ms
     shared_tag, shared_on = shared_faults.shared_failure(context, machine)
     return HierarchyReport(
         register=context.authority.reported_register(name),
@@ -76,7 +77,7 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         waits_for=machine.state.candidacy.waits_for,
         resources=machine.reports(),
         touches=identity_conflicts.fingerprints_to_report(machine.spec, context.state.peers.values()),
-        copies=tuple(replicas[tag] for tag in machine.spec.replicated if tag in replicas),
+        copies=generations.local_reports(context, name),
         failed=failed.tag if ineligible_reason and failed is not None else None,
         reach=machine.state.reach,
         restart=machine.state.restart,

@@ -391,6 +391,10 @@ class HierarchyState:
     draining: bool = False  # only published; see `events.DrainChanged`
     moves: MoveHistory = field(default_factory=MoveHistory)
     shared_fault: SharedFaultState = field(default_factory=SharedFaultState)
+    generation_revision: tuple[int, int] | None = (
+        None  # the term and revision that last recorded a generation
+    )
+    forced_term: int | None = None  # the term that this node has won through `kage mirror force`
     # The nodes that have just passed the checks for a move that the core starts; None if nothing checks them.
     switchback_cleared: tuple[NodeId, ...] | None = None
 

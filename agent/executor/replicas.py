@@ -14,11 +14,12 @@ from dataclasses import dataclass
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.enums import Holds, PeerStanding
-from agent.core.events import CopyFound, ReplicasChanged
+from agent.core.events import CopyFound, GenerationWritten, ReplicasChanged
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
-from agent.core.messages import ReplicaReport
-from agent.core.policy import in_sync_set, planned_work
+from agent.core.messages import Generation, ReplicaReport
+from agent.core.policy import generations, in_sync_set, planned_work
 from recovery_kits.contract import NotAgreed
+from recovery_kits.sdk.generations import RecordedGeneration
 
 RETRY_INTERVAL_S = (
     0.5  # The interval for resending a change, because the core may have had no lease at first.
@@ -29,7 +30,9 @@ class InSyncSets:
     """Lets kits that replicate data read and change a hierarchy's in-sync set, which the core stores."""
 
     def __init__(
-        self, feed: Callable[[ReplicasChanged | CopyFound], None], clock_ms: Callable[[], Instant]
+        self,
+        feed: Callable[[ReplicasChanged | CopyFound | GenerationWritten], None],
+        clock_ms: Callable[[], Instant],
     ) -> None:
         self._feed, self._clock_ms = feed, clock_ms
         self._node_context: NodeContext | None = None
@@ -90,6 +93,20 @@ class InSyncSets:
         """Report the state of the replica on this node's disk to the core."""
         self._feed(CopyFound(self._clock_ms(), hierarchy, report))
 
+    def find_context(self, hierarchy: HierarchyId) -> NodeContext | None:
+        """Return the core's context, or None if the core does not know the hierarchy."""
+        context = self._node_context
+        return context if context is not None and hierarchy in context.machines else None
+
+    def record_generation(self, hierarchy: HierarchyId, generation: Generation) -> None:
+        """Pass a generation to the core, unless the core has it already or would ignore it."""
+        if (context := self.find_context(hierarchy)) is None:
+            return
+        register = context.authority.register(hierarchy)
+        (entry,) = generations.restrict_to([generation], register.in_sync)
+        if entry not in register.generations and generations.may_record(context, hierarchy, self._clock_ms()):
+            self._feed(GenerationWritten(self._clock_ms(), hierarchy, entry))
+
     async def commit(self, hierarchy: HierarchyId, tag: Tag, nodes: tuple[NodeId, ...]) -> None:
         """Propose `nodes` as the in-sync set, and resend the proposal until the core has committed it.
 
@@ -126,7 +143,7 @@ class InSyncSets:
 
 @dataclass(frozen=True)
 class ResourceReplicas:
-    """Implements the kit contract's `Replicas` interface for one resource by delegating to the core."""
+    """Implements the interfaces `Replicas` and `Generations` for one resource by delegating to the core."""
 
     in_sync_sets: InSyncSets
     hierarchy: HierarchyId
@@ -154,3 +171,34 @@ class ResourceReplicas:
     def awaited(self) -> tuple[str, ...]:
         """Return the peers for whose replicas a planned start may wait. See `Replicas.awaited`."""
         return self.in_sync_sets.awaited(self.hierarchy, self.tag)
+
+    def recorded_generation(self) -> RecordedGeneration | None:
+        """Return the generation that this node's replica is known to have reached, or None."""
+        if (context := self.in_sync_sets.find_context(self.hierarchy)) is None:
+            return None
+        register = context.authority.register(self.hierarchy)
+        entry = generations.find_generation(register, self.tag, context.state.me)
+        return None if entry is None else RecordedGeneration(entry.origin, entry.number)
+
+    def record_generation(self, origin: str, number: int, nodes: Collection[str]) -> None:
+        """Offer a generation that is durable on `nodes` to the voters."""
+        names = tuple(NodeId(node) for node in sorted(nodes))
+        generation = Generation(tag=self.tag, origin=origin, number=number, nodes=names)
+        self.in_sync_sets.record_generation(self.hierarchy, generation)
+
+    def found_restored(self, as_of_s: int, *, behind: bool, copied: bool) -> None:
+        """Report a complete replica that lacks the recorded generation, or is on a copy of its volume."""
+        report = ReplicaReport(tag=self.tag, holds=Holds.WHOLE, as_of_s=as_of_s, behind=behind, copied=copied)
+        self.in_sync_sets.report_replica(self.hierarchy, report)
+
+    def original_peers(self) -> tuple[str, ...]:
+        """Return the reachable peers whose replicas are in sync and on their original volumes."""
+        context = self.in_sync_sets.find_context(self.hierarchy)
+        return () if context is None else generations.original_peers(context, self.hierarchy)
+
+    def is_forced(self) -> bool:
+        """Return whether this node is the owner because an operator has forced the use of its replica."""
+        if (context := self.in_sync_sets.find_context(self.hierarchy)) is None:
+            return False
+        term = context.authority.register(self.hierarchy).term
+        return context.machines[self.hierarchy].state.forced_term == term

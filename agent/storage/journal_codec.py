@@ -50,6 +50,7 @@ _CLASSES: dict[str, type[Any]] = {
     "KitAnswered": events.KitAnswered,
     "ReplicasChanged": events.ReplicasChanged,
     "CopyFound": events.CopyFound,
+    "GenerationWritten": events.GenerationWritten,
     "ReachFound": events.ReachFound,
     "Suspected": events.Suspected,
     "ClientPathsProbed": events.ClientPathsProbed,

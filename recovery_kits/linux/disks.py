@@ -19,6 +19,7 @@ from agent.system.blocking import BlockingRunner
 DISK_TIMEOUT_S = 0.5  # For I/O in the state directory. If a read times out, the device is not rejected.
 EBS_MODEL, INSTANCE_STORE_MODEL = "Amazon Elastic Block Store", "Amazon EC2 NVMe Instance Storage"
 INSTANCE_STORE_RISK = "is an instance store volume, which EC2 erases when the instance stops or is fenced"
+_MAX_SERIAL_LENGTH = 64
 _UNSTABLE_NAME = re.compile(r"/dev/(nvme\d+n\d+|(sd|xvd|vd)[a-z]+)(p?\d+)?")
 _VOLUME = re.compile(r"/nvme-Amazon_Elastic_Block_Store_vol-?([0-9a-f]+)(-part\d+)?$")
 
@@ -55,6 +56,17 @@ def persistent_id(name: str, sys: Path = Path("/sys")) -> str:
     candidates = (_read_attribute(disk / attribute) for attribute in ("wwid", "device/wwid", "device/serial"))
     disk_id = next(filter(None, candidates), "")
     return f"{disk_id} {partition}".strip() if disk_id else ""
+
+
+def volume_serial(device: str, sys: Path = Path("/sys")) -> str:
+    """Return the serial number of the disk or partition at the path `device`, or "" if it has none.
+
+    On EBS, this is the volume's ID without its hyphen. Unlike a WWID, it is the same under every kernel.
+    """
+    folder = (sys / "class/block" / Path(device).resolve().name).resolve()
+    disk = folder.parent if (folder / "partition").exists() else folder
+    serial = _read_attribute(disk / "device/serial") or ebs_volume_id(device)
+    return re.sub(r"[^0-9A-Za-z]", "", serial)[:_MAX_SERIAL_LENGTH]
 
 
 def disk_models(name: str, sys: Path = Path("/sys")) -> set[str]:

@@ -96,6 +96,7 @@ class Controls:
             "encrypt": self._encrypt,
             "convert": self._convert,
             "unconvert": self._unconvert,
+            "advance-generation": self._advance_generation,
         }
 
     async def execute(self, subcommand: str, arguments: Arguments) -> str:
@@ -438,6 +439,10 @@ class Controls:
         return self._start_job(
             "rebuild-bitmap", rebuild.run, "started rebuilding the mirror's write-intent bitmap"
         )
+
+    async def _advance_generation(self, _arguments: Arguments) -> str:
+        self._require_source("advance-generation").generations.request()
+        return "the replicas get a new generation, which distinguishes them from earlier snapshots"
 
     async def _throttle(self, arguments: Arguments) -> str:
         source, rate = self._require_source("throttle"), arguments.get("bytes_per_s", "")

@@ -6,7 +6,8 @@ Invariants:
 - A new source writes nothing until a majority has agreed that its replica is the only one in sync. Another
   replica rejoins the in-sync set only when its resync is complete. In sync mode, every acknowledged write is
   therefore on the disk of every node in the in-sync set.
-- A replica is promoted to source only if its own md superblock shows that it is complete.
+- A replica is promoted to source only if its own md superblock shows that it is complete, and nothing shows
+  that its disk has gone back in time.
 - On a node where the mirror is out of service, no array runs, and only the disk server writes to the disk.
 """
 
@@ -33,7 +34,12 @@ from recovery_kits.contract import (
     device_on_node,
 )
 from recovery_kits.linux.disk_format import DiskFormat, HasDiskFormat
-from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unstable_name_warning
+from recovery_kits.linux.disks import (
+    DiskIdentityRecord,
+    is_unstable_name,
+    unstable_name_warning,
+    volume_serial,
+)
 from recovery_kits.linux.obstacles import FindsObstacles, StopScope
 from recovery_kits.mirror import disk, validation
 from recovery_kits.mirror.control import Controls
@@ -43,6 +49,7 @@ from recovery_kits.mirror.disk import FoundDisk
 from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.fine.array import FineArray
 from recovery_kits.mirror.holders import users
+from recovery_kits.mirror.host_state import HostState
 from recovery_kits.mirror.local_replica import LocalReplica
 from recovery_kits.mirror.md.array import STOP_REFUSED_WITHIN_S, ArrayState
 from recovery_kits.mirror.md.extra_slot import has_extra_slot, remove_extra_slot
@@ -96,13 +103,19 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         self._mapping = LegMapping(spec, self._array, tools.run)
         self._settings = OperatorSettings(tools.site.state_dir / "mirror" / f"{tools.tag}.json")
         self._replica = LocalReplica(
-            tools.site.state_dir / "mirror" / f"{tools.tag}.copy.json", self._read, tools
+            tools.site.state_dir / "mirror" / f"{tools.tag}.copy.json",
+            self._read,
+            tools,
+            read_volume=lambda: volume_serial(spec.disk),
         )
         self._encryption = encryption = Encryption(
             tools.site.state_dir / "mirror" / f"{tools.tag}.tls",
             lambda: tools.secrets(f"mirror {tools.tag}"),
             parameters.tls,
         )
+        unsent_file = tools.site.state_dir / "mirror" / f"{tools.tag}.owed.json"
+        self._unsent = UnsentWrites(unsent_file, spec.runtime / ".relay", tools.log)
+        self._host_state = HostState(spec, self._unsent, encryption, tools.log)
         self._target = Target(
             spec,
             self._array,
@@ -110,6 +123,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             classify_disk=self._classify_disk,
             replica=self._replica,
             encryption=encryption,
+            host_state=self._host_state,
         )
         lag_limits = (parameters.lag_most_bytes, parameters.lag_within_ms)
         self._relays = RelayLauncher(
@@ -119,8 +133,6 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             lag_limits,
             requires_tls=lambda: encryption.required,
         )
-        unsent_file = tools.site.state_dir / "mirror" / f"{tools.tag}.owed.json"
-        self._unsent = UnsentWrites(unsent_file, spec.runtime / ".relay", tools.log)
         self._recording = Recording(
             spec,
             self._array,
@@ -298,11 +310,13 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         await self._settings.load(self.tools.log)
         await self._replica.load()
         await self._encryption.refresh()
+        leg = await self._local_leg()
+        await self._unsent.load(leg.superblock.device_uuid)
+        await self._host_state.check_as_source(leg.host_note)
         if not self._encryption.required:
             self.tools.log(
                 f"replication is not encrypted; to enable TLS, run kage mirror encrypt {self.tools.tag}"
             )
-        await self._unsent.load((await self._local_leg()).superblock.device_uuid)
         await self._mapping.update_guard(self.tools.log)
         self._recording.adopt(self.tools.replicas.in_sync())
         return Source(
@@ -375,7 +389,10 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     async def control(self, verb: str, arguments: Mapping[str, str]) -> str:
         """Execute a `kage mirror` subcommand on this node, and return the response text."""
         with self._as_kit_error(verb):
-            return await self._controls.execute(verb, arguments)
+            response = await self._controls.execute(verb, arguments)
+        if verb == "encrypt":
+            await self._host_state.update_source_note()
+        return response
 
     async def validate(self) -> list[Finding]:
         """Check the required programs, kernel modules, disk and port, and mdadm's auto-assembly setting."""
@@ -424,8 +441,14 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             reason = f"{self._spec.disk} is stale: it lacks writes that {', '.join(in_sync)} may have"
             raise self.error("restore", f"{reason}; another node must take over with its replica")
         state = await self._array.state()
+        found = await self._classify_disk()
+        if rollback := self._replica.describe_rollback():
+            raise self.error(
+                "restore",
+                f"{self._spec.disk} {rollback}; another node must take over with its replica, or to accept "
+                f"the loss, run `kage mirror force {self.tools.tag} {self.tools.node}`",
+            )
         if state is None or not state.is_started:
-            found = await self._classify_disk()
             if found.content is not disk.DiskContent.LEG:
                 reason = found.problem or f"{self._spec.disk} is blank"
                 raise self.error(
@@ -589,7 +612,9 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         state = {Holds.WHOLE: "ok", Holds.UNKNOWN: ""}.get(holds, holds.value)
         if self._replica.unrecognised:
             state = disk.DiskContent.UNRECOGNISED.value
-        return {"state": state, "why": self._target.problem, "percent": self._replica.percent}
+        rollback = self._replica.describe_rollback()
+        reason = self._target.problem or (rollback and f"{self._spec.disk} {rollback}")
+        return {"state": state, "why": reason, "percent": self._replica.percent}
 
     def _leg_bytes(self) -> int | None:
         try:
@@ -603,7 +628,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
 
     async def _classify_disk(self) -> FoundDisk:
         """Inspect the local disk, report its content to the agent, and return the result."""
-        self._replica.update_from_inspection(found := await self._read_content())
+        recorded = self._replica.recorded_generation()
+        self._replica.update_from_inspection(found := await self._read_content(), recorded)
         return found
 
     async def _read_content(self) -> FoundDisk:

@@ -6,6 +6,7 @@ other node's replica has been out of sync.
 Invariants:
 - While the replica is in sync, the record is saved about once a minute.
 - A record that belongs to a different leg (md device UUID) is discarded.
+- The voters' generation is fetched before the disk is read, because a source may advance both meanwhile.
 - This module never decides which replicas are in sync. The hierarchy's register, which a majority of voters
   stores, is the authority for that.
 """
@@ -26,7 +27,8 @@ from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Tools
 from recovery_kits.mirror import disk
 from recovery_kits.mirror.disk import FoundDisk
-from recovery_kits.mirror.md.leg import Read
+from recovery_kits.mirror.md.host_note import HostNote
+from recovery_kits.mirror.md.leg import Leg, Read
 from recovery_kits.mirror.md.superblock import (
     SUPERBLOCK_AT,
     SUPERBLOCK_BYTES,
@@ -35,6 +37,7 @@ from recovery_kits.mirror.md.superblock import (
     parse_superblock,
 )
 from recovery_kits.mirror.operator_settings import FORMAT, parse_state_file
+from recovery_kits.sdk.generations import RecordedGeneration, find_generations
 
 _SAVE_INTERVAL_S = 60  # between two saves of the record while the replica is in sync
 _TIMEOUT_S = 5.0  # for I/O on the record file
@@ -58,7 +61,13 @@ class LocalReplica:
     """Tracks the content and age of this node's replica of one mirror, and reports them to the agent."""
 
     def __init__(
-        self, path: Path, read: Read, tools: Tools, clock_s: Callable[[], float] = time.time
+        self,
+        path: Path,
+        read: Read,
+        tools: Tools,
+        clock_s: Callable[[], float] = time.time,
+        *,
+        read_volume: Callable[[], str] = str,
     ) -> None:
         """Create the tracker. `read` reads the mirror's disk; `path` is the record file on another disk."""
         self._path, self._read, self._tools, self._clock_s = path, read, tools, clock_s
@@ -67,7 +76,13 @@ class LocalReplica:
         self._saved: _ReplicaRecord | None = (
             None  # the record as last loaded or saved; None until it is loaded
         )
-        self._reported: tuple[Holds, int] | None = None
+        self._reported: tuple[Holds, int, bool, bool] | None = None
+        self._voters = find_generations(tools.replicas)
+        self._read_volume = read_volume
+        self._volume: str | None = None  # An open disk keeps its volume, so only an inspection resets this.
+        self._is_behind = False
+        self._is_copied = False
+        self.host_note: HostNote | None = None  # None unless the disk holds a leg
         self.holds = Holds.UNKNOWN
         self.percent: float | None = None  # the progress of an unfinished resync to this replica
         self.unrecognised = False  # The disk has foreign content without a known signature.
@@ -80,24 +95,38 @@ class LocalReplica:
         since_s = self._record.lacking.get(node)
         return None if since_s is None else round(max(0, self._clock_s() - since_s), 1)
 
+    def recorded_generation(self) -> RecordedGeneration | None:
+        """Return the generation that the replica has reached according to the voters, or None."""
+        return self._voters.recorded_generation() if self._voters is not None else None
+
+    def describe_rollback(self) -> str:
+        """Return the reason why the in-sync set does not apply to the disk that was last read, or ""."""
+        if self._is_behind:
+            return "was restored to an earlier state, and may lack acknowledged writes"
+        if self._is_copied and self._voters is not None and (peers := self._voters.original_peers()):
+            return f"is a copy of another volume, and may lack writes that are on {' and '.join(peers)}"
+        return ""
+
     async def check_superblock(self) -> None:
-        """Update the replica's state by reading only its md superblock. Raises OSError."""
+        """Update the replica's state by reading only its notes and its md superblock. Raises OSError."""
+        recorded = self.recorded_generation()
         try:
-            found = parse_superblock(await self._read(SUPERBLOCK_AT, SUPERBLOCK_BYTES))
+            head = await self._read(0, SUPERBLOCK_AT + SUPERBLOCK_BYTES)
         except OSError:
             self._report(Holds.UNREADABLE)
             raise
-        if isinstance(found, Superblock):
-            self._update_from_superblock(found)
+        if isinstance(found := parse_superblock(head[SUPERBLOCK_AT:]), Superblock):
+            self._update_from_leg(Leg(found, None, head=head), recorded)
         elif found.kind is NoLegKind.BLANK:
             self._report(Holds.BLANK)
         # Any other content is ignored: md may be writing the superblock, and a full inspection classifies
         # a disk that is really damaged or foreign.
 
-    def update_from_inspection(self, found: FoundDisk) -> None:
+    def update_from_inspection(self, found: FoundDisk, recorded: RecordedGeneration | None = None) -> None:
         """Update the replica's state from the result of a full disk inspection."""
+        self._volume = None
         if found.leg is not None:
-            self._update_from_superblock(found.leg.superblock)
+            self._update_from_leg(found.leg, recorded)
         else:
             self._report(_HOLDS_BY_CONTENT[found.content])
             self.unrecognised = found.content is disk.DiskContent.UNRECOGNISED
@@ -136,6 +165,22 @@ class LocalReplica:
         except OSError as error:
             self._tools.log(f"cannot save the time at which the replica was last in sync: {error}")
 
+    def _update_from_leg(self, leg: Leg, recorded: RecordedGeneration | None) -> None:
+        superblock = leg.superblock
+        note = leg.host_note
+        if self._volume is None:
+            self._volume = self._read_volume()
+        behind = recorded is not None and recorded.is_newer_than(
+            str(superblock.created), leg.generation.number
+        )
+        copied = note.is_copied_to(self._volume)
+        if (behind or copied) and superblock.slot is not None and not superblock.is_recovering:
+            self._record = _ReplicaRecord(str(superblock.device_uuid))  # Its time describes the lost disk.
+            self._report(Holds.WHOLE, superblock.updated_at_s, behind=behind, copied=copied)
+        else:
+            self._update_from_superblock(superblock)
+        self.host_note = note
+
     def _update_from_superblock(self, leg: Superblock) -> None:
         if leg.slot is None or leg.is_recovering:
             self._report(Holds.PARTIAL)
@@ -153,8 +198,15 @@ class LocalReplica:
             self._record = _ReplicaRecord(self._record.leg, self._record.as_of_s)
             self._report(Holds.WHOLE, max(self._record.as_of_s, leg.updated_at_s))
 
-    def _report(self, holds: Holds, as_of_s: int = 0) -> None:
+    def _report(self, holds: Holds, as_of_s: int = 0, *, behind: bool = False, copied: bool = False) -> None:
         self.holds, self.percent, self.unrecognised = holds, None, False
-        if self._reported != (holds, as_of_s):
-            self._reported = (holds, as_of_s)
+        self._is_behind = behind
+        self._is_copied = copied
+        self.host_note = None
+        if self._reported == (holds, as_of_s, behind, copied):
+            return
+        self._reported = (holds, as_of_s, behind, copied)
+        if self._voters is not None and (behind or copied):
+            self._voters.found_restored(as_of_s, behind=behind, copied=copied)
+        else:
             self._tools.replicas.found(holds, as_of_s)

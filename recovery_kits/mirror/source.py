@@ -35,6 +35,7 @@ from recovery_kits.mirror.recording.supervisor import Recording
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.crash_cost import CrashCost
 from recovery_kits.mirror.replication.equalizer import Equalizer
+from recovery_kits.mirror.replication.generations import GenerationWriter
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 from recovery_kits.mirror.replication.leg_controller import LegContext, LegController
 from recovery_kits.mirror.replication.leg_health import MAX_POLL_GAP_MS, POLL_INTERVAL_S
@@ -45,6 +46,7 @@ from recovery_kits.mirror.replication.resync_queue import ResyncQueue
 from recovery_kits.mirror.replication.sweep import sweep_after_resyncs
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
+from recovery_kits.sdk.generations import find_generations
 
 _CHECK_INTERVAL_S = 2.0
 _ATTACH_POLL_INTERVAL_S, _GREETING_TIMEOUT_S = 0.02, 1.0
@@ -91,6 +93,7 @@ class Source:
         self._in_sync_set = InSyncSet(tools.replicas, tools.log, self._notify_change)
         self._changed = asyncio.Event()  # set and replaced after each state refresh and each agreement
         self._disk_latency = LatencyMonitor(MAX_POLL_GAP_MS, spec.slow_after_ms)
+        voters = find_generations(tools.replicas)
         hands = LegContext(
             spec=spec,
             array=array,
@@ -105,6 +108,7 @@ class Source:
             recording=recording,
             are_all_responsive=lambda: all(leg.is_responsive for leg in self.controllers.values()),
             local_latency_ms=self._disk_latency_ms,
+            is_forced=lambda: voters is not None and voters.is_forced(),
         )
         self.controllers: Mapping[str, LegController] = {
             node: LegController(node, hands) for node in spec.peers
@@ -117,6 +121,7 @@ class Source:
             apply_limit=self._pacer.apply,
             resync_limit=lambda: self.resync_limit,
         )
+        self.generations = GenerationWriter(hands, self.controllers, voters, self._is_local_in_sync)
         self._former_controllers = [LegController(node, hands) for node in former_peers(spec)]
         self._disk_stall = StallTimer(MAX_POLL_GAP_MS)
         self._probe_stalled_ms = (
@@ -187,6 +192,7 @@ class Source:
                 group.create_task(self._watch_dead_links(dead_links))
                 group.create_task(self._poll_state(POLL_INTERVAL_S))
                 group.create_task(self._probe_disk())
+                group.create_task(self.generations.run())
                 group.create_task(self._maintain_bitmap())
                 group.create_task(
                     sweep_after_resyncs(self._array, self.bitmap_lock, self._may_sweep, self._tools.log)
@@ -440,10 +446,13 @@ class Source:
         if self.state is None:
             return
         in_sync = {controller.node for controller in self.controllers.values() if controller.in_sync}
-        local = self.state.member(self._disk_name)
-        if local is not None and not local.faulty and not local.bad_blocks:
+        if self._is_local_in_sync():
             in_sync.add(self._spec.node)
         self._in_sync_set.propose(in_sync)
+
+    def _is_local_in_sync(self) -> bool:
+        local = self.state.member(self._disk_name) if self.state is not None else None
+        return local is not None and not local.faulty and not local.bad_blocks
 
     async def _run_controller(self, controller: LegController) -> None:
         """Run the steps of one target's leg controller until cancelled."""

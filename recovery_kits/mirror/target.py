@@ -21,6 +21,7 @@ from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.holders import holders, users
+from recovery_kits.mirror.host_state import HostState
 from recovery_kits.mirror.local_replica import LocalReplica
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.sysfs import WRAPPER_PREFIX
@@ -55,9 +56,11 @@ class Target:
         classify_disk: Callable[[], Awaitable[FoundDisk]],
         replica: LocalReplica,
         encryption: Encryption,
+        host_state: HostState | None = None,
     ) -> None:
         """Create the target. `classify_disk` inspects the local disk and returns its content."""
         self._encryption = encryption
+        self._host_state = host_state
         self._spec, self._array, self._tools = spec, array, tools
         self._classify_disk, self._replica = classify_disk, replica
         self._mapping = LegMapping(spec, array, tools.run)
@@ -179,22 +182,30 @@ class Target:
                 raise
             except OSError:  # The replica has already been reported as unreadable.
                 pass
+            await self._check_host_state(is_served=True)
             await self._mapping.follow_growth()
             return
         disk = await self._classify_disk()
         if not self._mapping.matches(disk.layout):
             await self.stop_server()
             await self._mapping.apply(disk.layout)
-            server = self._server(server.export.listen)
         if disk.content not in _SERVABLE:
             raise CannotServeError(self._rejection(disk))
         if uses := users(self._spec.disk_name):
             raise CannotServeError(f"{self._spec.disk} is in use: {', '.join(uses)}")
+        await self._check_host_state(is_served=False)
+        server = self._server(server.export.listen)
         if disk.content is DiskContent.LEG and not self._encryption.required:
             server = DiskServer(server.export.without_optional_tls, self._spec.runtime, self._tools.run)
         await server.start()
         self._outdated = False
         self._tools.log(f"serving {self._spec.disk} to {', '.join(self._spec.peers)}")
+
+    async def _check_host_state(self, *, is_served: bool) -> None:
+        """Compare the state directory and the volume with the leg, which may change the server's settings."""
+        if self._host_state is not None and (note := self._replica.host_note) is not None:
+            is_served = is_served or await has_client(self._directory)
+            self.undrained = await self._host_state.check_as_target(note, is_served=is_served)
 
     async def _offer_tls(self, server: DiskServer) -> None:
         """Replace a cleartext-only disk server with one that also accepts TLS, if clients keep disconnecting.

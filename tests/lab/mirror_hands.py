@@ -9,6 +9,7 @@ these requests (see `tests.lab.kit_rpc`):
 - {"do": "voters", "open": false, "in_sync": […]} configures the fake voters, and returns the in-sync sets
   that the kit has requested from them.
 - {"do": "reload", "nodes": {…}} replaces the kit with a new instance that has no background task yet.
+  It can also have new "parameters".
 """
 
 from __future__ import annotations
@@ -45,6 +46,8 @@ class FakeVoters:
         self.agreed: tuple[str, ...] = ()
         self.responding: tuple[str, ...] = ()
         self.requests: list[list[str]] = []
+        self.offered: tuple[str, int, list[str]] | None = None  # the kit's last generation
+        self.evidence: dict[str, Any] = {}  # the test's input for the next start
 
     def in_sync(self) -> tuple[str, ...]:
         """Return the most recently agreed in-sync set."""
@@ -56,6 +59,7 @@ class FakeVoters:
         print(f"{time.monotonic():.2f} requested in-sync set {sorted(nodes)}", flush=True)
         await self.available.wait()
         self.agreed = tuple(sorted(nodes))
+        self.evidence = {"forced": self.is_forced()}
         print(f"{time.monotonic():.2f} agreed on {sorted(nodes)}", flush=True)
 
     def is_going_down(self, node: str) -> bool:
@@ -69,6 +73,28 @@ class FakeVoters:
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
         """Log the state of the local disk that the kit reports."""
         print(f"{time.monotonic():.2f} this disk: {holds.value} {as_of_s or ''}", flush=True)
+
+    def recorded_generation(self) -> Any:
+        """Return the generation that the test has declared as recorded for this node."""
+        from recovery_kits.sdk.generations import RecordedGeneration  # Earlier releases lack it.
+
+        return RecordedGeneration(*self.evidence["generation"]) if "generation" in self.evidence else None
+
+    def record_generation(self, origin: str, number: int, nodes: Collection[str]) -> None:
+        """Remember the generation for the test."""
+        self.offered = (origin, number, sorted(nodes))
+
+    def found_restored(self, as_of_s: int, *, behind: bool, copied: bool) -> None:
+        """Log the evidence of a restored disk that the kit reports."""
+        print(f"{time.monotonic():.2f} this disk: {behind=} {copied=}", flush=True)
+
+    def original_peers(self) -> tuple[str, ...]:
+        """Return the peers that the test has declared as in sync on their original volumes."""
+        return tuple(self.evidence.get("originals", ()))
+
+    def is_forced(self) -> bool:
+        """Return whether the test has declared the start as forced."""
+        return bool(self.evidence.get("forced"))
 
 
 class MirrorDriver:
@@ -97,7 +123,7 @@ class MirrorDriver:
         )
         if not hasattr(MirrorParameters, "fast_resync"):  # The guest runs the code of an earlier release.
             parameters.pop("fast_resync", None)
-        self.kit = MirrorKit(MirrorParameters(**{**parameters, "disk": Path(parameters["disk"])}), tools)
+        self.kit = MirrorKit(_parse_parameters(parameters), tools)
         self._task: asyncio.Task[None] | None = None
         self._task_error = ""
 
@@ -120,18 +146,19 @@ class MirrorDriver:
             case {"do": "details"}:
                 return {**self.kit.details(), "broken": self._task_error}
             case {"do": "reload", "nodes": nodes}:
-                return await self._reload(nodes)
+                return await self._reload(nodes, request.get("parameters"))
             case {"do": "voters"}:
                 return self._set_voters(request)
         raise AssertionError(request)
 
-    async def _reload(self, nodes: dict[str, list[str]]) -> None:
+    async def _reload(self, nodes: dict[str, list[str]], changed: dict[str, Any] | None) -> None:
         await self._switch_task("idle")
         tools = self.kit.tools
         site = dataclasses.replace(
             tools.site, nodes={name: tuple(addresses) for name, addresses in nodes.items()}
         )
-        self.kit = MirrorKit(self.kit.parameters, dataclasses.replace(tools, site=site))
+        parameters = _parse_parameters(changed) if changed else self.kit.parameters
+        self.kit = MirrorKit(parameters, dataclasses.replace(tools, site=site))
 
     async def _switch_task(self, mode: str) -> None:
         if self._task is not None:
@@ -154,11 +181,21 @@ class MirrorDriver:
         if "in_sync" in request:
             self.voters.responding = tuple(request.get("awaited", ()))
             self.voters.agreed = tuple(request["in_sync"])
+            self.voters.evidence = request.get("evidence", {})
+            self.voters.offered = None
         if request.get("open", self.voters.available.is_set()):
             self.voters.available.set()
         else:
             self.voters.available.clear()
-        return {"asked": self.voters.requests, "in_sync": self.voters.agreed}
+        return {
+            "asked": self.voters.requests,
+            "in_sync": self.voters.agreed,
+            "generation": self.voters.offered,
+        }
+
+
+def _parse_parameters(parameters: dict[str, Any]) -> MirrorParameters:
+    return MirrorParameters(**{**parameters, "disk": Path(parameters["disk"])})
 
 
 if __name__ == "__main__":

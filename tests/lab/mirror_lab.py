@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
+from recovery_kits.mirror.md.host_note import NOTE_AT
 from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME
 from tests.lab.disk import KeepPolicy, everything
 from tests.lab.guest import Guest, GuestProcess, poll_until
@@ -143,6 +144,8 @@ class MirrorLab:
             if node != source:
                 self.kill_driver_and_server(node)
             self.lab.guests[node].shell("rm /mnt/disk/state/mirror/*.tls")
+            erase_note = f"dd if=/dev/zero seek={NOTE_AT // 512} count=1 oflag=direct,dsync"
+            self.lab.guests[node].shell(f"{erase_note} of={self.parameters['disk']}")
             self.start_driver(node)
             self.call(node, "voters", in_sync=self.lab.nodes)
             self.call(node, "attend" if node == source else "stand_by")

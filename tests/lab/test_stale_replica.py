@@ -4,6 +4,8 @@ state.
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
 from agent.api.analysis.mirror_warnings import mirror_warnings
@@ -69,6 +71,51 @@ def test_first_node_back_after_total_outage_takes_over_if_in_sync(
     cluster.wait_in_sync(other)
     records.stop()
     assert cluster.missing(records, other) == []
+
+
+def test_owner_that_is_restored_from_image_yields_unless_forced(cluster: MirroredCluster) -> None:
+    owner = cluster.current_owner()
+    other = OTHER[owner]
+    volumes = [cluster.machines[owner].data.image, cluster.machines[owner].state.image]
+
+    def wait(condition, description):
+        cluster.wait_until(condition, WAIT_TIMEOUT_S, description)
+
+    def restore_owner():
+        wait(lambda: cluster.api(other).take_out_of_service(HIERARCHY).accepted, "the stop is accepted")
+        wait(lambda: cluster.hierarchy(other).owner is None, "the hierarchy has stopped")
+        cluster.power_off(owner)
+        for volume in volumes:
+            shutil.copyfile(f"{volume}.old", volume)
+        cluster.start(owner)
+        wait(lambda: "restored" in cluster.hierarchy(other).nodes[owner].why_not, "the disk is recognized")
+        assert not cluster.mirror(other).nodes[owner].in_sync
+
+    def write_records():
+        records = cluster.start_records(pause_s=0.2)
+        records.wait_more(20, WAIT_TIMEOUT_S)
+        records.stop()
+        return records
+
+    cluster.machines[owner].run("sync")
+    for volume in volumes:
+        shutil.copyfile(volume, f"{volume}.old")
+    assert cluster.api(other).ask_mirror(TAG, "advance-generation").accepted
+    records = write_records()
+    restore_owner()
+    assert not cluster.api(other).bring_in_service(HIERARCHY, owner).accepted
+    cluster.switch_over(other)
+    assert cluster.last_resync(other, owner).kind == "full"
+    cluster.wait_in_sync(other)
+    assert cluster.missing(records, other) == []
+
+    write_records()
+    restore_owner()
+    sacrifice = {"node": owner, "lose_writes_of": [other]}
+    wait(lambda: cluster.api(owner).ask_mirror(TAG, "force", sacrifice).accepted, "it is forced")
+    cluster.wait_in_service(owner, WAIT_TIMEOUT_S)
+    assert cluster.last_resync(owner, other).kind == "full"
+    cluster.wait_in_sync(owner)
 
 
 def test_force_discards_only_unreplicated_writes_on_both_nodes(

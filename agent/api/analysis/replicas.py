@@ -33,7 +33,9 @@ def copy_views(report: HierarchyReport | None) -> dict[str, CopyView]:
     """Return the replica states in one node's hierarchy report, by resource tag."""
     replicas = report.copies if report is not None else ()
     return {
-        replica.tag: CopyView(holds=replica.holds.value, as_of_time=replica.as_of_s or None)
+        replica.tag: CopyView(
+            holds=replica.holds.value, as_of_time=replica.as_of_s or None, outdated=replica.outdated
+        )
         for replica in replicas
     }
 
@@ -62,7 +64,7 @@ def mirrors_from_status(status: StatusReport, tag: str | None = None) -> list[Mi
 
 def _on_node(hierarchy: HierarchyView, tag: str, node: str, standings: Mapping[str, str]) -> MirrorOnNode:
     copy, standing = hierarchy.nodes[node].copies.get(tag), standings.get(node, "never-heard")
-    in_sync = node in hierarchy.in_sync
+    in_sync = node in hierarchy.in_sync and not (copy is not None and copy.outdated)
     node_status = MirrorOnNode(
         standing=standing,
         in_sync=in_sync,

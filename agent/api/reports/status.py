@@ -108,6 +108,7 @@ class CopyView(msgspec.Struct, frozen=True, kw_only=True):
     holds: str  # "whole" | "partial" | "blank" | "foreign" | "unreadable" | "unknown"
     # For a complete but stale replica: the time up to which it received every write.
     as_of_time: float | None = None
+    outdated: bool = False  # The disk was restored from a copy, so the in-sync set does not apply to it.
 
 
 class ReachView(msgspec.Struct, frozen=True, kw_only=True):

@@ -352,7 +352,7 @@ def _force(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
 
 BODIES: dict[str, type[msgspec.Struct]] = {
     **dict.fromkeys(("pause", "resume", "resync", "full-resync"), _OneNode),
-    **dict.fromkeys(("verify", "grow", "encrypt"), _Nothing),
+    **dict.fromkeys(("verify", "grow", "encrypt", "advance-generation"), _Nothing),
     "rebuild-bitmap": _RebuildBitmap,
     "throttle": _Throttle,
     "wipe": _Wipe,
@@ -379,6 +379,7 @@ _COMMAND_BUILDERS: dict[str, Callable[[_Mirror, str, bytes], CommandOrRejection]
     "full-resync": _target_command,
     "verify": _mirror_command,
     "grow": _mirror_command,
+    "advance-generation": _mirror_command,
     "rebuild-bitmap": _rebuild_bitmap,
     "throttle": _throttle,
     "create": _create,

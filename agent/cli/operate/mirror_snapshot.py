@@ -18,6 +18,7 @@ import time
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 
 import msgspec
 
@@ -162,6 +163,7 @@ async def back_up(
                 f"backup may be inconsistent and was deleted ({names})",
                 "run the command again",
             )
+        await asyncio.to_thread(_advance_generations, client, mirrors)
         if set_id:
             for volume, snapshot in created.items():
                 await ec2.tag([snapshot], own_tags[volume])
@@ -273,6 +275,13 @@ def _stayed_in_sync(client: AgentClient, before: Sequence[MirrorReport], node: s
         return all(state == _sync_state(old, node) for old, state in zip(before, after, strict=True))
     except ApiError:  # An unknown state is treated as out of sync.
         return False
+
+
+def _advance_generations(client: AgentClient, mirrors: Sequence[MirrorReport]) -> None:
+    """Make the replicas newer than their snapshots, so that a volume from one is recognized as restored."""
+    for mirror in mirrors:
+        with suppress(ApiError):  # The backup is valid anyway, and an older agent lacks the subcommand.
+            client.ask_mirror(mirror.tag, "advance-generation")
 
 
 def _single_mirror_report(report: SnapshotSetReport) -> SnapshotReport:

@@ -16,7 +16,7 @@ from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.ineligibility import describe
 from agent.core.model import Hierarchy
 from agent.core.phrases import Phrase, message
-from agent.core.policy import avoidance, definitions, maintenance, reachability, tracking
+from agent.core.policy import avoidance, definitions, generations, maintenance, reachability, tracking
 from agent.core.policy.move_rules import Cause
 from agent.core.policy.placement import Candidate, rank_candidates, reported_ineligibility
 from agent.core.policy.replica_rules import REPLACED_DISK
@@ -64,7 +64,9 @@ def replica_defect(context: NodeContext, name: HierarchyId) -> Phrase | None:
     """Return the reason why this node's replica cannot be used, or None if it can or there is no mirror."""
     in_sync = context.authority.register(name).in_sync
     if context.state.me in in_sync:
-        for report in context.machines[name].state.copies.values():
+        for report in generations.local_reports(context, name):
+            if report.outdated and (report.behind or report.copied):
+                return message("unfit-replica-restored", tag=report.tag)
             if report.holds in REPLACED_DISK:
                 is_blank = report.holds is Holds.BLANK
                 return message("unfit-replica-blank" if is_blank else "unfit-replica-foreign", tag=report.tag)

@@ -27,6 +27,7 @@ from agent.core.events import CopyFound, ReplicasChanged
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.messages import ReplicaReport
 from agent.core.phrases import message
+from agent.core.policy import generations
 from agent.core.policy.replica_rules import Replica, ReplicaSet
 from agent.core.state import Goal
 
@@ -56,7 +57,9 @@ def handle_replicas_changed(context: NodeContext, event: ReplicasChanged) -> lis
     after = tuple(node for node in spec.nodes if all(node in nodes for nodes in per_resource))
     if not after or after == before:
         return []
-    effects = context.authority.update_register(replace(context.authority.register(name), in_sync=after))
+    register = context.authority.register(name)
+    recorded = generations.restrict_to(register.generations, after)
+    effects = context.authority.update_register(replace(register, in_sync=after, generations=recorded))
     dropped, added = set(before).intersection(spec.nodes) - set(after), set(after) - set(before)
     is_starting = hierarchy.goal is Goal.UP and not hierarchy.arrived
     awaited = {node for node in dropped if is_starting and context.peer_status(node) is PeerStanding.ALIVE}
@@ -126,7 +129,7 @@ def replica_set(context: NodeContext, name: HierarchyId, tag: Tag) -> ReplicaSet
 
     def replica_on(node: NodeId) -> Replica:
         if node == context.state.me:
-            reports: Iterable[ReplicaReport] = machine.state.copies.values()
+            reports: Iterable[ReplicaReport] = generations.local_reports(context, name)
         else:
             report = context.peer_report(node, name) if node in reachable else None
             reports = report.copies if report is not None else ()
@@ -135,7 +138,7 @@ def replica_set(context: NodeContext, name: HierarchyId, tag: Tag) -> ReplicaSet
         )
         return Replica(
             node=node,
-            in_sync=node in register.in_sync,
+            in_sync=node in register.in_sync and not latest.outdated,
             holds=latest.holds,
             reachable=node in reachable,
             as_of_s=latest.as_of_s,
@@ -159,4 +162,5 @@ def is_committed(context: NodeContext, name: HierarchyId, nodes: tuple[NodeId, .
     if name not in context.machines or context.authority.status(name, at) is not AuthorityStatus.HELD:
         return False
     in_sync = context.authority.register(name).in_sync
-    return bool(in_sync) and set(in_sync) <= set(nodes) and context.authority.is_committed(name)
+    is_durable = context.authority.is_committed(name) or generations.is_only_change(context, name)
+    return bool(in_sync) and set(in_sync) <= set(nodes) and is_durable

@@ -20,6 +20,7 @@ from agent.core.policy import (
     definitions,
     departure,
     failover,
+    generations,
     handover,
     initial_probes,
     maintenance,
@@ -41,6 +42,7 @@ from agent.core.policy.eligibility import (
     is_fallback,
     out_of_sync_reason,
     ranked_nodes,
+    replica_trust,
 )
 from agent.core.policy.move_guards import is_cleared, move_obstacle
 from agent.core.policy.move_rules import Cause
@@ -197,6 +199,8 @@ def restart_in_place(context: NodeContext, name: HierarchyId, at: Instant, reaso
 
 def _reconcile_as_owner(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     hierarchy, name = machine.state, machine.spec.name
+    if discarded := generations.discard_void_records(context, name, replica_trust(context, name, at)):
+        return discarded
     # The register of this term supersedes the candidacy. Only an operator's confirmations that former owners
     # are off remain valid, until those nodes are seen again.
     hierarchy.harmless_by, hierarchy.candidacy = None, Candidacy(vouched_off=hierarchy.candidacy.vouched_off)

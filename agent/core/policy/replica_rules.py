@@ -120,7 +120,8 @@ class ReplicaSet:
     @property
     def removed_in_sync(self) -> tuple[str, ...]:
         """Return the in-sync set if all of its nodes were removed, as by `kage quorum force`, or ()."""
-        return () if any(replica.in_sync for replica in self.replicas) else self.listed_in_sync
+        is_listed = any(replica.in_sync or replica.node in self.listed_in_sync for replica in self.replicas)
+        return () if is_listed else self.listed_in_sync
 
     @property
     def _is_initialized(self) -> bool:

@@ -13,11 +13,10 @@ Invariants:
 
 from __future__ import annotations
 
-import os
 import struct
 from dataclasses import astuple, dataclass
 
-from recovery_kits.mirror.md.raw_disk import open_disk
+from recovery_kits.mirror.md.first_block import open_first_block
 from recovery_kits.mirror.md.superblock import SECTOR, SUPERBLOCK_AT, Superblock
 
 _MAGIC, _NOTE_AT = b"KAGEMUSHA-NEW 1\n", SUPERBLOCK_AT - 2 * SECTOR
@@ -48,5 +47,5 @@ def with_note(block: bytes, note: BlankSpace | None) -> bytes:
 
 def write_note(device: str, note: BlankSpace | None) -> None:
     """Durably replace or remove the note of a leg. Performs blocking I/O. Raises OSError."""
-    with open_disk(device, os.O_RDWR) as disk:
+    with open_first_block(device) as disk:
         disk.write(0, with_note(disk.read(0, SUPERBLOCK_AT), note))

@@ -10,10 +10,9 @@ Invariants:
 
 from __future__ import annotations
 
-import os
 import struct
 
-from recovery_kits.mirror.md.raw_disk import open_disk
+from recovery_kits.mirror.md.first_block import open_first_block
 from recovery_kits.mirror.md.superblock import (
     SECTOR,
     SUPERBLOCK_AT,
@@ -37,7 +36,7 @@ def parse_gap_mark(head: bytes, leg: Superblock, events_cleared: int) -> int | N
 
 def write_gap_mark(device: str, slot: int | None) -> None:
     """Durably mark a running leg for `slot`, or remove its mark. Performs blocking I/O. Raises OSError."""
-    with open_disk(device, os.O_RDWR) as disk:
+    with open_first_block(device) as disk:
         head = disk.read(0, SUPERBLOCK_AT + SUPERBLOCK_BYTES)
         if isinstance(leg := parse_superblock(head[SUPERBLOCK_AT:]), NoLeg):
             raise disk.error(leg.problem)

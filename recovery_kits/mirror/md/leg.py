@@ -8,10 +8,11 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import errno
 import mmap
 import os
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from agent.system.blocking import BlockingRunner
@@ -19,6 +20,8 @@ from recovery_kits.mirror.md.bitmap import HEADER_BYTES, Bitmap, parse_header
 from recovery_kits.mirror.md.blank_space import BlankSpace, parse_note
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.gap_mark import parse_gap_mark
+from recovery_kits.mirror.md.generation import GenerationMark, parse_mark
+from recovery_kits.mirror.md.host_note import HostNote, parse_host_note
 from recovery_kits.mirror.md.superblock import (
     SUPERBLOCK_AT,
     SUPERBLOCK_BYTES,
@@ -47,6 +50,17 @@ class Leg:
     problem: str = ""  # the reason why `bitmap` is None
     gap_slot: int | None = None  # The slot of a leg whose missed writes the bitmap may not cover.
     blank_space: BlankSpace | None = None
+    head: bytes = field(default=bytes(SUPERBLOCK_AT), repr=False, compare=False)  # the start of the leg
+
+    @property
+    def generation(self) -> GenerationMark:
+        """Return the leg's generation mark."""
+        return parse_mark(self.head, self.superblock.device_uuid)
+
+    @property
+    def host_note(self) -> HostNote:
+        """Return the leg's host note."""
+        return parse_host_note(self.head, self.superblock.device_uuid)
 
     @property
     def can_seed(self) -> bool:
@@ -72,9 +86,9 @@ async def read_leg(read: Read) -> Leg | NoLeg:
         return superblock
     bitmap, note = await _read_bitmap(read, superblock), parse_note(head, superblock)
     if isinstance(bitmap, str):
-        return Leg(superblock, None, bitmap, blank_space=note)
+        return Leg(superblock, None, bitmap, blank_space=note, head=head)
     gap_slot = parse_gap_mark(head, superblock, bitmap.header.events_cleared)
-    return Leg(superblock, bitmap, gap_slot=gap_slot, blank_space=note)
+    return Leg(superblock, bitmap, gap_slot=gap_slot, blank_space=note, head=head)
 
 
 def split_offset(offset: int) -> tuple[int, int]:
@@ -121,6 +135,14 @@ class DeviceReader:
     async def __call__(self, offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`. Raises OSError, or its subclass TimeoutError if the disk hangs."""
         return await self._blocking.run(lambda: read_direct(self._device, offset, length))
+
+
+def read_head(device: str) -> Leg:
+    """Read a leg without its bitmap. Performs blocking disk I/O. Raises OSError."""
+    head = read_direct(Path(device), 0, SUPERBLOCK_AT + SUPERBLOCK_BYTES)
+    if isinstance(superblock := parse_superblock(head[SUPERBLOCK_AT:]), NoLeg):
+        raise OSError(errno.EIO, f"{device}: {superblock.problem}")
+    return Leg(superblock, None, head=head)
 
 
 def read_direct(device: Path, offset: int, length: int) -> bytes:

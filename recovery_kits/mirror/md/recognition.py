@@ -7,8 +7,9 @@ Invariants:
 from __future__ import annotations
 
 from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.md.generation import Rollback, find_rollback
 from recovery_kits.mirror.md.leg import Leg
-from recovery_kits.mirror.md.rejoin import FullResync, chunks_to_resync
+from recovery_kits.mirror.md.rejoin import FullResync, chunks_to_resync, describe_rollback
 from recovery_kits.mirror.md.superblock import NoLeg, NoLegKind
 
 # The tolerated difference between the event counters of two legs. A leg with writes in flight may lag, and
@@ -24,7 +25,6 @@ def plan_resync(running: Leg, found: Leg | NoLeg, description: str) -> Chunks | 
     """Return the chunks that the target's disk `found` needs, or FullResync if the bitmaps are insufficient.
 
     `running` is the source's leg. `description` is the NBD export description from the target's disk server.
-    It contains the leg's UUID if that node was an asynchronous source and stopped with unsent writes.
 
     Raise LegRefusedError if the disk is neither blank nor a leg of this array.
     """
@@ -36,14 +36,39 @@ def plan_resync(running: Leg, found: Leg | NoLeg, description: str) -> Chunks | 
         return chunks_to_resync(running, found)
     if found.superblock.array_uuid != running.superblock.array_uuid:
         raise LegRefusedError(f"the target's disk belongs to another array, {found.superblock.array_uuid}")
-    undrained = description.partition(" ")[2].strip()
-    if undrained == str(found.superblock.device_uuid):
-        return FullResync(
-            "the target node used to be the mirror's source, and stopped "
-            "before it had replicated every write; "
-            "the unsent writes are lost"
-        )
+    if reason := describe_resync_request(found, description):
+        return FullResync(reason)
     return chunks_to_resync(running, found)
+
+
+def describe_resync_request(found: Leg | NoLeg, description: str) -> str:
+    """Return a reason if the target requests a full resync by naming its leg in the export description."""
+    if isinstance(found, NoLeg) or description.partition(" ")[2].strip() != str(found.superblock.device_uuid):
+        return ""
+    return (
+        "the target's disk is a copy of another volume, or the target node used to be the mirror's source, "
+        "and stopped before it had replicated every write; the unsent writes are lost"
+    )
+
+
+def describe_restored_target(running: Leg, found: Leg | NoLeg, description: str) -> str:
+    """Return a reason if a target that has reconnected serves an earlier state of its leg, or ""."""
+    # Only the target can have gone back. It may look newer, because the source's leg was read first.
+    if isinstance(found, Leg) and find_rollback(running.generation, found.generation) is Rollback.TARGET:
+        return describe_rollback(running, found)
+    return describe_resync_request(found, description)
+
+
+def require_not_newer(running: Leg, found: Leg | NoLeg, tag: str, node: str) -> None:
+    """Raise LegRefusedError if a resync would destroy writes that the source has lost in a rollback."""
+    if isinstance(found, NoLeg) or running.generation.is_forced:
+        return
+    if find_rollback(running.generation, found.generation) is Rollback.SOURCE:
+        raise LegRefusedError(
+            f"the source's disk was restored to an earlier state, and lacks writes that {node} has. To use "
+            f"the data on {node}, stop the hierarchy and run `kage mirror force {tag} {node}`. To overwrite "
+            f"that data, run `kage mirror full-resync {tag} {node}`"
+        )
 
 
 def require_capacity(running: Leg, size_bytes: int) -> None:

@@ -33,7 +33,7 @@ Lost dirty bits are detected as follows:
 - md can also clear bits while a recorder is starting. The other targets then have a mark (see gap_mark.py).
 
 Two cases are not detected:
-- A leg was rolled back to an earlier state, such as a disk that was restored from a snapshot.
+- A leg was rolled back to an earlier state within its current generation (see generation.py).
 - Both legs ran separately, each with a new disk that has since been removed, and their counters match by
   coincidence.
 """
@@ -44,6 +44,7 @@ from dataclasses import dataclass
 
 from recovery_kits.mirror.md.bitmap import Bitmap
 from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.md.generation import Rollback, find_rollback
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.md.resume import uncopied_chunks
 from recovery_kits.mirror.md.superblock import Feature, NoLeg, Superblock
@@ -68,7 +69,9 @@ def chunks_to_resync(running: Leg, returning: Leg | NoLeg) -> Chunks | FullResyn
     """
     if isinstance(returning, NoLeg):
         return FullResync(returning.problem)
-    if reason := _array_mismatch(running.superblock, returning.superblock):
+    if reason := _array_mismatch(running.superblock, returning.superblock) or describe_rollback(
+        running, returning
+    ):
         return FullResync(reason)
     if reason := _re_add_blocker(running.superblock, returning.superblock):
         return FullResync(reason)
@@ -80,6 +83,14 @@ def chunks_to_resync(running: Leg, returning: Leg | NoLeg) -> Chunks | FullResyn
     if reason := gap or _marked_gap(running, returning) or _marked_gap(returning, running):
         return FullResync(reason)
     return running.bitmap.dirty | returning.bitmap.dirty | uncopied_chunks(returning)
+
+
+def describe_rollback(running: Leg, returning: Leg) -> str:
+    """Return a reason if either leg has gone back in time, or ""."""
+    rollback = find_rollback(running.generation, returning.generation)
+    return (
+        "" if rollback is Rollback.NONE else f"the {rollback.value}'s disk was restored to an earlier state"
+    )
 
 
 def _marked_gap(marked: Leg, other: Leg) -> str:

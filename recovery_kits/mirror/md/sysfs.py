@@ -32,6 +32,7 @@ SWEEP_START = str(1 << 62)
 _NOT_STARTED = frozenset({"clear", "inactive"})  # values of `array_state`
 _MAX_ATTRIBUTE_BYTES = 65_536  # An attribute is at most one memory page long.
 _UNSET_UUID = UUID(int=0)
+_SECTORS_WRITTEN = 6  # the position in the attribute `stat`
 _READS, _SECTORS_READ, _WRITES = 0, 2, 4  # fields of `stat`; see Documentation/block/stat.rst
 
 
@@ -49,6 +50,7 @@ class Traffic:
 
     requests: int  # the reads and writes that the array has completed for its users
     resync_bytes: int  # the data that was read from the legs, but not for a user of the array
+    written_sectors: int = 0  # the data that users have written to the array
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -175,7 +177,7 @@ def read_traffic(block: Path) -> Traffic:
     legs = (member / "block" for member in list_matching(block / "md", "dev-*"))
     array, *members = (_read_attribute(device / "stat").split() for device in (block, *legs))
     sectors = sum(int(member[_SECTORS_READ]) for member in members) - int(array[_SECTORS_READ])
-    return Traffic(int(array[_READS]) + int(array[_WRITES]), sectors * SECTOR)
+    return Traffic(int(array[_READS]) + int(array[_WRITES]), sectors * SECTOR, int(array[_SECTORS_WRITTEN]))
 
 
 def find(uuid: UUID, leg: str, sys_block: Path = SYS_BLOCK) -> Path | None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from agent.core.ids import Instant
+from agent.core.ids import Instant, later
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.md.rejoin import FullResync
@@ -54,6 +54,11 @@ class LagTracker:
         """Return whether the leg may still have an async relay although the mirror is now in sync mode."""
         return self.may_have_unsent and not self._is_async
 
+    @property
+    def needs_full_resync(self) -> bool:
+        """Return whether it is unknown which writes the target lacks."""
+        return self._unsent.unsent_regions(self._node) is None
+
     def update(self, member: MemberStatus, now: Instant, *, in_sync: bool) -> MemberStatus:
         """Read the relay's lag report, and return the leg's effective status, given md's status `member`.
 
@@ -76,6 +81,10 @@ class LagTracker:
     def _has_sent(self, until: Instant) -> bool:
         """Return whether the target has confirmed every write that the relay accepted before `until`."""
         return self._report is not None and self._report.at_ms - self._report.lag_ms >= until
+
+    def has_received(self, until: Instant) -> bool:
+        """Return whether every write that was acknowledged up to `until` is durable on the target."""
+        return not (self._is_async or self.may_have_unsent) or self._has_sent(later(until, 1))
 
     def is_delivered(self) -> bool:
         """Return whether the target has every write that a relay has acknowledged so far."""

@@ -24,9 +24,11 @@ from recovery_kits.mirror.md.extra_slot import can_rejoin_without_extra_slot
 from recovery_kits.mirror.md.leg import Leg, read_leg
 from recovery_kits.mirror.md.recognition import (
     LegRefusedError,
+    describe_restored_target,
     leg_mismatch,
     plan_resync,
     require_capacity,
+    require_not_newer,
     require_same_sectors,
 )
 from recovery_kits.mirror.md.rejoin import FullResync
@@ -95,6 +97,7 @@ class LegContext:
     relays: RelayLauncher  # Opens the connections that use TLS or async mode.
     recording: Recording | None = None  # Without it, every absence and new connection costs a bitmap resync.
     are_all_responsive: Callable[[], bool] = lambda: True  # See `LegController.is_responsive`.
+    is_forced: Callable[[], bool] = lambda: False  # See `Generations.is_forced`.
 
 
 class LegController:
@@ -109,6 +112,7 @@ class LegController:
         self.full_resync_requested = False  # An operator has requested a full resync for the next attach.
         # Whether the replica belongs in the in-sync set. None until the first poll.
         self.in_sync: bool | None = None
+        self.inclusions = 0  # Counts how often the replica has become in sync.
         self.member = MemberStatus.ABSENT
         self.last_error = ""  # The error of the last step, or "" if the step succeeded.
         self.refused = False  # The target's disk was rejected. A retry fails until an operator intervenes.
@@ -135,7 +139,9 @@ class LegController:
         Raises NbdError.
         """
         self.link.find_device()
-        self.must_reattach = self.link.index is not None and self._lag.has_leftover_relay
+        self.must_reattach = self.link.index is not None and (
+            self._lag.has_leftover_relay or self._lag.needs_full_resync
+        )
 
     async def _track_shutdown(self) -> None:
         """Update the device's timeouts when a shutdown of the target begins or ends.
@@ -193,6 +199,21 @@ class LegController:
     def is_responsive(self) -> bool:
         """Return whether the replica is in sync and no write waits for it."""
         return bool(self.in_sync) and not (self._health.stalled_ms or self.link.dead)
+
+    @property
+    def is_steady(self) -> bool:
+        """Return whether the leg is responsive, and its connection is not about to be replaced."""
+        is_changing = self.must_reattach or self.needs_new_connection or self.link.is_replacing
+        return self.is_responsive and not is_changing
+
+    @property
+    def has_long_backlog(self) -> bool:
+        """Return whether a read from the leg would wait for a large part of `dead_after`."""
+        return bool(self._lag.details().get("lag_s", 0) > self._context.spec.dead_after_ms / 4_000)
+
+    def has_received(self, until: Instant) -> bool:
+        """Return whether every write that the in-sync leg acknowledged up to `until` is durable."""
+        return self._lag.has_received(until)
 
     @property
     def held_ms(self) -> int:
@@ -300,7 +321,8 @@ class LegController:
         self.link.async_directory = self._lag.create_relay_directory()
         async with await self.link.open(timeout_s=_CONNECT_TIMEOUT_S) as session:
             local, remote = await self._read_local_leg(), await read_leg(session.read)
-            obstacle = self._recording.find_obstacle(local, remote)
+            obstacle = describe_restored_target(local, remote, session.description)
+            obstacle = obstacle or self._recording.find_obstacle(local, remote)
             if session.sector_bytes is None or not self.link.can_continue_with(session):
                 obstacle = "the target has another kind of disk server"
             if not obstacle:
@@ -371,7 +393,8 @@ class LegController:
     async def _require_same_leg(self, session: Session) -> None:
         """Raise LegRefusedError, and request a reattach, unless `session` leads to the unchanged leg."""
         local, remote = await self._read_local_leg(), await read_leg(session.read)
-        if mismatch := leg_mismatch(local, remote, self._slot):
+        restored = describe_restored_target(local, remote, session.description)
+        if mismatch := leg_mismatch(local, remote, self._slot) or restored:
             self.must_reattach = True
             raise LegRefusedError(mismatch)
 
@@ -537,6 +560,8 @@ class LegController:
         self.link.async_directory = self._lag.create_relay_directory()
         async with await self.link.open(timeout_s=_CONNECT_TIMEOUT_S) as session:
             local, remote = await self._read_local_leg(), await read_leg(session.read)
+            if not (self.full_resync_requested or self._context.is_forced()):
+                require_not_newer(local, remote, self._context.spec.tag, self.node)
             if can_rejoin_without_extra_slot(local, remote):
                 block = await session.read(SUPERBLOCK_AT, SUPERBLOCK_BYTES)
                 await session.write(SUPERBLOCK_AT, with_raid_disks(block, local.superblock.raid_disks))
@@ -663,6 +688,7 @@ class LegController:
         """
         await self._context.array.ensure_bitmap_written(self.link.device)
         self.in_sync = True
+        self.inclusions += 1
 
     async def _run_with_stall_timeout(self, work: Awaitable[None]) -> None:
         """Await `work`, and disconnect the leg if it stalls meanwhile.

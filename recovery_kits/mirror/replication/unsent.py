@@ -9,6 +9,7 @@ Invariants:
 - A target is recorded before its leg is connected. It counts as needing a full resync unless a write record
   covers its unsent writes, or the relay has exited after delivering everything.
 - A state file that names another local leg is ignored. A full resync gives a leg a new UUID.
+- Each save raises the file's serial number, by which host_state.py recognizes a lost or restored file.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ import errno
 import json
 import secrets
 import shutil
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -45,6 +47,8 @@ class UnsentWrites:
         self._leg = ""  # The UUID of this node's leg.
         self._nodes = dict[str, str]()  # The name of the relay's directory, by target.
         self._unknown_keys = dict[str, Any]()  # Unknown keys of the state file, preserved for later releases.
+        self._serial = 0
+        self.after_save: Callable[[], Awaitable[None]] | None = None
         self._saving = asyncio.Lock()
         self._killer = BlockingRunner("/proc", timeout_s=_KILL_TIMEOUT_S)
 
@@ -56,6 +60,16 @@ class UnsentWrites:
         """Return the UUID of this node's leg if any target may lack writes from it, or "" otherwise."""
         return self._leg if self._nodes else ""
 
+    def serial_for(self, leg: UUID) -> int:
+        """Return the serial number of the state file, or 0 if it has none or does not belong to `leg`."""
+        return self._serial if self._leg == str(leg) else 0
+
+    async def ensure_serial(self) -> int:
+        """Return the serial number, after adding one to the file of an earlier release. Raises OSError."""
+        if not self._serial:
+            await self._save_file({})
+        return self._serial
+
     async def load(self, leg: UUID | None = None) -> None:
         """Load the state file. If `leg` is given, discard any state that belongs to a different local leg.
 
@@ -65,9 +79,11 @@ class UnsentWrites:
             state = parse_state_file(await asyncio.to_thread(self._state_file.read_text))
             self._leg = str(state.pop("leg"))
             self._nodes = {str(k): str(v) for k, v in state.pop("nodes").items()}
+            self._serial = int(state.pop("serial", 0))
             self._unknown_keys = state
         except FileNotFoundError:
             self._leg, self._nodes, self._unknown_keys = "", {}, {}
+            self._serial = 0
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             remedy = "run `kage mirror full-resync` for every node and then remove the unreadable state file"
             if isinstance(error, NewerFormatError):
@@ -77,6 +93,7 @@ class UnsentWrites:
             ) from error
         if leg is not None and self._leg != str(leg):
             self._leg, self._nodes, self._unknown_keys = str(leg), {}, {}
+            self._serial = 0
 
     def create_relay_directory(self, node: str) -> Path:
         """Create a directory for a new relay to `node`, and delete its obsolete directories.
@@ -188,14 +205,22 @@ class UnsentWrites:
                 shutil.rmtree(directory)
 
     async def _save(self, changes: Mapping[str, str | None]) -> None:
+        await self._save_file(changes)
+        if self.after_save is not None:
+            await self.after_save()
+
+    async def _save_file(self, changes: Mapping[str, str | None]) -> None:
         """Set or, for None, delete entries. A save outlives a cancellation, so memory and disk agree."""
 
         async def save() -> None:
             async with self._saving:
                 nodes = {node: name for node, name in {**self._nodes, **changes}.items() if name is not None}
-                state = self._unknown_keys | {"leg": self._leg, "nodes": nodes}
+                # The clock keeps a restored file from repeating the numbers of the file that it replaced.
+                serial = max(self._serial + 1, time.time_ns() // 1_000)
+                state = self._unknown_keys | {"leg": self._leg, "nodes": nodes, "serial": serial}
                 await asyncio.to_thread(replace_file, self._state_file, json.dumps(state).encode())
                 self._nodes = nodes
+                self._serial = serial
 
         await asyncio.shield(save())
 

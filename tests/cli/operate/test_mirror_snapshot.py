@@ -84,6 +84,7 @@ def test_snapshot_uses_in_sync_standby_or_falls_back_to_owner(
     agent.statuses = [seen]
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
     assert list(volumes.complete_snapshots().values()) == [volumes.ids[whose]]
+    assert agent.commands[-1].verb == "advance-generation"
 
 
 @pytest.mark.parametrize(("times", "kept"), [(2, 1), (None, 0)])

@@ -63,7 +63,7 @@ async def test_details_report_a_filesystem_and_then_its_conversion(
 ) -> None:
     plain = FoundDisk(DiskContent.FOREIGN, filesystem=parse_filesystem(filesystem_image("ext4")[:BLOCK]))
     monkeypatch.setattr(world.kit, "_disk_identity", AsyncMock(describe_mismatch=AsyncMock(return_value="")))
-    monkeypatch.setattr(world.kit._replica, "update_from_inspection", lambda _found: None)
+    monkeypatch.setattr(world.kit._replica, "update_from_inspection", lambda *_: None)
     for found, expected in ((plain, (False, "ext4")), (CONVERTED, (True, ""))):
         monkeypatch.setattr(disk, "inspect_disk", AsyncMock(return_value=found))
         await MirrorKit._classify_disk(world.kit)

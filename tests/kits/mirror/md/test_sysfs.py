@@ -228,4 +228,4 @@ def test_traffic_separates_the_reads_of_a_resync_from_those_of_the_application(t
     for name, counters in (("vda", "26 0 2208 9 20 0 320 9"), ("nbd0", "0 0 0 0 36 0 2368 9")):
         add_member(block, name, "in_sync", "0")
         (block / f"md/dev-{name}/block/stat").write_text(counters)
-    assert asyncio.run(array_in(tmp_path, ScriptedRunner()).traffic()) == Traffic(30, 1 << 20)
+    assert asyncio.run(array_in(tmp_path, ScriptedRunner()).traffic()) == Traffic(30, 1 << 20, 320)

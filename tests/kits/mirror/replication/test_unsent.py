@@ -8,6 +8,7 @@ import asyncio
 import fcntl
 import json
 from pathlib import Path
+from unittest.mock import ANY
 from uuid import UUID
 
 import pytest
@@ -150,10 +151,10 @@ async def test_unknown_fields_are_preserved_while_leg_is_unchanged(
     again = after_a_restart(tmp_path)
     await again.load(LEG)
     await again.clear("db-02")
-    assert json.loads(note.read_text()) == {"leg": str(LEG), "nodes": {}, "since": "noon"}
+    assert json.loads(note.read_text()) == {"leg": str(LEG), "nodes": {}, "since": "noon", "serial": ANY}
     await again.load(OTHER)
     await again.require_full_resync("db-02")
-    assert json.loads(note.read_text()) == {"leg": str(OTHER), "nodes": {"db-02": ""}}
+    assert json.loads(note.read_text()) == {"leg": str(OTHER), "nodes": {"db-02": ""}, "serial": ANY}
 
 
 @on_loop

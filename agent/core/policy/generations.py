@@ -1,0 +1,130 @@
+"""Recognition of an in-sync replica whose disk has gone back in time, such as a restored volume.
+
+The owner's kit periodically writes a rising generation number to the in-sync replicas, and the register
+records it afterwards. Each node's kit compares its own disk with that record.
+
+Invariants:
+- A recorded generation is durable on the disk of every node that it names. A node that leaves the in-sync set
+  is removed from the record in the same revision. A missing record proves nothing.
+- A replica on a copied volume yields only to a reachable in-sync node that has all of its original volumes.
+- An operator's choice of a replica deletes the records.
+- No commit of the in-sync set waits for a record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+from agent.core.authority.contract import AuthorityStatus
+from agent.core.context import NodeContext
+from agent.core.effects import Effect
+from agent.core.enums import Holds, PeerStanding, Trust
+from agent.core.events import GenerationWritten
+from agent.core.ids import HierarchyId, Instant, NodeId, Tag
+from agent.core.messages import Generation, Register, ReplicaReport
+from agent.core.protocol_version import GENERATION_VERSION
+
+
+def find_generation(register: Register, tag: Tag, node: NodeId) -> Generation | None:
+    """Return the generation that the replica on `node` is known to have reached, or None."""
+    return next((entry for entry in register.generations if entry.tag == tag and node in entry.nodes), None)
+
+
+def restrict_to(generations: Iterable[Generation], in_sync: Collection[NodeId]) -> tuple[Generation, ...]:
+    """Return the records without the nodes outside `in_sync`."""
+    return tuple(
+        replace(entry, nodes=tuple(node for node in entry.nodes if node in in_sync)) for entry in generations
+    )
+
+
+def may_record(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
+    """Return whether this node can record a generation without delaying another change of the register."""
+    return (
+        name in context.machines
+        and context.protocol_version >= GENERATION_VERSION
+        and context.authority.status(name, at) is AuthorityStatus.HELD
+        and context.authority.is_committed(name)
+        and not (context.state.stopping or context.authority.register(name).unattended)
+    )
+
+
+def handle_generation_written(context: NodeContext, event: GenerationWritten) -> list[Effect]:
+    """Record a generation in the register if that is possible now. The kit repeats an ignored report."""
+    name = event.hierarchy
+    if not may_record(context, name, event.at):
+        return []
+    machine = context.machines[name]
+    register = context.authority.register(name)
+    by_tag = {entry.tag: entry for entry in (*register.generations, event.generation)}
+    generations = restrict_to(
+        (by_tag[tag] for tag in machine.spec.replicated if tag in by_tag), register.in_sync
+    )
+    effects = context.authority.update_register(replace(register, generations=generations))
+    machine.state.generation_revision = (register.term, context.authority.register(name).revision)
+    return effects
+
+
+def is_only_change(context: NodeContext, name: HierarchyId) -> bool:
+    """Return whether the register differs from a committed one in nothing but a generation."""
+    register = context.authority.register(name)
+    return context.machines[name].state.generation_revision == (register.term, register.revision)
+
+
+def discard_void_records(context: NodeContext, name: HierarchyId, trust: Trust) -> list[Effect]:
+    """Delete the owner's records after an operator has chosen its replica, or after a peer's downgrade.
+
+    An older agent drops the records, so its copy of the register would never count towards a commit.
+    """
+    register = context.authority.register(name)
+    if trust is Trust.FORCED:
+        context.machines[name].state.forced_term = register.term
+    if register.generations and (trust is not Trust.IN_SYNC or _has_older_peer(context)):
+        return context.authority.update_register(replace(register, generations=()))
+    return []
+
+
+def local_reports(context: NodeContext, name: HierarchyId) -> tuple[ReplicaReport, ...]:
+    """Return the kits' reports on this node's replicas, each with the verdict `outdated`.
+
+    Like membership in the in-sync set, the verdict applies to all replicas of the hierarchy.
+    """
+    machine = context.machines[name]
+    reports = tuple(
+        machine.state.copies[tag] for tag in machine.spec.replicated if tag in machine.state.copies
+    )
+    if any(_is_outdated(context, name, report) for report in reports):
+        return tuple(replace(report, outdated=True) for report in reports)
+    return reports
+
+
+def _is_outdated(context: NodeContext, name: HierarchyId, report: ReplicaReport) -> bool:
+    # A report may refer to a record that has been deleted since.
+    if report.behind and find_generation(context.authority.register(name), report.tag, context.state.me):
+        return True
+    return report.copied and bool(original_peers(context, name))
+
+
+def original_peers(context: NodeContext, name: HierarchyId) -> tuple[NodeId, ...]:
+    """Return the reachable in-sync peers whose replicas are all complete and on their original volumes."""
+
+    def is_original(node: NodeId) -> bool:
+        if node not in context.state.peers or context.peer_status(node) is not PeerStanding.ALIVE:
+            return False
+        report = context.peer_report(node, name)
+        replicas = report.copies if report is not None else ()
+        intact = {
+            replica.tag
+            for replica in replicas
+            if replica.holds is Holds.WHOLE and not (replica.behind or replica.copied)
+        }
+        return intact.issuperset(context.machines[name].spec.replicated)
+
+    return tuple(filter(is_original, context.authority.register(name).in_sync))
+
+
+def _has_older_peer(context: NodeContext) -> bool:
+    return any(
+        peer.standing is PeerStanding.ALIVE and peer.vocabulary < GENERATION_VERSION
+        for peer in context.state.peers.values()
+    )

@@ -1,0 +1,47 @@
+"""The interface through which the mirror kit uses the voters' record of its replicas' generation.
+
+It is separate from `Replicas`, so that existing implementations of that interface remain complete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from recovery_kits.sdk.replicas import Replicas
+
+
+class RecordedGeneration(NamedTuple):
+    """A generation that the voters have recorded."""
+
+    origin: str  # distinguishes the data from that of an earlier resource with the same tag
+    number: int
+
+    def is_newer_than(self, origin: str, number: int) -> bool:
+        """Return whether a disk with the given generation holds an earlier state of the same data."""
+        return origin == self.origin and number < self.number
+
+
+@runtime_checkable
+class Generations(Protocol):
+    """Access to the generation of one resource."""
+
+    def recorded_generation(self) -> RecordedGeneration | None:
+        """Return the generation that this node's replica is known to have reached, or None."""
+
+    def record_generation(self, origin: str, number: int, nodes: Collection[str]) -> None:
+        """Offer a generation that is durable on `nodes` to the voters. The call neither waits nor retries."""
+
+    def found_restored(self, as_of_s: int, *, behind: bool, copied: bool) -> None:
+        """Report a complete replica that lacks the recorded generation, or is on a copy of its volume."""
+
+    def original_peers(self) -> tuple[str, ...]:
+        """Return the reachable peers whose replicas are in sync and on their original volumes."""
+
+    def is_forced(self) -> bool:
+        """Return whether this node is the owner because an operator has forced the use of its replica."""
+
+
+def find_generations(replicas: Replicas) -> Generations | None:
+    """Return `replicas` if it also records generations, as the agent's implementation does."""
+    return replicas if isinstance(replicas, Generations) else None

@@ -1,0 +1,106 @@
+"""Tests of the voters' record of generations, and of the node that starts after disks were restored."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+
+import pytest
+
+from agent.core.enums import Holds, Trust
+from agent.core.messages import BringInService, TakeOutOfService
+from agent.core.policy import generations, in_sync_set
+from agent.executor.replicas import InSyncSets
+from tests.core.reference import FS, GROUPWARE, A, B
+from tests.core.replicated import report_in_sync, running_mirror, trust_replica
+
+DISKS = ("original", "copied", "behind")  # in order of preference
+
+
+def kit_interface(world, node):
+    machine = world.machines[node]
+    sets = InSyncSets(
+        lambda event: world.step(machine, machine.agent, event), lambda: machine.clock(world.now)
+    )
+    sets.after_step(world.node(node).context)
+    return sets.for_resource(GROUPWARE, FS)
+
+
+def recorded_mirror():
+    world = running_mirror()
+    kit_interface(world, A).record_generation("origin", 7, (A, B))
+    world.run(1_000)
+    return world
+
+
+def restored_mirror(disks):
+    world = recorded_mirror()
+    world.command(A, TakeOutOfService(hierarchy=GROUPWARE))
+    world.run(5_000)
+    for node, disk in disks.items():
+        kit_interface(world, node).found_restored(0, behind=disk == "behind", copied=disk == "copied")
+    world.run(2_000)
+    return world
+
+
+@pytest.mark.parametrize(("first", "second"), list(itertools.product(DISKS, repeat=2)))
+def test_best_disk_starts_and_none_that_is_behind(first, second):
+    world = restored_mirror({A: first, B: second})
+    world.command(A, BringInService(hierarchy=GROUPWARE))
+    world.run(5_000)
+    best = A if DISKS.index(first) <= DISKS.index(second) else B
+    assert world.in_service(GROUPWARE) == ([] if first == second == "behind" else [best])
+
+
+def test_failover_to_copied_volume_does_not_wait_for_lost_original():
+    world = recorded_mirror()
+    kit_interface(world, A).found(Holds.WHOLE)
+    kit_interface(world, B).found_restored(0, behind=False, copied=True)
+    world.run(2_000)
+    world.power_off(A)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=30_000)
+
+
+@pytest.mark.parametrize(
+    ("disk", "other"), [("behind", "behind"), ("behind", "original"), ("copied", "original")]
+)
+def test_force_starts_restored_disk_after_confirmation(disk, other):
+    world = restored_mirror({A: disk, B: other})
+    plan = in_sync_set.replica_set(world.node(B).context, GROUPWARE, FS).recovery_plan()
+    assert (plan and plan.command) == (f"kage mirror force {FS} {A}" if other == "behind" else None)
+    assert not trust_replica(world, A, first=False, lose=()).accepted
+    assert trust_replica(world, A, first=False, lose=(B,)).accepted
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
+    assert kit_interface(world, A).recorded_generation() is None
+    assert kit_interface(world, A).is_forced()
+
+
+def test_record_does_not_apply_to_replica_that_was_resynced_since():
+    world = recorded_mirror()
+    assert kit_interface(world, B).recorded_generation() == ("origin", 7)
+    report_in_sync(world, A, A)
+    report_in_sync(world, A, A, B)
+    world.run(1_000)
+    assert kit_interface(world, A).recorded_generation() == ("origin", 7)
+    assert kit_interface(world, B).recorded_generation() is None
+
+
+def test_pending_record_neither_delays_nor_fakes_commit_of_in_sync_set():
+    world = recorded_mirror()
+    context = world.node(A).context
+    at = world.machines[A].clock(world.now)
+    kit_interface(world, A).record_generation("origin", 8, (A, B))
+    assert not context.authority.is_committed(GROUPWARE)
+    assert in_sync_set.is_committed(context, GROUPWARE, (A, B), at)
+    report_in_sync(world, A, A)
+    kit_interface(world, A).record_generation("origin", 9, (A,))
+    assert not in_sync_set.is_committed(context, GROUPWARE, (A,), at)
+
+
+def test_downgrade_of_peer_deletes_record_and_prevents_new_ones():
+    world = recorded_mirror()
+    context = copy.deepcopy(world.node(A).context)
+    context.state.peers[B].vocabulary = 5
+    assert not generations.may_record(context, GROUPWARE, world.machines[A].clock(world.now))
+    assert generations.discard_void_records(context, GROUPWARE, Trust.IN_SYNC)
+    assert context.authority.register(GROUPWARE).generations == ()
