@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 from itertools import product
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
+from agent.api.client import AgentClient
+from agent.api.errors import NotOffered
 from agent.cli.guided import steps
 from agent.cli.guided.outage import REPETITION_VARIABLE
 from agent.cli.guided.protect import growth
@@ -260,4 +263,37 @@ def test_commit_waits_for_a_concurrent_change_of_another_hierarchy(app):
         assert len(cluster["a"].status().hierarchies) == 2
         assert_finished(app)
 
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_rollback_needs_no_agent_and_leaves_a_record_that_a_repetition_ends(app, monkeypatch):
+    async def scenario(cluster):
+        await prepare(app, cluster, "protect")
+        with monkeypatch.context() as patch:
+            patch.setattr(Migration, "_mount", Mock(side_effect=steps.StepError("injected")))
+            task = await app.run_until(app.command("protect"), *LAST_PASS)
+            await cluster["a"].stop_agent()
+            app.is_paused = False
+            assert "runs and boots on a as it did before" in (await task).stderr
+        cluster["a"].start_agent()
+        await asyncio.sleep(5)
+        assert [record.is_pinned for record in cluster["b"].status().operations] == [False]
+        await app.must("a", app.command("protect"))
+        assert_finished(app)
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_operations_work_with_an_agent_that_has_no_records(app, monkeypatch):
+    async def scenario(cluster):
+        await prepare(app, cluster, "add-directory")
+        await app.must("a", app.command("add-directory"))
+        assert cluster["a"].status().hierarchies[0].maintenance is None
+        await app.must("b", app.command("unprotect"))
+        assert_finished(app)
+
+    for name in ("operations", "record_operation"):
+        monkeypatch.setattr(AgentClient, name, Mock(side_effect=NotOffered("Not Found", "")))
     simulate(scenario)
