@@ -30,9 +30,11 @@ from agent.runtime import supervisor
 from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.client_paths.returns import MoveReturns
 from agent.runtime.external import ExternalRequests
+from agent.runtime.footprints import Footprints
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.move_targets import MoveTargets
 from agent.runtime.notice_replication import NoticeReplicator
+from agent.runtime.operations.records import OperationRecords
 from agent.runtime.path_monitor import PathMonitor
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
@@ -105,6 +107,8 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "account drift": (AccountMonitor, "run"),
     "unused routes": (UnusedRoutes, "run"),
     "store check": (StoreCheck, "run"),
+    "operations": (OperationRecords, "run"),
+    "footprints": (Footprints, "run"),
     "unfinished commands": (UnfinishedCommands, "run"),
     "certificates": (CertificateMonitor, "run"),
 }
