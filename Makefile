@@ -111,6 +111,7 @@ test-fresh: setup-fresh ## Run the README's commands on a bare Debian (as root)
 
 lab: setup-lab ## Build the images of the virtual machines (as root)
 	$(PYTHON) -m tests.lab.image
+	$(PYTHON) -m tests.lab.kernel_choice
 	$(PYTHON) -m tests.lab.debian
 
 lab-database: lab # Build the image of the guests that have PostgreSQL installed.

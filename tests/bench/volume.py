@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.bench.vhost_user import READ, WRITE, BlockBackend, BlockRequest
 from tests.lab.disk import Disk
-from tests.lab.uml import USER, UmlGuest
+from tests.lab.uml import USER, StableUmlGuest
 from tests.machines.machine import Machine
 
 
@@ -78,7 +78,7 @@ class Volume(Disk):
                 self.written_bytes += written
 
 
-class VolumeGuest(UmlGuest):
+class VolumeGuest(StableUmlGuest):
     """A User-Mode Linux guest whose /dev/vda is a `Volume`."""
 
     is_pinned = False

@@ -36,9 +36,9 @@ def lab(built: None) -> Iterator[VmLab]:
 
 
 @pytest.fixture(scope="module")
-def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
+def mirror(built: None, guest_kind: type[Guest], request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
     """Provide a two-node mirror that is in service and mounted on db-01, with both replicas in sync."""
-    with VmLab(pair.NODES, pair.DISK_MB, kind=DEFAULT_GUEST) as lab:
+    with VmLab(pair.NODES, pair.DISK_MB, kind=guest_kind) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start()
         for node in pair.NODES:
@@ -65,7 +65,7 @@ def settings() -> Settings:
 
 @pytest.fixture(scope="module")
 def guest_kind() -> type[Guest]:
-    """Provide the kind of guest for the `cluster` fixture. A test module may override this fixture."""
+    """Provide the kind of guest for `mirror` and `cluster`. A test module may override this fixture."""
     return DEFAULT_GUEST
 
 

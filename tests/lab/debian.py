@@ -2,7 +2,7 @@
 
 `python -m tests.lab.debian [NAME]` builds an image with mmdebstrap, unless it is up to date with this file
 and `inside.py`. BARE (`make lab`) is a fresh system with ssh, sudo and Python, plus the lab's control
-server as a systemd unit. A guest receives its hostname and network settings at each boot, as in a cloud.
+server as a systemd unit. A guest receives its hostname, network settings and kernel modules at each boot.
 DATABASE (`make lab-database`) has more packages preinstalled, because guests cannot reach a Debian mirror.
 """
 
@@ -18,6 +18,7 @@ from pathlib import Path
 
 from tests.apps import catalogue
 from tests.lab import image, uml
+from tests.systemd.generators import mask_generators
 
 PACKAGES = ("systemd-sysv", "dbus", "iproute2", "kmod", "openssh-server", "openssh-client", "python3", "sudo")
 PROGRAMS = ("mmdebstrap", "debugfs")
@@ -30,7 +31,7 @@ WantedBy=multi-user.target
 """
 # Allows ssh logins as root between the nodes, and masks slow units that the tests do not need. $1 is the root
 # of the image's tree.
-PREPARE = """
+PREPARE = f"""
 echo 127.0.0.1 localhost >"$1/etc/hosts"
 mkdir -p -m 700 "$1/root/.ssh"
 chroot "$1" ssh-keygen -q -t ed25519 -N "" -f /root/.ssh/id_ed25519
@@ -38,13 +39,11 @@ cp "$1/root/.ssh/id_ed25519.pub" "$1/root/.ssh/authorized_keys"
 echo "StrictHostKeyChecking accept-new" >"$1/root/.ssh/config"
 systemctl --root="$1" --quiet enable lab
 systemctl --root="$1" --quiet mask serial-getty@ttyS0 e2scrub_reap systemd-logind getty@tty0 getty@tty1
-"""
-# Installs the guest kernel's modules, which include softdog.
-PREPARE_MODULES = f"""
+systemctl --root="$1" --quiet mask modprobe@configfs modprobe@drm modprobe@efi_pstore modprobe@fuse
+systemctl --root="$1" --quiet mask sys-kernel-config.mount sys-fs-fuse-connections.mount systemd-binfmt
+{mask_generators("$1/etc")}
 mkdir -p "$1/etc/systemd/system.conf.d"
-rm -rf "$1/usr/lib/modules"
-cp -r {image.UML_MODULES} "$1/usr/lib"
-chroot "$1" depmod "$(ls {image.UML_MODULES})"
+sed -i /force-unsafe-io/d "$1/etc/dpkg/dpkg.cfg.d/99mmdebstrap" # Only the build may skip dpkg's flushes.
 """
 # This image has udev, which must not rename the network interfaces. Both disks have the same serial number,
 # so udev must also ignore the root disk, or the link in /dev/disk/by-id could lead to either.
@@ -124,6 +123,7 @@ class RootImage:
     def _install(self, tree: Path) -> None:
         packages = ",".join((*PACKAGES, *self.packages))
         options = ("--mode=root", "--variant=minbase", f"--include={packages}", "--quiet")
+        options += ("--dpkgopt=force-unsafe-io",)
         left_out = ("/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/man/*")
         slim = (f"--dpkgopt=path-exclude={pattern}" for pattern in left_out)
         keep = '--customize-hook=install -Dt "$1/root/upgrade" "$1"/var/cache/apt/archives/{}_*.deb'
@@ -132,16 +132,15 @@ class RootImage:
         _run("unshare", "--mount", "mmdebstrap", *options, *slim, *hooks, "bookworm", str(tree))
         shutil.copyfile(CONTROL_SERVER, tree / "usr/local/lib/inside.py")
         (tree / "etc/systemd/system/lab.service").write_text(UNIT)
-        _run("sh", "-euc", PREPARE + PREPARE_MODULES + self.prepare, "prepare", str(tree))
+        _run("sh", "-euc", PREPARE + self.prepare, "prepare", str(tree))
 
     def _is_fresh(self) -> bool:
         return self._stamp.exists() and self._stamp.read_text() == self._source_digest()
 
     def _source_digest(self) -> str:
-        kernel = image.UML.read_bytes()  # The image contains this kernel's modules.
         sources = Path(__file__).read_bytes() + CONTROL_SERVER.read_bytes()
-        recipe = repr(self).encode()  # Parts of a recipe come from other modules.
-        return hashlib.sha256(sources + recipe + kernel).hexdigest()
+        recipe = f"{PREPARE}{self!r}".encode()  # Parts of a recipe come from other modules.
+        return hashlib.sha256(sources + recipe).hexdigest()
 
     @property
     def _stamp(self) -> Path:

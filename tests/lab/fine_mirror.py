@@ -11,7 +11,7 @@ from recovery_kits.mirror.fine import helper
 from tests.lab import block_writers, fine_traps
 from tests.lab.block_writers import BLOCK_BYTES, read_ids
 from tests.lab.guest import poll_until
-from tests.lab.lab import DEFAULT_GUEST, NODES, VmLab
+from tests.lab.lab import NODES, STABLE_GUEST, VmLab
 from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import MirrorLab
 from tests.lab.recorded_mirror import DEVICE, FEW_BLOCKS, RecordedMirror
@@ -173,7 +173,7 @@ class FineMirror(RecordedMirror):
 @contextmanager
 def fine_mirror(nodes=NODES, disk_mb=DISK_MB, **parameters):
     """Provide a new mirror with the given kit parameters, and print the guests' logs afterwards."""
-    with VmLab(tuple(nodes), disk_mb, kind=DEFAULT_GUEST) as lab:
+    with VmLab(tuple(nodes), disk_mb, kind=STABLE_GUEST) as lab:
         try:
             lab.start()
             yield FineMirror(lab, **parameters)

@@ -86,20 +86,19 @@ def build() -> None:
         for folder in (packages, tree):
             shutil.rmtree(folder, ignore_errors=True)
         _download(packages)
-        _unpack(packages, tree)
+        unpack(packages, tree)
         modules = next((tree / "usr/lib/modules").iterdir())
         _run("depmod", "-b", str(tree / "usr"), modules.name)
         shutil.copyfile(tree / f"boot/vmlinuz-{modules.name}", KERNEL)
         INITRAMFS.write_bytes(initramfs(modules, tree / "usr/bin/busybox"))
         (uml_modules,) = UML_MODULES.iterdir()
         UML_INITRAMFS.write_bytes(initramfs(uml_modules, tree / "usr/bin/busybox"))
-        (modules.parent / uml_modules.name).symlink_to(uml_modules)
         source = Path(__file__).with_name("uml_preload.c")
         _run("gcc", "-shared", "-fPIC", "-O2", "-Wl,-z,now", "-o", str(UML_PRELOAD), str(source))
         _make_image(tree)
         for folder in (packages, tree):
             shutil.rmtree(folder)
-        _stamp().write_text(_source_digest())
+        _stamp().write_text(source_digest())
 
 
 def _download(to: Path) -> None:
@@ -116,7 +115,8 @@ def _download(to: Path) -> None:
         _run(*argv, "install", *PACKAGES)
 
 
-def _unpack(packages: Path, tree: Path) -> None:
+def unpack(packages: Path, tree: Path) -> None:
+    """Unpack the Debian packages in the directory `packages` into the new directory `tree`."""
     (tree / "usr").mkdir(parents=True)
     for name in MERGED:
         (tree / "usr" / name).mkdir()
@@ -143,14 +143,15 @@ def _run(*argv: str, stdin: bytes = b"") -> str:
 
 def _is_fresh() -> bool:
     stamp = _stamp()
-    return stamp.exists() and stamp.read_text() == _source_digest()
+    return stamp.exists() and stamp.read_text() == source_digest()
 
 
 def _stamp() -> Path:
     return BUILD / "built"
 
 
-def _source_digest() -> str:
+def source_digest() -> str:
+    """Return a digest of the files from which the images are built."""
     sources = map(Path(__file__).with_name, ("image.py", "initramfs.py", "init.sh", "uml_preload.c"))
     return hashlib.sha256(b"".join(source.read_bytes() for source in (*sources, UML))).hexdigest()
 

@@ -23,7 +23,7 @@ from tests.lab import disk, image
 from tests.lab.disk import KeepPolicy
 from tests.lab.guest import BOOT_TIMEOUT_S, Guest
 from tests.lab.qemu import Card
-from tests.lab.uml import InstalledGuest, UmlGuest
+from tests.lab.uml import InstalledGuest, StableUmlGuest, UmlGuest
 from tests.machines.machine import Machine
 from tests.machines.managed_environment import ManagedEnvironment
 from tests.machines.network import Device, Network
@@ -36,8 +36,11 @@ ADDRESSES = {
     "db-03": ("10.0.7.4", "10.0.15.4"),
 }
 
-# Routine runs use the faster User-Mode Linux. `make test-long` uses QEMU, with the kernel of EC2 instances.
-DEFAULT_GUEST = Guest if os.environ.get("KAGE_GUESTS") == "emulated" else UmlGuest
+_IS_EMULATED = os.environ.get("KAGE_GUESTS") == "emulated"  # QEMU runs the kernel of EC2 instances.
+DEFAULT_GUEST = Guest if _IS_EMULATED else UmlGuest
+# This guest always has Linux 6.1. It is for tests of md's own behaviour, and for the features and the earlier
+# releases that do not support the newest kernel.
+STABLE_GUEST = Guest if _IS_EMULATED else StableUmlGuest
 
 
 def devices(node: str) -> tuple[Device, ...]:

@@ -14,7 +14,7 @@ from tests.lab import block_writers, recording_traps
 from tests.lab.block_writers import BLOCK_BYTES, read_ids
 from tests.lab.disk import some
 from tests.lab.guest import Guest, GuestProcess, poll_until
-from tests.lab.lab import DEFAULT_GUEST, NODES, VmLab
+from tests.lab.lab import NODES, STABLE_GUEST, VmLab
 from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab, live_pids, wait_settled
 from tests.lab.write_history import WriteHistory
@@ -237,7 +237,7 @@ class RecordedMirror:
 @contextmanager
 def recorded_mirror(nodes: Sequence[str] = NODES, **parameters: Any) -> Iterator[RecordedMirror]:
     """Provide a new mirror with the given kit parameters, and print the guests' logs afterwards."""
-    with VmLab(tuple(nodes), DISK_MB, kind=DEFAULT_GUEST) as lab:
+    with VmLab(tuple(nodes), DISK_MB, kind=STABLE_GUEST) as lab:
         try:
             lab.start()
             yield RecordedMirror(lab, **parameters)

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from tests.lab.guest import Guest
-from tests.lab.lab import DEFAULT_GUEST, VmLab
+from tests.lab.lab import STABLE_GUEST, VmLab
+from tests.lab.uml import UmlGuest
 from tests.machines.machine import PROJECT
 
 pytestmark = pytest.mark.long
@@ -65,9 +66,9 @@ DIVERGE: tuple[Call, ...] = (  # Writes to each leg without the other, and leave
 )  # fmt: skip
 
 
-@pytest.fixture(scope="module")
-def guest() -> Iterator[Guest]:
-    with VmLab(nodes=("db-01",), kind=DEFAULT_GUEST) as lab:
+@pytest.fixture(scope="module", params=[STABLE_GUEST, UmlGuest], ids=["6.1", "newest"])
+def guest(request: pytest.FixtureRequest) -> Iterator[Guest]:
+    with VmLab(nodes=("db-01",), kind=request.param) as lab:
         lab.start()
         lab.guests["db-01"].run("modprobe", "--all", "raid1", "loop", "dm-mod")
         yield lab.guests["db-01"]

@@ -8,8 +8,10 @@ import pytest
 
 from tests.lab.disk import nothing, some
 from tests.lab.guest import poll_until
+from tests.lab.lab import STABLE_GUEST
 from tests.lab.mirror_lab import MirrorLab, count_differing_blocks, image_contains, shut_down
 from tests.lab.pair import BOTH, NODES, SETTLED_DIRTY_BYTES, SIZE_BYTES, SOURCE, TARGET, start_full_resync
+from tests.lab.uml import UmlGuest
 from tests.lab.writes import MOUNT
 from tests.machines.machine import wait_until
 
@@ -22,6 +24,18 @@ pytestmark = [
 ]
 
 UNREPLICATED_PATTERN = b"written by a source that nobody followed "
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(STABLE_GUEST, id="6.1"),
+        pytest.param(UmlGuest, id="newest", marks=pytest.mark.long),
+    ],
+)
+def guest_kind(request):
+    """Run the tests on both kernels. In CI, other modules cover mirrors on the newest one."""
+    return request.param
 
 
 def test_new_target_joins_in_sync_set_only_after_its_resync(mirror: MirrorLab) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.lab import kernels
 from tests.lab.guest import Guest
-from tests.lab.lab import DEFAULT_GUEST, NODES, VmLab
+from tests.lab.lab import NODES, STABLE_GUEST, VmLab
 from tests.lab.leg_images import read_image, record_block_size
 from tests.lab.mirror_lab import MirrorLab, count_differing_blocks, shut_down
 from tests.lab.writes import MOUNT
@@ -23,7 +23,7 @@ class MixedLab(VmLab):
     """Two guests, of which the first runs the newer kernel."""
 
     def _guest(self, name: str) -> Guest:
-        guest = (Guest if name == NEW else DEFAULT_GUEST)(name, self.vpc, self.directory, self._disk_mb)
+        guest = (Guest if name == NEW else STABLE_GUEST)(name, self.vpc, self.directory, self._disk_mb)
         guest.kernel_package = (Guest.kernel_package or kernels.NEWEST) if name == NEW else ""
         return guest
 

@@ -11,7 +11,7 @@ import pytest
 
 from recovery_kits.mirror.md.superblock import SUPERBLOCK_AT, SUPERBLOCK_BYTES
 from tests.lab.guest import poll_until
-from tests.lab.lab import DEFAULT_GUEST, VmLab
+from tests.lab.lab import STABLE_GUEST, VmLab
 from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import MirrorLab, count_differing_blocks, shut_down
 from tests.lab.pair import (
@@ -51,7 +51,7 @@ with concurrent.futures.ThreadPoolExecutor() as pool:
 
 @pytest.fixture
 def guests(built: None, request: pytest.FixtureRequest) -> Iterator[VmLab]:
-    with VmLab(NODES, DISK_MB, kind=DEFAULT_GUEST) as lab:
+    with VmLab(NODES, DISK_MB, kind=STABLE_GUEST) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         yield lab
 

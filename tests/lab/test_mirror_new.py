@@ -11,7 +11,7 @@ import pytest
 
 from tests.lab.disk import nothing, some
 from tests.lab.guest import poll_until
-from tests.lab.lab import DEFAULT_GUEST, VmLab
+from tests.lab.lab import STABLE_GUEST, VmLab
 from tests.lab.leg_images import fill_with_garbage, read_image
 from tests.lab.mirror_lab import MirrorLab
 from tests.lab.pair import NODES, SOURCE, TARGET, assert_legs_equal
@@ -40,7 +40,7 @@ def create(built):
 
     @contextmanager
     def new_mirror(nodes, disk_mb, mkfs="ext4", release=None, **parameters):
-        with VmLab(nodes, disk_mb, kind=DEFAULT_GUEST) as lab:
+        with VmLab(nodes, disk_mb, kind=STABLE_GUEST) as lab:
             lab.start()
             mirror = MirrorLab(lab, **parameters)
             for package in ("agent", "recovery_kits") if release else ():

@@ -12,7 +12,7 @@ from recovery_kits.mirror.recording import copier
 from recovery_kits.mirror.recording.program import COPIER, GUARD, RECORDER
 from tests.lab.disk import DiskFault
 from tests.lab.guest import poll_until
-from tests.lab.lab import ADDRESSES, DEFAULT_GUEST, NODES
+from tests.lab.lab import ADDRESSES, NODES, STABLE_GUEST
 from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import live_pids
 from tests.lab.mirrored_cluster import TAG, MirroredCluster
@@ -357,7 +357,7 @@ def test_turning_fast_resync_off_ends_recording_and_starts_no_helper() -> None:
 def test_real_agents_record_missed_blocks_and_switch_over_afterwards(request: pytest.FixtureRequest) -> None:
     source, target = NODES
     settings = {f"{RESOURCE}.{TAG}.bitmap_chunk_kib": CHUNK_KIB, f"{RESOURCE}.{TAG}.fast_resync": True}
-    with MirroredCluster(settings, kind=DEFAULT_GUEST) as cluster:
+    with MirroredCluster(settings, kind=STABLE_GUEST) as cluster:
         request.node.stash[LOGS] = cluster.log_tails
 
         def is_lag_reported() -> bool:

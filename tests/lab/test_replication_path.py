@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.lab.lab import DEFAULT_GUEST
+from tests.lab.lab import STABLE_GUEST
 from tests.lab.mirrored_cluster import TAG, WAIT_TIMEOUT_S, MirroredCluster
 from tests.machines.machine import CommandFailedError
 from tests.machines.reference import NODES, RESOURCE
@@ -42,7 +42,7 @@ def wait_replicating_over(cluster: MirroredCluster, name: str) -> None:
 def test_new_comm_path_restarts_nothing_and_is_used_without_a_command(
     request: pytest.FixtureRequest,
 ) -> None:
-    with MirroredCluster(SLOW_CHECKS, kind=DEFAULT_GUEST) as cluster:
+    with MirroredCluster(SLOW_CHECKS, kind=STABLE_GUEST) as cluster:
         request.node.stash[LOGS] = cluster.log_tails
         cluster.set_up()
         wait_replicating_over(cluster, "eni-0")
