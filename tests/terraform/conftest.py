@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,10 +17,12 @@ collect_ignore = [] if os.environ.get("KAGE_CHECKOV") else ["test_checkov.py"]
 MAJORS = tool.majors()
 
 
-@pytest.fixture(scope="package")
-def modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a copy of terraform/ that is initialised with the newest major version of the AWS provider."""
-    return initialised_copy(tmp_path_factory, MAJORS[-1])
+@pytest.fixture(scope="session")
+def modules(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Provide a copy of terraform/ that is initialised with the newest AWS provider, which keeps running."""
+    root = initialised_copy(tmp_path_factory, MAJORS[-1])
+    with tool.share_provider(root / "lab"):
+        yield root
 
 
 @pytest.fixture(scope="package", params=MAJORS, ids=lambda major: f"aws{major}")

@@ -21,6 +21,7 @@ import gzip
 import json
 import sys
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,7 @@ from tests.machines import cloud
 from tests.machines.lab import NODES
 from tests.machines.machine import wait_until
 from tests.machines.settings import Settings, overlay
-from tests.terraform import tool
+from tests.terraform import provider, tool
 from tests.terraform.earlier_state import remove_new_tags
 
 APPLY_TIMEOUT_S = 900.0
@@ -191,6 +192,12 @@ class TerraformLab(Cluster):
             for index, interface_id in enumerate(found)
         ]
 
+    @cached_property
+    def _shared_provider(self) -> dict[str, str]:
+        """Start a provider that runs as long as the VPC, and return the variable that selects it."""
+        argv = provider.command(self.folder, Path("/run"))
+        return provider.wait_ready(self.vpc.spawn(*argv, log="provider.log", env=tool.SETTINGS).log)
+
     def terraform(self, *arguments: str, meanwhile: Callable[[], None] = lambda: None) -> str:
         """Run Terraform in the VPC's namespace, where the mock server listens, and return its output.
 
@@ -198,7 +205,7 @@ class TerraformLab(Cluster):
         """
         log = f"terraform-{arguments[0]}.log"
         (self.logs / log).unlink(missing_ok=True)
-        env = tool.SETTINGS | PARALLELISM
+        env = tool.SETTINGS | PARALLELISM | self._shared_provider
         process = self.vpc.spawn(*tool.command(self.folder, *arguments), log=log, env=env)
 
         def ended() -> bool:

@@ -26,6 +26,17 @@ def test_init_without_mirror_or_registry_reports_both_causes(
     assert "the registry doesn't answer" in str(said.value)
 
 
+def test_terraform_uses_the_running_provider(modules: Path, tmp_path: Path) -> None:
+    """The folder's own copy of the provider cannot start."""
+    folder = tool.copy_modules(tmp_path) / "modules/arbiter"
+    tool.initialise_like(modules / "lab", folder)
+    (platform,) = filter(Path.is_dir, folder.glob(f".terraform/providers/{tool.PROVIDER}/*/*"))
+    platform.rename(tmp_path / "provider")
+    platform.mkdir()
+    (platform / "terraform-provider-aws").touch()
+    assert "Success" in tool.terraform(folder, "validate")
+
+
 def test_missing_provider_fails_run_when_skips_are_forbidden(tmp_path: Path) -> None:
     some = "tests/terraform/test_modules.py::test_everything_is_formatted"
     run = subprocess.run(

@@ -14,9 +14,12 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from tests.machines.machine import PROJECT
+from tests.terraform import provider
 
 PROVIDER = "registry.terraform.io/hashicorp/aws"
 MIRROR_VARIABLE = "TF_PROVIDER_MIRROR"
@@ -29,7 +32,7 @@ SETTINGS = {
     "CHECKPOINT_DISABLE": "1",  # Disables the check for newer versions.
     "TF_IN_AUTOMATION": "1",
     "TF_INPUT": "0",
-    # Terraform and its provider run only for seconds, and garbage collection would take a third of that time.
+    # Collect garbage only at the memory limit. By default, that takes a third of the time.
     "GOGC": "off",
     "GOMEMLIMIT": "1GiB",
     "AWS_ACCESS_KEY_ID": "AKIATERRAFORM",
@@ -38,6 +41,7 @@ SETTINGS = {
     "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
     "AWS_EC2_METADATA_DISABLED": "true",
 }
+_SHARED_PROVIDERS: dict[str, dict[str, str]] = {}  # The variable that selects each process, by version.
 
 
 class TerraformError(Exception):
@@ -111,7 +115,7 @@ def terraform(folder: Path, *arguments: str, timeout_s: float = TIMEOUT_S) -> st
     with log.open("wb") as out:
         code = subprocess.run(
             command(folder, *arguments),
-            env={"PATH": os.environ["PATH"], "HOME": str(folder), **SETTINGS},
+            env=_environment(folder) | _SHARED_PROVIDERS.get(provider.read_version(folder), {}),
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=subprocess.STDOUT,
@@ -121,6 +125,26 @@ def terraform(folder: Path, *arguments: str, timeout_s: float = TIMEOUT_S) -> st
     if code != 0:
         raise TerraformError(f"terraform {' '.join(arguments)} in {folder.name}: exit {code}\n{tail(log)}")
     return log.read_text()
+
+
+def _environment(folder: Path) -> dict[str, str]:
+    return {"PATH": os.environ["PATH"], "HOME": str(folder), **SETTINGS}
+
+
+@contextmanager
+def share_provider(folder: Path) -> Iterator[None]:
+    """Run the provider of an initialised folder, and use it in every folder that has its version."""
+    version = provider.read_version(folder)
+    log = folder / "provider.log"
+    with TemporaryDirectory() as sockets, log.open("wb") as out:
+        argv = provider.command(folder, Path(sockets))
+        with subprocess.Popen(argv, env=_environment(folder), stdout=out, stderr=out) as process:
+            try:
+                _SHARED_PROVIDERS[version] = provider.wait_ready(log)
+                yield
+            finally:
+                _SHARED_PROVIDERS.pop(version, None)
+                process.kill()
 
 
 def tail(log: Path, lines: int = 60) -> str:
