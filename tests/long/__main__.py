@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
 from tests.long.progress import Progress, digest_sources
-from tests.long.slices import ENVIRONMENT, MARKERS, SLICES
+from tests.long.slices import MARKERS, SLICES, build_environment
 
 
 def run_slices(records: list[Path]) -> None:
@@ -24,7 +23,8 @@ def run_slices(records: list[Path]) -> None:
             continue
         print(f"\nslice {record.stem} ({progress.describe()})", flush=True)
         options = ("-p", "tests.long.plugin", f"--slice-record={record}", "-s", "-m", MARKERS)
-        subprocess.run((sys.executable, "-m", "pytest", *options), env=os.environ | ENVIRONMENT, check=False)
+        environment = build_environment(record.stem)
+        subprocess.run((sys.executable, "-m", "pytest", *options), env=environment, check=False)
 
 
 def main() -> int:

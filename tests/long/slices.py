@@ -10,6 +10,7 @@ import os
 from fnmatch import fnmatchcase
 
 from tests.lab.batches import batch_name, batches
+from tests.lab.kernels import STABLE_SUITE
 
 KILLS = 50
 MARKERS = "long or exhaustive"
@@ -19,7 +20,6 @@ ENVIRONMENT = {
     "KAGE_REPLAY": "all",
     "KAGE_CHANGES": "50",
     "KAGE_REQUESTS_S": "150",
-    "KAGE_GUESTS": os.environ.get("KAGE_GUESTS", "emulated"),
     "KAGE_KILLS": str(KILLS),
     "KAGE_TARGET_KILLS": "20",
 }
@@ -75,6 +75,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     "incidents-power": ("lab/test_mirror_incidents.py::*power_cut",),
     "incidents-resync": ("lab/test_mirror_incidents.py::*resync",),
     "incidents-other": _lab("mirror_incidents"),
+    "md": _lab("array", "nbd"),
     "mirror": _lab("mirror"),
     "mirror-transport": _lab("encrypted", "mirror_async", "replication_path", "concurrent_writers"),
     "mirror-disks": _lab("mirror_disks", "mirror_convert"),
@@ -84,9 +85,22 @@ SLICES: dict[str, tuple[str, ...]] = {
     "recording-other": _lab("mirror_recording"),
     "mirror-handover": _lab("mirror_handover"),
     "mirror-other": _lab("mirror_*"),
+    "backups": _lab("restore", "backup_schedule"),
     "lab-other": ("lab/",),
     "other": ("",),
 }
+# These slices test the kernel as much as the product, so QEMU runs them on the kernel of EC2 instances.
+ON_EC2_KERNEL = ("md", "mirror", "mirror-disks", "nfs", "writer-cuts-1")
+# These depend on the version of md, but not on the kernel's build. All others use the newest User-Mode Linux.
+ON_STABLE_UML = ("mirror-other", "mirror-transport", "writer-cuts-2", "cluster-cuts-1")
+
+
+def build_environment(name: str) -> dict[str, str]:
+    """Return the environment of a slice's tests. The caller's choice of guests overrides the slice's."""
+    guests = {"KAGE_GUESTS": "emulated" if name in ON_EC2_KERNEL else "uml"}
+    if name in ON_STABLE_UML:
+        guests["KAGE_UML"] = STABLE_SUITE
+    return {**guests, **os.environ, **ENVIRONMENT}
 
 
 def matches(test_id: str, pattern: str) -> bool:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.batches import batches
+from tests.long import slices
 from tests.long.progress import digest_sources
 from tests.long.slices import ENVIRONMENT, INDEPENDENT, MARKERS, SLICES, find_slice, matches
 from tests.machines.machine import PROJECT
@@ -64,6 +65,21 @@ def test_slices_cover_every_long_test_exactly_once(tmp_path: Path) -> None:
         for pattern in patterns:
             assert any(matches(test, pattern) for test in selected[name]), f"{name}: {pattern} is unused"
     assert set(INDEPENDENT) <= {test.partition("::")[0] for test in tests}
+
+
+def test_slice_selects_its_guests_unless_the_caller_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    def select(name):
+        environment = slices.build_environment(name)
+        return environment["KAGE_GUESTS"], environment.get("KAGE_UML")
+
+    assert {*slices.ON_EC2_KERNEL, *slices.ON_STABLE_UML} <= SLICES.keys()
+    monkeypatch.delenv("KAGE_GUESTS", raising=False)
+    monkeypatch.delenv("KAGE_UML", raising=False)
+    assert select("md") == ("emulated", None)
+    assert select("mirror-other") == ("uml", "bookworm")
+    assert select("three-nodes") == ("uml", None)
+    monkeypatch.setenv("KAGE_GUESTS", "emulated")
+    assert select("three-nodes") == ("emulated", None)
 
 
 @pytest.mark.parametrize("cuts", [1, 10, 11, 50])
