@@ -9,7 +9,7 @@ import pytest
 
 from tests.lab.disk import DiskFault
 from tests.lab.guest import poll_until
-from tests.lab.lab import DEFAULT_GUEST, NODES, VmLab
+from tests.lab.lab import NODES, STABLE_GUEST, VmLab
 from tests.lab.mirror_lab import SERVER_PROCESSES, MirrorLab, count_differing_blocks, live_pids
 from tests.lab.writes import TIMEOUT_S
 
@@ -43,7 +43,8 @@ while large.is_alive():
 @pytest.fixture(scope="module", params=["async", pytest.param("sync", marks=pytest.mark.long)])
 def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
     """Provide a mirror without a filesystem that is in service, with both replicas in sync."""
-    with VmLab(NODES, disk_mb=16, kind=DEFAULT_GUEST) as lab:
+    # On Linux 7.2, an async target that hangs just after a resync can get a full resync when it returns.
+    with VmLab(NODES, disk_mb=16, kind=STABLE_GUEST) as lab:
         lab.start()
         mirror = MirrorLab(lab, tls=True, mode=request.param, lag_within_ms=1_000, bitmap_chunk_kib=4_096)
         mirror.set_up_without_resync()
