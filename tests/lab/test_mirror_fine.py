@@ -67,7 +67,7 @@ def halt_resync_after(rig, offset_bytes):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["sync"])
+@pytest.mark.parametrize("mode", ["sync", "async"])
 def test_interrupted_resync_continues_without_copying_hot_pages(mode):
     def return_target():
         rig.mirror.start(rig.target)

@@ -40,7 +40,6 @@ class FineArray(Array):
     def __init__(self, spec: MirrorSpec, tools: Tools, blocking: BlockingRunner) -> None:
         super().__init__(spec.device, spec.uuid, spec.leg, run=tools.run, blocking=blocking)
         self.wrappers, self._log = Wrappers(spec, tools.run), tools.log
-        self._mode = spec.mode
         self._protocol_version = tools.protocol_version
         self.placement_lock = asyncio.Lock()  # held while pages are placed or the bitmap is replaced
         # Each leg since the assembly has a file here, named after its UUID, with the bits of its last resync.
@@ -87,8 +86,7 @@ class FineArray(Array):
             return returning
         bits = 0
         if theirs.recovered_bytes is not None:
-            # Release 0.5.0 records no plan, and an async relay acknowledges chunks that may never arrive.
-            if not planned or self._mode == "async":
+            if not planned:  # Release 0.5.0 has added the leg.
                 return returning
             checkpoint = theirs.recovered_bytes // returning.bitmap.header.chunk_bytes
             bits = returning.bitmap.dirty.bits & (
