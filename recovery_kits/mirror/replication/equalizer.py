@@ -119,15 +119,10 @@ class Equalizer:
                 leg.is_responsive for leg in self._legs if leg.link.device
             ):
                 await self._interrupt()
-        elif not self._has_long_backlog():
+        elif not any(leg.has_long_backlog for leg in self._legs):  # A waiting read would look like a stall.
             await self._drive_pass(state, note)
         if was_running:
             await self._apply_limit()
-
-    def _has_long_backlog(self) -> bool:
-        """Return whether a read would wait for an async relay for so long that its target could look hung."""
-        max_lag_s = self._context.spec.dead_after_ms / 4_000
-        return any(leg.details().get("lag_s", 0) > max_lag_s for leg in self._legs)
 
     async def _drive_pass(self, state: ArrayState, note: BlankSpace) -> None:
         if not self._is_running:

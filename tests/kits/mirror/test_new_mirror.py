@@ -89,7 +89,9 @@ class Mirror:
         self.notes = {"/dev/sdx": note}
         monkeypatch.setattr(equalizer, "write_note", self.notes.__setitem__)
         self.array = AsyncMock(needs_sweep=False)
-        self.leg = SimpleNamespace(is_responsive=True, details=dict, link=SimpleNamespace(device="nbd0"))
+        self.leg = SimpleNamespace(
+            is_responsive=True, has_long_backlog=False, link=SimpleNamespace(device="nbd0")
+        )
         self.may_run = True
         context = SimpleNamespace(
             spec=replace(SPEC, mode=mode),
@@ -210,8 +212,8 @@ async def test_next_step_waits_for_backlog_of_async_target(monkeypatch):
     mirror = Mirror(monkeypatch, mode="async")
     await mirror.poll()
     await mirror.poll(sync_action="check", mismatch_bytes=512)
-    for lag_s, steps in ((5.0, 1), (0.1, 2)):
-        mirror.leg.details = {"lag_s": lag_s}.copy
+    for is_long, steps in ((True, 1), (False, 2)):
+        mirror.leg.has_long_backlog = is_long
         await mirror.poll()
         assert mirror.array.start_sweep.await_count == steps
 
