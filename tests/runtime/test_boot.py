@@ -9,7 +9,9 @@ import pytest
 
 from agent.config.resolve import hierarchies
 from agent.core.events import BootFinished
+from agent.process.footprint import Footprint
 from agent.runtime import boot
+from agent.runtime.footprints import Footprints
 from agent.system.command import CommandResult
 from tests.simulation.user_scripts import as_script
 from tests.support.messages import english
@@ -58,6 +60,9 @@ def test_systemd_is_not_queried_without_pending_probes(monkeypatch, tmp_path):
 def test_status_notes_instance_from_boot_on_every_node_and_stays_healthy(monkeypatch, tmp_path):
     monkeypatch.setattr(boot, "SYSTEMD_MARKER", tmp_path / "missing")
     monkeypatch.setattr(hierarchies, "_with_probes", lambda _, resource: as_script(resource))
+    # A virtual host has no processes, so the evidence of its instance is given.
+    monkeypatch.setattr(Footprints, "get", lambda *_: Footprint(ports=(5432,)))
+    monkeypatch.setattr(Footprints, "_is_present", AsyncMock(return_value=True))
     note = "note: " + english("phrase.stray-after-boot", tag="app-db", node="b", hierarchy="app")
 
     async def scenario(cluster):

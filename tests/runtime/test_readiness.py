@@ -452,6 +452,7 @@ async def test_status_of_every_node_has_last_shortfalls_of_standby(
             client_paths=agent.client_paths,
             config=agent.config,
             progress_of=lambda _tag: "",
+            footprint_of=agent.footprints.get,
         )
         view = hierarchy_view(source, agent.node, agent.node.state.cluster.hierarchies[0])
         return view.nodes[PEER].shortfalls
