@@ -267,11 +267,14 @@ class MoveTargets:
         """Return the message that postpones a move, or None if the move may start."""
         machine = self._node.context.machines.get(name)
         tags = machine.state.resources if machine is not None else {}
+        record = maintenance.node_record(self._node.state, self._node.state.me)
+        is_announced = record is not None and record.announced
+        if is_announced or cause is Cause.REACH:  # Like a failover, these moves prevent or end an outage.
+            obstacles = [obstacle for obstacle in obstacles if not obstacle.is_operation]
         reason = describe_certain(obstacle for obstacle in obstacles if obstacle.about in {name, *tags})
         if cause is not Cause.SWITCHBACK:
             named = target if cause is Cause.REACH else None
-            record = maintenance.node_record(self._node.state, self._node.state.me)
-            if record is None or not record.announced:  # `scheduled_events` has waited as long as it could.
+            if not is_announced:  # `scheduled_events` has waited as long as it could.
                 reason = reason or await self.rejection(name, named, TargetChecks.FAILURES)
             return message("move-postponed", why=reason) if reason else None
         if reason := reason or await self._start_obstacle(name, target):

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.console.guest_view import filter_report
-from agent.core.messages import AskKit, TrustReplica
+from agent.core.messages import AskKit, Maintain, Maintenance, TrustReplica
 from agent.system.operation_lock import Holder, hold_lock
 from agent.system.operation_record import OperationRecord
 from tests.support.virtual_cluster import cluster_toml, simulate
@@ -53,6 +53,34 @@ def test_failover_ignores_the_record_and_a_run_on_the_new_owner_replaces_it(begi
         cluster["a"].boot()
         await asyncio.sleep(5)
         assert [record.node for record in cluster["a"].status().operations] == ["b"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("announced", "owner"), [(False, "a"), (True, "b")])
+def test_record_postpones_an_evacuation_unless_an_aws_event_is_due(begin, announced, owner):
+    async def scenario(cluster):
+        await cluster.start(cluster_toml())
+        host = cluster["a"]
+        assert await begin(host) == ""
+        record = Maintenance(node="a", since_ms=0, until_ms=2**50, moves=True, announced=announced)
+        assert (await host.call(host.agent.command(Maintain(word=record)))).accepted
+        await asyncio.sleep(10)
+        assert host.status().hierarchies[0].owner == owner
+
+    simulate(scenario)
+
+
+def test_owner_that_is_cut_off_from_its_targets_hands_over_despite_a_record(begin, monkeypatch):
+    async def scenario(cluster):
+        await cluster.start(cluster_toml())
+        assert await begin(cluster["a"]) == ""
+        monkeypatch.setattr(
+            "agent.core.policy.reachability.handover_target",
+            lambda context, *_: "b" if context.state.me == "a" else None,
+        )
+        await asyncio.sleep(10)
+        assert cluster["a"].status().hierarchies[0].owner == "b"
 
     simulate(scenario)
 
