@@ -5,12 +5,15 @@ The input is parsed TOML, because an earlier version may need a kit that is no l
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
 
 from agent.config.toml.reader import Table
 from recovery_kits.registry import kits
+
+_PLAIN_DISK = re.compile(r"/dev/(nvme|xvd|sd|vd|disk/by-id/nvme-)[^/]+")  # It cannot be on top of a mirror.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,6 +145,8 @@ class _Hierarchy:
         for mirror in mirrors.values():
             if mirror and mirror.device == self.resources[filesystem]["device"]:
                 return mirror
+        if _PLAIN_DISK.fullmatch(self.resources[filesystem]["device"]):
+            return None
         dependencies = self.find_dependencies(filesystem, ends=self.mount_points)
         return next((mirrors[tag] for tag in sorted(mirrors) if tag in dependencies), None)
 

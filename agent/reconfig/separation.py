@@ -139,7 +139,11 @@ class _DataHistory:
             self._unlocated[name] = receipt
 
     def _find_earlier(self, service: Service) -> Service | None:
-        return next(filter(None, map(self._services.get, _list_keys(service))), None)
+        for earlier in filter(None, map(self._services.get, _list_keys(service))):
+            is_other_unit = earlier.unit and service.unit and earlier.unit != service.unit
+            if earlier.hierarchy == service.hierarchy or not is_other_unit:  # Otherwise, a tag is reused.
+                return earlier
+        return None
 
     def _find_outdated(
         self, layout: DataLayout, receipts: Mapping[str, Any]
