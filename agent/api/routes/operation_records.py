@@ -73,7 +73,7 @@ class RecordEndpoints:
             )
             self._core.log(Severity.WARNING, notice)
             text = f"abandoned `{record.command}` of {record.node}. No file was moved or deleted"
-            if record.awaited:
+            if self._core.records.lacks_data(record):
                 text += (
                     ". The directories that it was adding may be empty or missing on every node, so restore "
                     f"them before you run `kage maintenance off {name}`"

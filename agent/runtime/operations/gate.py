@@ -82,7 +82,7 @@ class OperationGate:
     def check_start(self, tag: Tag) -> str:
         """Return the reason why a resource would start on incomplete data, or ""."""
         for record in self.records.list_open():
-            if tag in record.withheld and self._lacks_data(record):
+            if tag in record.withheld and self.records.lacks_data(record):
                 return record.refusal
         return ""
 
@@ -112,27 +112,24 @@ class OperationGate:
         is_running = record.state == "running"
         match command:
             case Maintain(word=maintenance):
-                return self._lacks_data(record) or (
+                return self.records.lacks_data(record) or (
                     is_running and (maintenance.stops or record.kind == ADD_DIRECTORY)
                 )
             case BringInService(node=node) if not is_running and node in {None, record.node}:
-                return self._lacks_data(record)
+                return self.records.lacks_data(record)
             case BringInService() | Restart() | TrustReplica():
                 return self._forbids_move(record)
             case AskKit(verb=verb) if verb in _ERASING_VERBS:
                 return is_running or record.is_pinned
             case AskKit(verb=verb) if verb in {START, STOP}:
-                return is_running or (verb == START and self._lacks_data(record))
+                return is_running or (verb == START and self.records.lacks_data(record))
             case _:
                 return is_running and isinstance(command, TakeOutOfService)
 
     def _forbids_move(self, record: OperationRecord) -> bool:
-        if self._lacks_data(record):
+        if self.records.lacks_data(record):
             return True
         owner = self._cluster.owner_of(HierarchyId(record.hierarchy))
         if owner is not None and self._cluster.peer_status(owner) not in {None, PeerStanding.ALIVE}:
             return False  # The operator completes a failover.
         return record.state == "running" or (record.is_pinned and owner == record.node)
-
-    def _lacks_data(self, record: OperationRecord) -> bool:
-        return any(tag not in self._get_config().resources for tag in record.awaited)

@@ -84,6 +84,10 @@ class OperationRecords:
         """Return whether an operator or a later run has ended the run with this ID."""
         return any((record.id, record.state) == (run, "abandoned") for record in self._records.values())
 
+    def lacks_data(self, record: OperationRecord) -> bool:
+        """Return whether this node's configuration lacks a directory that the operation is adding."""
+        return any(tag not in self._get_config().resources for tag in record.awaited)
+
     def is_locked(self, hierarchy: str) -> bool:
         """Return whether a command on this host holds the lock of a hierarchy."""
         return bool(find_holders(self._runtime_dir, [hierarchy]))

@@ -21,6 +21,7 @@ from agent.cli.guided.protect.procedure import Procedure
 from agent.cli.guided.protect.tree_copy import TreeCopy
 from agent.cli.guided.restore.exchange import Exchange
 from agent.cli.guided.restore.procedure import Restore
+from agent.cli.guided.unprotect.claims import Claims
 from agent.cli.guided.unprotect.service import Planner
 from agent.cli.guided.unprotect.withdrawal import Withdrawal
 from agent.runtime.operations.gate import OperationGate
@@ -296,4 +297,53 @@ def test_operations_work_with_an_agent_that_has_no_records(app, monkeypatch):
 
     for name in ("operations", "record_operation"):
         monkeypatch.setattr(AgentClient, name, Mock(side_effect=NotOffered("Not Found", "")))
+    simulate(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("phase", "lacks_data"), [((Migration, "_seal"), True), ((Growth, "_end_downtime"), False)]
+)
+def test_repetition_ends_the_downtime_of_an_abandoned_run(app, phase, lacks_data):
+    async def scenario(cluster):
+        await prepare(app, cluster, "add-directory")
+        (await app.run_until(app.command("add-directory"), *phase)).cancel()
+        await asyncio.sleep(3)
+        response = await app.must("b", "recover app --abandon")
+        await app.must("a", app.command("add-directory"))
+        assert_finished(app)
+        assert cluster["a"].status().hierarchies[0].maintenance is None
+        assert ("may be empty" in response) == lacks_data
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_repetition_ends_a_record_whose_end_the_agent_has_missed(app):
+    async def scenario(cluster):
+        await prepare(app, cluster, "unprotect")
+        task = await app.run_until(app.command("unprotect"), Claims, "end")
+        await cluster["a"].stop_agent()
+        app.is_paused = False
+        await task
+        cluster["a"].start_agent()
+        await asyncio.sleep(8)
+        await app.must("a", app.command("unprotect"))
+        assert_finished(app)
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_unit_that_was_stopped_during_the_prompt_stays_stopped(app):
+    async def scenario(cluster):
+        await prepare(app, cluster, "add-directory")
+        command = app.command("add-directory").removesuffix(" --yes")
+        task = await app.run_until(command, steps, "_confirm", None)
+        await app.must("b", "stop app-service")
+        app.is_paused = False
+        assert "app-service is not in service" in (await task).stderr
+        assert not cluster.hosts_running(UNIT)
+        assert cluster["a"].status().operations == []
+
     simulate(scenario)

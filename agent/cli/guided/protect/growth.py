@@ -135,6 +135,7 @@ class Growth:
             closing_notes=self._closing_notes,
             roll_back=self._roll_back,
             kind=ADD_DIRECTORY,
+            recheck=tuple if self._is_resumed else self._require_in_service,
         )
 
     def _verify(self) -> tuple[list[str], dict[str, HostReport]]:
@@ -147,10 +148,7 @@ class Growth:
             raise StepError(f"{name} runs on {view.owner}", hint)
         if view.maintenance:
             raise StepError(f"{name} is in maintenance mode", f"first run: kage maintenance off {name}")
-        for resource in view.resources:
-            if resource.nodes[cluster.me].state not in {"ISP", "ISU"}:
-                hint = f"first run: kage start {name} --hierarchy"
-                raise StepError(f"{resource.tag} is not in service on {cluster.me}", hint)
+        self._require_in_service()
         request = Inspect(hierarchy=name, units=application.managed, directories=application.paths)
         reports = {node: cluster.change_host(node, request) for node in (cluster.me, *self._standbys)}
         if busy := [node for node, report in reports.items() if report.has_unfinished_move]:
@@ -169,6 +167,14 @@ class Growth:
         notes += ["a second plan adds the NFS export after this move."] if exports.tags else []
         return notes, reports
 
+    def _require_in_service(self) -> None:
+        """Raise StepError if a resource is stopped, because the end of the downtime starts all of them."""
+        me = self._cluster.me
+        for resource in self._view().resources:
+            if resource.nodes[me].state not in {"ISP", "ISU"}:
+                hint = f"first run: kage start {self._name} --hierarchy"
+                raise StepError(f"{resource.tag} is not in service on {me}", hint)
+
     def _with_mounts(self, text: str) -> str:
         application, name = self._application, self._name
         mounts = [directory.tag for directory in application.directories]
@@ -182,6 +188,10 @@ class Growth:
     @host.step_errors()
     def _run(self) -> None:
         cluster, migration = self._cluster, self._migration
+        view = self._view()
+        is_suspended = view.maintenance and not view.maintenance.stops and view.owner in {None, cluster.me}
+        if self._is_resumed and is_suspended and not self._claim.withheld:
+            self._withhold_units()  # The earlier record was abandoned during the downtime.
         if not self._is_committed:
             if self._claim.withheld and self._view().owner not in {None, cluster.me}:
                 # The maintenance mode has expired, and a standby waits to start the units.

@@ -30,7 +30,7 @@ from agent.config.load import parse
 from agent.core.ids import HierarchyId, NodeId
 from agent.services.hosts import removal
 from agent.services.hosts.messages import Delegate, HostError, HostReport, Inspect, Retire
-from agent.system.operation_record import FIRST_VERSION
+from agent.system.operation_record import FIRST_VERSION, UNPROTECT
 from agent.system.programs import find_program
 from recovery_kits.registry import kits
 
@@ -83,6 +83,11 @@ class Planner:
         if handover is not None:  # Another node has taken over since this node's attempt.
             summary = f"unfinished copy on {self.me} deleted"
             steps.append(Step(summary, partial(self._discard, handover), mark="~"))
+        for record in self.status.operations:  # The agent may have missed the end of an earlier run.
+            if (record.hierarchy, record.kind, record.node) == (name, UNPROTECT, self.me):
+                self._claims.add_local(name)
+                summary = "earlier run recorded as finished"
+                steps.append(Step(summary, partial(self._claims.end, name), mark="~"))
         return [*steps, self.standby_step(receipt)] if self.me in receipt.standbys else steps
 
     def standby_step(self, receipt: Receipt) -> Step:
