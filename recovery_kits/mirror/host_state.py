@@ -89,12 +89,10 @@ class HostState:
                 unsent_serial=await self._unsent.ensure_serial() if has_unsent else 0,
                 requires_tls=found.requires_tls or self._encryption.required,
             )
-            if note != found:
-                sector = encode_host_note(note)
-                await self._disk.run(
-                    lambda: write_sector(self._spec.leg, NOTE_AT, sector, is_served=is_served)
-                )
+            is_written = note != found and await self._disk.run(
+                lambda: write_sector(self._spec.leg, NOTE_AT, encode_host_note(note), is_served=is_served)
+            )
         except OSError as error:
             self._log(f"cannot record this node's state on {self._spec.disk}: {error}")
             return found
-        return note
+        return note if is_written else found

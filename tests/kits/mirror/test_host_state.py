@@ -127,3 +127,21 @@ def test_volume_has_one_id_under_every_name(tmp_path):
     (tmp_path / "link").symlink_to("nvme7n1")
     names = ["nvme7n1", "nvme7n1p1", "link", "nvme-Amazon_Elastic_Block_Store_vol0abc", "xvdf"]
     assert [volume_serial(str(tmp_path / name), tmp_path) for name in names] == [*["vol0abc"] * 4, ""]
+
+
+@on_loop
+async def test_served_disk_with_large_sectors_is_not_reopened_at_each_poll(host, monkeypatch):
+    attempts = []
+
+    def reject(*arguments):
+        attempts.append(arguments)
+        raise OSError(errno.EINVAL, "unaligned")
+
+    monkeypatch.setattr(first_block, "_write_directly", reject)
+    unsent = UnsentWrites(host.file, host.folder, print)
+    encryption = Encryption(host.folder / "tls", tuple, None)
+    state = host_state.HostState(replace(SPEC, disk=str(host.disk)), unsent, encryption, print)
+    for is_served in (True, True, True, False):
+        await state.check_as_target(parse_host_note(host.disk.read_bytes(), LEG), is_served=is_served)
+    assert len(attempts) == 2
+    assert parse_host_note(host.disk.read_bytes(), LEG).volume == host.volume
