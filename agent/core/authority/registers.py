@@ -46,7 +46,9 @@ def inherit_definition(received: Register, local: Register) -> Register:
 
 
 def is_copy(reported: Register, register: Register) -> bool:
-    """Return whether a peer's register equals `register`, apart from a definition that the peer dropped."""
+    """Return whether a peer's register equals `register`, apart from fields that an older agent drops."""
+    if bool(reported.generations) != bool(register.generations):
+        reported = replace(reported, generations=register.generations)
     return inherit_definition(reported, register) == register
 
 

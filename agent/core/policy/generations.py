@@ -74,7 +74,7 @@ def is_only_change(context: NodeContext, name: HierarchyId) -> bool:
 def discard_void_records(context: NodeContext, name: HierarchyId, trust: Trust) -> list[Effect]:
     """Delete the owner's records after an operator has chosen its replica, or after a peer's downgrade.
 
-    An older agent drops the records, so its copy of the register would never count towards a commit.
+    An older agent drops the records, and no new one is made while it is in the cluster.
     """
     register = context.authority.register(name)
     if trust is Trust.FORCED:

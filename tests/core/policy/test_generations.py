@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import copy
 import itertools
+from dataclasses import replace
 
 import pytest
 
 from agent.core.enums import Holds, Trust
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.core.policy import generations, in_sync_set
+from agent.core.policy import generations, in_sync_set, vote_count
 from agent.executor.replicas import InSyncSets
 from tests.core.reference import FS, GROUPWARE, A, B
 from tests.core.replicated import report_in_sync, running_mirror, trust_replica
@@ -104,3 +105,15 @@ def test_downgrade_of_peer_deletes_record_and_prevents_new_ones():
     assert not generations.may_record(context, GROUPWARE, world.machines[A].clock(world.now))
     assert generations.discard_void_records(context, GROUPWARE, Trust.IN_SYNC)
     assert context.authority.register(GROUPWARE).generations == ()
+
+
+def test_stop_stays_committed_after_downgraded_peer_has_dropped_record():
+    world = restored_mirror({})
+    world.power_off(B)
+    disk = world.machines[B].disk
+    registers = tuple(replace(register, generations=()) for register in disk.registers)
+    assert registers != disk.registers
+    world.machines[B].disk = replace(disk, registers=registers)
+    world.boot(B)
+    world.run(40_000)
+    assert all(vote_count.is_hold_committed(world.node(node).context, GROUPWARE) for node in (A, B))
