@@ -7,7 +7,7 @@ of them, and then confirms on each that the others have it. The mark is a sector
 Invariants:
 - A leg confirms a number for another leg only after that leg has durably stored it as `shared`.
 - `shared` never falls, and stands still while a leg is alone. Numbers that advanced independently are
-  therefore never compared, and no crash or earlier release can make a leg look rolled back.
+  therefore never compared, and no crash or earlier release can make an unforced leg look rolled back.
 - A mark is valid only on the leg whose UUID it contains. A full resync gives a leg a new UUID.
 """
 
@@ -49,7 +49,10 @@ class Rollback(Enum):
 
 def find_rollback(source: GenerationMark, target: GenerationMark) -> Rollback:
     """Return which leg lacks a generation that the other leg has confirmed for it."""
-    if dict(target.confirmed).get(source.leg, 0) > source.shared:
+    # A second restored leg raises `shared`, so a forced source counts only what it confirmed for this target.
+    # An interrupted second phase can then cause a needless full resync, but no refusal.
+    reached = dict(source.confirmed).get(target.leg, 0) if source.is_forced else source.shared
+    if dict(target.confirmed).get(source.leg, 0) > reached:
         return Rollback.SOURCE
     if dict(source.confirmed).get(target.leg, 0) > target.shared:
         return Rollback.TARGET

@@ -87,3 +87,13 @@ def test_random_content_is_no_note_and_damaged_note_raises_nothing():
         head[MARK_AT : MARK_AT + 32] = encode_mark(GenerationMark(leg))[:32]
         head[NOTE_AT : NOTE_AT + 32] = encode_host_note(HostNote(leg))[:32]
         assert parse_mark(bytes(head), leg).leg == parse_host_note(bytes(head), leg).leg == leg
+
+
+def test_forced_source_recognizes_its_rollback_after_generation_with_another_restored_leg():
+    blank = {node: GenerationMark(UUID(int=number)) for number, node in enumerate("abc", 1)}
+    snapshot = plan_phases(blank, 100, is_forced=False)[-1]
+    newer = plan_phases(snapshot, 200, is_forced=False)[-1]
+    forced = plan_phases({node: snapshot[node] for node in "ab"}, 300, is_forced=True)[-1]
+    assert find_rollback(forced["a"], newer["c"]) is Rollback.SOURCE
+    assert find_rollback(forced["a"], snapshot["c"]) is Rollback.NONE
+    assert find_rollback(forced["a"], forced["b"]) is Rollback.NONE
