@@ -85,7 +85,10 @@ def test_database_units_are_not_protected_as_plain_units(service: str, kit: str 
 
 
 @pytest.mark.parametrize(
-    ("length", "has_mirror", "expected"), [(55, False, 55), (56, False, 31), (32, True, 31)]
+    ("length", "has_mirror", "expected"), [(55, False, 55), (56, False, 31), (31, True, 31), (32, True, 31)]
 )
 def test_default_name_is_shortened_only_if_it_would_be_invalid(length, has_mirror, expected):
-    assert tables.default_name(f"{'a' * length}.service", has_mirror=has_mirror) == "a" * expected
+    stems = {"a" * (length - 1) + last for last in "12"}
+    names = {tables.default_name(f"{stem}.service", has_mirror=has_mirror) for stem in stems}
+    assert [len(name) for name in names] == [expected, expected]
+    assert (names == stems) == (length == expected)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import re
 import shlex
 import tomllib
@@ -45,9 +47,14 @@ def append(text: str, tables: str) -> str:
 
 def default_name(unit: str, *, has_mirror: bool = False) -> str:
     """Return the name of a unit's hierarchy, such as "app" for app.service, shortened if necessary."""
-    name = slug(unit.rpartition(".")[0]).lstrip("_-")
+    stem = unit.rpartition(".")[0]
+    name = slug(stem).lstrip("_-")
     is_limited = has_mirror or len(slug(unit)) > MAX_TAG_LENGTH
-    return name[:_MAX_MIRROR_NAME_LENGTH].rstrip("-") if is_limited else name
+    if not is_limited or len(name) <= _MAX_MIRROR_NAME_LENGTH:
+        return name
+    # Instances of one template may differ only at the end, and must not join each other's hierarchy.
+    suffix = "-" + hashlib.sha256(os.fsencode(stem)).hexdigest()[:8]
+    return name[: _MAX_MIRROR_NAME_LENGTH - len(suffix)].rstrip("-") + suffix
 
 
 def slug(text: str) -> str:
