@@ -117,6 +117,8 @@ class OperationGate:
                 )
             case BringInService(node=node) if not is_running and node in {None, record.node}:
                 return self.records.lacks_data(record)
+            case Restart() if not is_running and record.kind == ADD_DIRECTORY and not record.withheld:
+                return False  # The cluster still runs the units, and they have all of their data here.
             case BringInService() | Restart() | TrustReplica():
                 return self._forbids_move(record)
             case AskKit(verb=verb) if verb in _ERASING_VERBS:

@@ -347,3 +347,20 @@ def test_unit_that_was_stopped_during_the_prompt_stays_stopped(app):
         assert cluster["a"].status().operations == []
 
     simulate(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("phase", "is_allowed"), [(COPY[0], True), (LAST_PASS, False)])
+def test_interrupted_addition_allows_a_restart_only_before_its_downtime(app, phase, is_allowed):
+    async def scenario(cluster):
+        await prepare(app, cluster, "add-directory")
+        (await app.run_until(app.command("add-directory"), *phase)).cancel()
+        await asyncio.sleep(3)
+        for words in ("restart app-service", "restart app"):
+            assert ((await app.kage("b", words)).code == 0) == is_allowed
+            assert list(cluster.hosts_running(UNIT)) == ["a"] * is_allowed
+        assert "left unfinished" in (await app.kage("b", "switchover app --force")).stderr
+        await app.must("a", app.command("add-directory"))
+        assert_finished(app)
+
+    simulate(scenario)
