@@ -30,6 +30,7 @@ class OperationRecord(msgspec.Struct, frozen=True, kw_only=True):
     time: float = 0.0  # The Unix time at which the run began.
     state: str = "running"  # "running" | "interrupted" | "done" | "failed" | "abandoned"
     is_pinned: bool = False  # Data may be on its way to the mirror, so only `node` can finish the operation.
+    is_planning: bool = False  # The run has not touched the hierarchy, so an interruption ends it.
     # The resources that the operation stops, under a maintenance mode of its own.
     withheld: tuple[str, ...] = ()
     # The mounts that the configuration must contain before the withheld resources have all of their data.

@@ -104,6 +104,12 @@ class Claim:
             if (refusal := self._put(self._record)) and awaited:
                 raise StepError(refusal)
 
+    def set_planning(self, is_planning: bool) -> None:
+        """Record whether an interruption would leave nothing to finish."""
+        if self._record is not None and self._record.is_planning != is_planning:
+            self._record = replace(self._record, is_planning=is_planning)
+            self._put(self._record)  # Only this node's agent needs the value, so a silent peer is no error.
+
     def end(self, state: str = "done") -> None:
         """Give the record its last state, if this run has one."""
         if self._record is not None:

@@ -164,9 +164,8 @@ class OperationRecords:
                     is_pinned = await self._disk.run(
                         move_journal_path(self._state_dir, record.hierarchy).exists
                     )
-            self._merge(
-                [replace(record, state="interrupted", is_pinned=is_pinned, revision=record.revision + 1)]
-            )
+            state = "failed" if record.is_planning else "interrupted"
+            self._merge([replace(record, state=state, is_pinned=is_pinned, revision=record.revision + 1)])
             self.interrupted.set()
 
     def _live_peers(self) -> list[NodeId]:

@@ -163,6 +163,9 @@ def test_service_has_all_its_data_or_is_stopped_with_a_reason(app, operation, ph
             await cluster.until(lambda: cluster["a"].is_up)
         await asyncio.sleep(3)
         for node in "ab":
+            if phase == (Restore, "_confirm") and fault != "pause":
+                assert cluster[node].status().operations == []
+                continue
             (record,) = cluster[node].status().operations
             assert (record.node, record.state) == ("a", "running" if fault == "pause" else "interrupted")
             assert " ".join(record.command.split()[:3]) in (await app.kage(node, "status")).stdout
@@ -362,5 +365,25 @@ def test_interrupted_addition_allows_a_restart_only_before_its_downtime(app, pha
         assert "left unfinished" in (await app.kage("b", "switchover app --force")).stderr
         await app.must("a", app.command("add-directory"))
         assert_finished(app)
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_killed_restore_is_unfinished_only_if_it_has_left_a_journal_or_a_marker(app, is_stopped):
+    async def is_advised_after_kill(function):
+        app.is_paused = False
+        (await app.run_until(app.command("restore"), Restore, function)).cancel()
+        await asyncio.sleep(3)
+        return "kage mirror restore" in (await app.kage("b", "status")).stdout
+
+    async def scenario(cluster):
+        await prepare(app, cluster, "restore")
+        if is_stopped:
+            await app.must("a", "stop app --hierarchy")
+        assert await is_advised_after_kill("_confirm") == is_stopped
+        assert await is_advised_after_kill("_stage")
+        assert await is_advised_after_kill("_confirm")
 
     simulate(scenario)

@@ -140,7 +140,7 @@ class _Command:
 
         try:
             with claim.ending(lambda: procedure.is_unfinished(default=bool(claim.earlier))):
-                report = procedure.run(begin, claim.end)
+                report = procedure.run(begin, claim.end, claim.set_planning)
         finally:
             with _best_effort("a backup may remain exempt from retention", "delete its tag kagemusha:hold"):
                 for cluster in dict.fromkeys(procedure.held):

@@ -67,6 +67,7 @@ class Restore:
         self._line = ProgressLine(enabled=not options.json)
         self.held: list[str | None] = []  # The clusters on whose backups a finished run must end its holds.
         self._has_read_journal = False
+        self._set_planning: Callable[[bool], object] = bool
         self.stale_undo = ""  # The backup of the old data, if the restore was then abandoned.
 
     def is_unfinished(self, *, default: bool) -> bool:
@@ -74,13 +75,18 @@ class Restore:
         return self._exchange.journal is not None if self._has_read_journal else default
 
     def run(
-        self, claim: Callable[[], object] = tuple, release: Callable[[], object] = tuple
+        self,
+        claim: Callable[[], object] = tuple,
+        release: Callable[[], object] = tuple,
+        set_planning: Callable[[bool], object] = bool,
     ) -> RestoreReport | None:
         """Restore the data, or finish doing so. Return None if an automatic repetition finds no work.
 
         `claim` precedes the plan, because even the planning mounts the filesystems and keeps them busy.
         `release` follows the last change, because repeating the command would then begin another restore.
+        `set_planning` receives whether an interruption would leave neither a journal nor a blocked service.
         """
+        self._set_planning = set_planning
         view, is_repetition = self._view(), REPETITION_VARIABLE in os.environ
         if is_repetition and (view.owner != self._layout.me or view.held):
             return None
@@ -97,6 +103,7 @@ class Restore:
             if self._is_untouched():
                 self._require_stoppable()
             try:
+                set_planning(exchange.journal is None and not exchange.is_closed)
                 journal = self._stage(self._prepare())
                 with Outage(self._options, ("mirror", "restore", self._name)) as outage:
                     stopped_at_s, journal = time.monotonic(), self._replace(journal, outage)
@@ -242,6 +249,7 @@ class Restore:
         elif not confirm_by_typing(self._name, plan):
             raise StepError("not confirmed; the data is unchanged", f"type {self._name}, or add --yes")
         self._require_supported(self._view())  # The prompt may have waited for hours.
+        self._set_planning(False)
 
     def _stage(self, journal: Journal) -> Journal:
         if journal.phase is not Phase.STAGING:
