@@ -4,6 +4,9 @@ Such a command may have stopped units that the cluster does not manage, so no re
 
 `kage unprotect` takes bare mount points away. If it dies before its commit, this service creates them again,
 so that the cluster can start the hierarchy.
+
+Invariants:
+- A journal is deleted only if an operator has abandoned the addition of a directory before its downtime.
 """
 
 from __future__ import annotations
@@ -23,10 +26,13 @@ from agent.core.ids import HierarchyId
 from agent.core.phrases import message
 from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
+from agent.runtime.operations.records import OperationRecords
 from agent.services.hosts import removal
 from agent.services.hosts.record import move_journal_path
 from agent.system.blocking import DiskRunner
 from agent.system.instance_lock import is_locked
+from agent.system.operation_lock import LockHeldError
+from agent.system.operation_record import ADD_DIRECTORY
 
 INTERVAL_S = 10.0  # A journal must be found twice in a row, because systemd repeats a command that is killed.
 IDLE_INTERVAL_S = 30.0  # Applies while there is no journal, because each check starts a thread.
@@ -48,6 +54,8 @@ class _Journal(msgspec.Struct, frozen=True):
 
     command: str
     application: _Application = _Application()
+    is_copied: bool = False
+    is_sealed: bool = False
 
 
 class _Server(msgspec.Struct, frozen=True):
@@ -110,6 +118,9 @@ class UnfinishedCommands:
         if gate := context.operations:
             found = {name: command for name, command in found.items() if not gate.records.is_locked(name)}
             handovers = {name: item for name, item in handovers.items() if not gate.records.is_locked(name)}
+            for name in list(found):
+                if await self._discard_journal(gate.records, name):
+                    del found[name]
         for name, handover in handovers.items():
             if name in configured and handover.directories:
                 with suppress(OSError):  # `kage ready` reports a missing mount point.
@@ -124,6 +135,28 @@ class UnfinishedCommands:
             hierarchy = HierarchyId(name) if name in configured else None
             context.conditions.set(Kind.COMMAND_UNFINISHED, name, text, hierarchy=hierarchy)
         self._found = found
+
+    async def _discard_journal(self, records: OperationRecords, name: str) -> bool:
+        """Delete the journal of an abandoned run that has nothing to undo, and return whether it is gone."""
+        record = records.find_own(name)
+        if record is None or (record.kind, record.state) != (ADD_DIRECTORY, "abandoned") or record.withheld:
+            return False
+        path = move_journal_path(self._context.state_dir, name)
+
+        def is_live_copy() -> bool:
+            journal = decode_json(path.read_bytes(), type=_Journal)
+            return not (journal.is_copied or journal.is_sealed or journal.application.units)
+
+        def discard() -> bool:
+            if is_live_copy():  # Locking for a journal that stays could make its repetition fail.
+                with records.lock(name):
+                    if is_live_copy():
+                        path.unlink()
+            return not path.exists()
+
+        with suppress(LockHeldError, OSError, msgspec.DecodeError):  # The condition then reports the journal.
+            return await self._disk.run(discard)
+        return False
 
     def _is_unfinished(self, name: HierarchyId, handover: _Handover) -> bool:
         """Return whether a handover is that of the latest attempt. An abandoned one leaves its file."""

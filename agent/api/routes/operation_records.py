@@ -13,7 +13,7 @@ from agent.api.transport.responses import command_response, decode, read_body, t
 from agent.core.effects import Severity
 from agent.core.phrases import message
 from agent.runtime.operations.gate import RECHECK_TIMEOUT_S
-from agent.system.operation_record import OperationRecord
+from agent.system.operation_record import PROTECT, OperationRecord
 
 
 class RecordEndpoints:
@@ -72,10 +72,18 @@ class RecordEndpoints:
                 user=current_caller() or "root",
             )
             self._core.log(Severity.WARNING, notice)
-            text = f"abandoned `{record.command}` of {record.node}. No file was moved or deleted"
+            text = f"abandoned `{record.command}` of {record.node}. No data was moved or deleted"
             if self._core.records.lacks_data(record):
                 text += (
                     ". The directories that it was adding may be empty or missing on every node, so restore "
                     f"them before you run `kage maintenance off {name}`"
                 )
+            if record.is_pinned and (record.kind == PROTECT or record.withheld):
+                text += (
+                    f". Unless {record.node} is lost, repeat the abandoned command there, because that node "
+                    "may have the only current data. Until then, its journal keeps the health unknown and "
+                    "blocks `kage unprotect`"
+                )
+            elif record.is_pinned:
+                text += f". A running agent on {record.node} discards the journal within a minute"
         return command_response(AnswerReport(accepted=True, text=text))

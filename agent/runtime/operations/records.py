@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.runtime.record_file import DISK_TIMEOUT_S, RecordFile
 from agent.runtime.view import ClusterView
 from agent.system.blocking import DiskRunner
-from agent.system.operation_lock import find_holders
+from agent.system.operation_lock import Holder, find_holders, hold_lock
 from agent.system.operation_record import FIRST_VERSION, OperationRecord, move_journal_path
 
 FILE = "operations.json"  # In the state directory.
@@ -84,6 +84,14 @@ class OperationRecords:
         """Return whether an operator or a later run has ended the run with this ID."""
         return any((record.id, record.state) == (run, "abandoned") for record in self._records.values())
 
+    def find_own(self, hierarchy: str) -> OperationRecord | None:
+        """Return the record of this node's last run for a hierarchy, even if it has ended."""
+        return self._records.get((hierarchy, self._me))
+
+    def lock(self, hierarchy: str) -> AbstractContextManager[None]:
+        """Return a context that excludes this host's commands. Entering it may raise LockHeldError."""
+        return hold_lock(self._runtime_dir, [hierarchy], Holder(id="agent", command="kagemusha"))
+
     def lacks_data(self, record: OperationRecord) -> bool:
         """Return whether this node's configuration lacks a directory that the operation is adding."""
         return any(tag not in self._get_config().resources for tag in record.awaited)
@@ -94,7 +102,7 @@ class OperationRecords:
 
     async def put(self, record: OperationRecord) -> str:
         """Begin, update or end a run on this node. Return the reason why it must not continue, or ""."""
-        own = self._records.get((record.hierarchy, self._me))
+        own = self.find_own(record.hierarchy)
         if own is None or own.id != record.id:
             return await self._begin(replace(record, node=self._me)) if record.state == "running" else ""
         if not own.is_open:

@@ -25,6 +25,7 @@ from agent.cli.guided.unprotect.claims import Claims
 from agent.cli.guided.unprotect.service import Planner
 from agent.cli.guided.unprotect.withdrawal import Withdrawal
 from agent.runtime.operations.gate import OperationGate
+from agent.system.operation_record import move_journal_path
 from tests.cli.guided.virtual_application import UNIT, VirtualApplication
 from tests.support.virtual_cluster import resource_toml, simulate
 
@@ -385,5 +386,31 @@ def test_killed_restore_is_unfinished_only_if_it_has_left_a_journal_or_a_marker(
         assert await is_advised_after_kill("_confirm") == is_stopped
         assert await is_advised_after_kill("_stage")
         assert await is_advised_after_kill("_confirm")
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("operation", "phase", "keeps_journal"),
+    [("add-directory", COPY[0], False), ("add-directory", LAST_PASS, True), ("protect", COPY[0], True)],
+)
+def test_abandoned_move_leaves_a_way_to_unprotect(app, operation, phase, keeps_journal):
+    async def scenario(cluster):
+        await prepare(app, cluster, operation)
+        journal = move_journal_path(cluster["a"].state_dir, "app")
+        (await app.run_until(app.command(operation), *phase)).cancel()
+        await asyncio.sleep(13)
+        assert journal.exists()
+        response = await app.must("b", "recover app --abandon")
+        await asyncio.sleep(11)
+        assert journal.exists() == keeps_journal
+        assert ("repeat the abandoned command" in response) == keeps_journal
+        conditions = {view.kind for view in cluster["a"].agent.context.local_conditions()}
+        assert ("command-unfinished" in conditions) == keeps_journal
+        if keeps_journal:
+            await app.must("a", app.command(operation))
+        await app.must("a", app.command("unprotect"))
+        assert_finished(app)
 
     simulate(scenario)

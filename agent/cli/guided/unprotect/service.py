@@ -175,7 +175,10 @@ class Planner:
             if host.require_success(
                 node, self.client.host(node, Inspect(hierarchy=name))
             ).has_unfinished_move:
-                hint = f"first run that command again on {node}, so that it finishes or undoes its changes"
+                hint = (
+                    f"first run that command again on {node}, even if it was abandoned, so that it finishes "
+                    "or undoes its changes"
+                )
                 raise StepError(f"`kage protect` was interrupted for {name}", hint)
 
     def _require_current_node(self, view: HierarchyView, earlier: Handover | None) -> None:
