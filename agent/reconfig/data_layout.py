@@ -13,7 +13,7 @@ from pathlib import PurePosixPath
 from agent.config.toml.reader import Table
 from recovery_kits.registry import kits
 
-_PLAIN_DISK = re.compile(r"/dev/(nvme|xvd|sd|vd|disk/by-id/nvme-)[^/]+")  # It cannot be on top of a mirror.
+PLAIN_DISK = re.compile(r"/dev/(nvme|xvd|sd|vd|disk/by-id/nvme-)[^/]+")  # It cannot be on top of a mirror.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,7 +145,7 @@ class _Hierarchy:
         for mirror in mirrors.values():
             if mirror and mirror.device == self.resources[filesystem]["device"]:
                 return mirror
-        if _PLAIN_DISK.fullmatch(self.resources[filesystem]["device"]):
+        if PLAIN_DISK.fullmatch(self.resources[filesystem]["device"]):
             return None
         dependencies = self.find_dependencies(filesystem, ends=self.mount_points)
         return next((mirrors[tag] for tag in sorted(mirrors) if tag in dependencies), None)

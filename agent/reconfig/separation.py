@@ -21,11 +21,12 @@ from agent.config.model import Config
 from agent.config.records import RECEIPTS, read_records
 from agent.core.phrases import Phrase, message
 from agent.decoding import decode_json
-from agent.reconfig.data_layout import DataLayout, Location, Service
+from agent.reconfig.data_layout import PLAIN_DISK, DataLayout, Location, Service
 from agent.reconfig.history import HISTORY_FILE, Version
 from agent.system.data_overrides import DETACH_DATA, USE_OUTDATED_MIRROR
 
 _STORAGE_KITS = ("mirror", "filesystem")
+_DISK_LINKS = Path("/dev/disk")
 
 
 def find_separations(
@@ -48,7 +49,7 @@ def find_separations(
         with suppress(tomllib.TOMLDecodeError, msgspec.ValidationError, KeyError):
             history.append(text)
     # The locations of one mirror share a reason.
-    return [reason for reason, _ in groupby(history.check(proposed.text, allow))]
+    return [reason for reason, _ in groupby(history.check(proposed.text, allow, me))]
 
 
 def _list_resources(config: Config) -> list[object]:
@@ -102,7 +103,7 @@ class _DataHistory:
         self._outdated = {old: node for old, node in self._outdated.items() if not layout.provides(old)}
         self._layout = layout
 
-    def check(self, text: str, allow: Collection[str]) -> Iterator[Phrase]:
+    def check(self, text: str, allow: Collection[str], me: str) -> Iterator[Phrase]:
         """Yield the reasons why `text` must not be the next version."""
         layout, receipts = self._read(text)
         revived = set[str]()
@@ -115,10 +116,15 @@ class _DataHistory:
             if USE_OUTDATED_MIRROR not in allow:
                 yield reason
         if DETACH_DATA not in allow:
+            changed = dict(layout.devices.items() - self._layout.devices.items())
             for service in layout.services:
                 # The return to an earlier mirror implies that the services leave the present one.
                 if service.hierarchy not in revived and (earlier := self._find_earlier(service)):
                     yield from _check_service(earlier, service, layout)
+                    for old in earlier.uses:
+                        device = changed.get((service.hierarchy, old.volume or old.path), "")
+                        if _names_other_disk(device, old, me):
+                            yield message("config-detaches-data", tag=service.tag, path=str(old.path))
 
     def _read(self, text: str) -> tuple[DataLayout, dict[str, Any]]:
         """Return the layout of a version, and the receipts of the hierarchies whose data has left them."""
@@ -172,6 +178,21 @@ def _list_keys(service: Service) -> list[tuple[str, str]]:
 def _may_be_replica(device: str, mirror: Location) -> bool:
     """Return whether `device` may be a disk of a mirror, as it is mounted after `kage mirror unconvert`."""
     return device.startswith(("UUID=", "LABEL=")) or any(device == disk for _, disk in mirror.disks)
+
+
+def _names_other_disk(device: str, mirror: Location, me: str) -> bool:
+    """Return whether udev shows that a UUID or label belongs to a plain disk other than the local replica."""
+    kind, _, value = device.partition("=")
+    replica = dict(mirror.disks).get(me)
+    if kind not in {"UUID", "LABEL"} or replica is None or not mirror.is_mirrored:
+        return False
+    try:
+        named = (_DISK_LINKS / f"by-{kind.lower()}" / value).readlink().name
+        own = Path(replica).resolve(strict=True).name
+    except OSError:
+        return False
+    # A logical volume may be on any disk, and a partition's name starts with that of its disk.
+    return all(PLAIN_DISK.fullmatch(f"/dev/{name}") for name in (named, own)) and not named.startswith(own)
 
 
 def _is_same_volume(old: Location, new: Location) -> bool:

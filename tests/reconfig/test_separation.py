@@ -123,6 +123,27 @@ def test_change_needs_exactly_the_override_of_its_harm(tmp_path, name):
     assert find("use-outdated-mirror") == {reason} & {DETACHES, PRECEDES}
 
 
+@pytest.mark.parametrize("keeps_mirror", [False, True])
+@pytest.mark.parametrize("target", ["vdx", "vdb", "vdb1", "md127", "dm-0", None])
+def test_uuid_is_rejected_only_if_it_names_an_unrelated_disk(tmp_path, monkeypatch, keeps_mirror, target):
+    monkeypatch.setattr("agent.reconfig.separation._DISK_LINKS", tmp_path)
+    disk = tmp_path / "vdb"
+    disk.touch()
+    if target:
+        (tmp_path / "by-uuid").mkdir()
+        (tmp_path / "by-uuid/1").symlink_to(f"../{target}")
+    texts = (
+        protected("one", disk="/dev/vdb"),
+        protected("one", disk="/dev/vdb" if keeps_mirror else "", device="UUID=1"),
+    )
+    configs = [
+        parse(text.replace("/dev/vdb", str(disk)), Path("cluster.toml"), kits(), None) for text in texts
+    ]
+    reasons = [phrase["id"] for phrase in find_separations(*configs, tmp_path, me="b")]
+    assert reasons == [DETACHES] * (target == "vdx")
+    assert not find_separations(*configs, tmp_path, me="b", allow=["detach-data"])
+
+
 class Mount(Kit):
     """A filesystem that changes nothing on the host."""
 
