@@ -49,6 +49,24 @@ options = "bind"
         assert [reason[0] for reason in reasons] == response.words.splitlines()
 
 
+@on_loop
+async def test_empty_bind_mount_over_files_is_rejected(tmp_path: Path, text: str) -> None:
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "data/uploads/2027").mkdir(parents=True)
+    table = f"""
+[hierarchy.files]
+nodes = ["a", "b"]
+[hierarchy.files.resource.uploads]
+kit = "filesystem"
+device = "{tmp_path}/empty"
+mount_point = "{tmp_path}/data/uploads"
+options = "bind"
+"""
+    async with running_pair(tmp_path, text) as (a, _):
+        result = await a.coordinator.apply(text + table, dry_run=True)
+    assert [reason[1:] for reason in reasons_in(result.refusals["a"])] == [("uploads", "hidden-files")]
+
+
 @pytest.mark.parametrize(("line", "code"), RELEASED.items())
 def test_only_the_text_of_an_earlier_release_yields_a_code(line: str, code: str) -> None:
     assert reasons_in(ConfigResponse(accepted=False, words=line)) == [(line, "data", code)]
