@@ -15,7 +15,7 @@ from agent.config.definition import read_definition
 from agent.config.model import Config
 from agent.core.effects import Answer
 from agent.core.enums import PeerStanding
-from agent.core.ids import HierarchyId, RequestId, Tag
+from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.messages import (
     AskKit,
     BringInService,
@@ -117,6 +117,8 @@ class OperationGate:
                 )
             case BringInService(node=node) if not is_running and node in {None, record.node}:
                 return self.records.lacks_data(record)
+            case BringInService() if self._is_stopped_with_local_data(record):
+                return True
             case Restart() if not is_running and record.kind == ADD_DIRECTORY and not record.withheld:
                 return False  # The cluster still runs the units, and they have all of their data here.
             case BringInService() | Restart() | TrustReplica():
@@ -127,6 +129,15 @@ class OperationGate:
                 return is_running or (verb == START and self.records.lacks_data(record))
             case _:
                 return is_running and isinstance(command, TakeOutOfService)
+
+    def _is_stopped_with_local_data(self, record: OperationRecord) -> bool:
+        """Return whether a start on another node would leave a directory behind on a reachable one."""
+        return (
+            record.kind == ADD_DIRECTORY
+            and record.is_pinned
+            and self._cluster.owner_of(HierarchyId(record.hierarchy)) is None
+            and self._cluster.peer_status(NodeId(record.node)) in {None, PeerStanding.ALIVE}
+        )
 
     def _forbids_move(self, record: OperationRecord) -> bool:
         if self.records.lacks_data(record):

@@ -414,3 +414,17 @@ def test_abandoned_move_leaves_a_way_to_unprotect(app, operation, phase, keeps_j
         assert_finished(app)
 
     simulate(scenario)
+
+
+@pytest.mark.slow
+def test_stop_and_start_do_not_move_a_service_away_from_an_interrupted_addition(app):
+    async def scenario(cluster):
+        await prepare(app, cluster, "add-directory")
+        (await app.run_until(app.command("add-directory"), *COPY[0])).cancel()
+        await asyncio.sleep(3)
+        await app.must("b", "stop app --hierarchy")
+        assert "left unfinished" in (await app.kage("b", "start app --node b --force")).stderr
+        await app.must("b", "start app --hierarchy")
+        assert list(cluster.hosts_running(UNIT)) == ["a"]
+
+    simulate(scenario)
