@@ -438,6 +438,10 @@ async def test_apply_retains_neither_old_definitions_nor_deleted_resources(tmp_p
             # A node reports these fingerprints while a peer has not yet loaded a new hierarchy.
             assert fingerprints_to_report(a.agent.config.cluster.hierarchies[0], [Mock(lacks=(NAME,))])
             definitions.append(weakref.ref(a.agent.config.cluster.hierarchies[0]))
-        gc.collect()
-        assert definitions[0]() is None
+
+        def is_released() -> bool:
+            gc.collect()
+            return definitions[0]() is None
+
+        await until(is_released)  # A periodic task refers to the definitions until its next poll.
         assert "web0" not in {*executor.actions.check_durations_ms, *executor._exit_monitor._pids}
