@@ -25,6 +25,7 @@ LIMITS = {
     "Size of a file for `kage config apply`": [apply.MAX_TEXT_LENGTH],
     "Size of an API request": [
         responses.MAX_BODY_BYTES,
+        responses.MAX_HOST_BODY_BYTES,
         plan.MAX_REPORT_BYTES,
         responses.MAX_CONFIG_BODY_BYTES,
     ],
@@ -39,8 +40,9 @@ LIMITS = {
 
 
 def parse_numbers(text: str) -> list[int]:
-    found = re.findall(r"(\d[\d,]*)( MiB)?", text)
-    return [int(digits.replace(",", "")) << (20 if mib else 0) for digits, mib in found]
+    found = re.findall(r"(\d[\d,]*)( [KM]iB)?", text)
+    shifts = {"": 0, " KiB": 10, " MiB": 20}
+    return [int(digits.replace(",", "")) << shifts[unit] for digits, unit in found]
 
 
 def test_documented_limits_match_constants_in_code() -> None:

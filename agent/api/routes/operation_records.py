@@ -76,7 +76,7 @@ class RecordEndpoints:
             if self._core.records.lacks_data(record):
                 text += (
                     ". The directories that it was adding may be empty or missing on every node, so restore "
-                    f"them before you run `kage maintenance off {name}`"
+                    f"them before you run `kage maintenance off {name}` and start the stopped units"
                 )
             if record.is_pinned and (record.kind == PROTECT or record.withheld):
                 text += (
