@@ -10,6 +10,7 @@ import pytest
 
 from agent.config.toml.host_port import HostPort
 from agent.core.policy import handover
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.runtime import readiness
 from agent.runtime.client_paths import monitor, returns
 from agent.runtime.client_paths.targets import Target
@@ -242,5 +243,6 @@ def test_handover_ends_with_start_if_no_return_is_possible(probes, monkeypatch, 
 
     if case == "no paths":
         monkeypatch.setattr(monitor, "find_targets", lambda *_, **__: [])
-    monkeypatch.setattr(handover, "TRIAL_VERSION", handover.TRIAL_VERSION + (case == "older target"))
+    if case == "older target":
+        monkeypatch.setattr(handover, "TRIAL_VERSION", CURRENT_VERSION + 1)
     simulate(scenario, seed=1)
