@@ -279,13 +279,14 @@ class Cluster(ClusterLab):
         self.wait_until(lambda: all(map(is_known, NODES)), TIMEOUT_S, f"both know that {owner} runs it")
 
     def placement(self, seen_by: str) -> HierarchyView:
-        """Return the hierarchy's status without its lease and readiness, which change by themselves."""
+        """Return the hierarchy's status without the lease, readiness and footprints, which keep changing."""
         view = self.hierarchy(seen_by)
         nodes = {
             name: replace(node, readiness="", shortfalls=[], shortfall_phrases=[])
             for name, node in view.nodes.items()
         }
-        return replace(view, authority=None, verdict=None, nodes=nodes)
+        resources = [replace(resource, has_footprint=False) for resource in view.resources]
+        return replace(view, authority=None, verdict=None, nodes=nodes, resources=resources)
 
     def wait_down(self, node: str, seen_by: str | None = None) -> None:
         """Wait until all resources on `node` are known to be out of service."""
