@@ -24,6 +24,7 @@ from starlette.applications import Starlette
 MAX_CONNECTIONS = 64  # Further concurrent connections receive a plain-text 503 response.
 LISTEN_BACKLOG = 128  # Connections that may wait to be accepted.
 SHUTDOWN_TIMEOUT_S = 1  # At shutdown, requests that are still open are cancelled after this time.
+_SETUP_ITERATIONS = 3  # The event loop needs these to hand an accepted connection to uvicorn.
 
 
 async def serve_on(
@@ -116,6 +117,21 @@ class _EmbeddedServer(uvicorn.Server):
         await super().startup(sockets)
         for listener in sockets or ():
             listener.listen(LISTEN_BACKLOG)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Stop the server, and leave no connection open.
+
+        asyncio abandons a connection that it has accepted but not yet set up when the server closes, and
+        uvicorn abandons those that outlast its timeout.
+        """
+        for listener in sockets or ():
+            asyncio.get_running_loop().remove_reader(listener)
+        for _ in range(_SETUP_ITERATIONS):
+            await asyncio.sleep(0)
+        await super().shutdown(sockets)
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
+        await asyncio.sleep(0)  # A transport closes its socket in the loop's next iteration.
 
     async def main_loop(self) -> None:
         await self.stop_requested.wait()
