@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -29,10 +30,16 @@ from tests.support.ports import free_port
 from tests.support.waiting import on_loop, until
 
 
+def received_notices(home: Path, name: str) -> list[dict[str, Any]]:
+    """Return the notices that the script destination `name` has completely written, in order."""
+    path = home / f"{name}.got"
+    lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
+    return [json.loads(line) for line in lines]
+
+
 def received_texts(home: Path, name: str) -> list[str]:
     """Return the notice texts that the script destination `name` has received, in order."""
-    path = home / f"{name}.got"
-    return [json.loads(line)["text"] for line in path.read_text().splitlines()] if path.exists() else []
+    return [each["text"] for each in received_notices(home, name)]
 
 
 @asynccontextmanager
@@ -187,7 +194,7 @@ async def test_running_agent_sends_notices_and_adds_destination_on_reload(tmp_pa
         # A busy host may add real pause notices.
         pauses = [each.notice.text for each in notices_of_kind(agent, "paused")]
         assert pauses.count("a test") == 1
-    lines = [json.loads(line) for line in (tmp_path / "ops.got").read_text().splitlines()]
+    lines = received_notices(tmp_path, "ops")
     assert [each["id"] for each in lines] == sorted(each["id"] for each in lines)
     assert {each["node"] for each in lines} == {"a"}
 
@@ -198,7 +205,7 @@ async def test_each_destination_receives_notices_in_its_language(tmp_path: Path)
     async with running(await make_agent(tmp_path, read_config(write_config(tmp_path, more=more)))):
         await until(lambda: english("in-service") in received_texts(tmp_path, "en"))
         await until(lambda: "階層は稼働中です" in received_texts(tmp_path, "ja"))
-    first = json.loads((tmp_path / "ja.got").read_text().splitlines()[0])
+    first = received_notices(tmp_path, "ja")[0]
     assert not any(first[key].isascii() for key in ("happened", "did", "left"))
 
 
