@@ -20,7 +20,9 @@ LOGS = pytest.StashKey[Callable[[], str]]()
 def failure_summary(item: pytest.Item, failure: pytest.ExceptionInfo[BaseException]) -> str:
     """Return a short summary of a failure: the test id, the line numbers and the exception."""
     lines = [f"line {entry.lineno + 1}" for entry in failure.traceback if entry.path == item.path]
-    details = [f"    {line[:200]}\n" for line in failure.exconly().splitlines()[:8]]
+    members = failure.value.exceptions if isinstance(failure.value, BaseExceptionGroup) else ()
+    causes = [*failure.exconly().splitlines(), *(repr(each.__cause__ or each) for each in members)]
+    details = [f"    {line[:200]}\n" for line in causes[:8]]
     return f"{', '.join([item.nodeid, *lines])}\n{''.join(details)}"
 
 
