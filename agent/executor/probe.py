@@ -16,7 +16,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import Enum, auto
 from http import HTTPStatus
-from ipaddress import ip_address
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -32,18 +31,17 @@ from agent.core.phrases import message
 from agent.executor.adaptive_timeout import AdaptiveTimeout, CheckTimeoutError
 from agent.executor.check_runner import own_finding
 from agent.executor.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
+from agent.executor.other_clients import OtherClients
 from agent.system.addresses import is_local
 from agent.system.blocking import BlockingRunner
 from agent.system.pem import openssl_path
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
 from recovery_kits.linux.connections import DynamicAddresses
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
-from recovery_kits.linux.port_activity import has_answered
 from recovery_kits.linux.script_checks import script_findings
 
 _HEALTHY_STATUSES = range(200, 400)
 _DISK_TIMEOUT_S = 2.0
-_SOCKETS_TIMEOUT_S = 2.0
 
 
 class Symptom(Enum):
@@ -99,12 +97,12 @@ class Probe:
         self._disk = BlockingRunner("the disk", timeout_s=_DISK_TIMEOUT_S)
         self._tls: ssl.SSLContext | None = None
         self.tolerance = tolerance
-        self._sockets = BlockingRunner("the socket table", timeout_s=_SOCKETS_TIMEOUT_S, max_pending=1)
+        self._others = OtherClients(self._endpoint)
         self.timeout = AdaptiveTimeout(
             self._attempt_within,
             timeout_s=settings.timeout_ms / 1_000,
             interval_s=settings.interval_ms / 1_000,
-            has_answered_others=self._has_answered_others if tolerance is Tolerance.BUSY_PORT else None,
+            has_answered_others=self._others.were_answered if tolerance is Tolerance.BUSY_PORT else None,
         )
 
     @property
@@ -153,15 +151,6 @@ class Probe:
         except CheckTimeoutError as error:
             return self._time_out(round(error.waited_s, 1))
 
-    async def _has_answered_others(self, within_s: float) -> bool:
-        address = ip_address(self._endpoint.host)
-        try:
-            return await self._sockets.run(
-                lambda: is_local(address) and has_answered(self._endpoint.port, within_s * 1_000)
-            )
-        except (OSError, RuntimeError):  # Without evidence, the usual timeout applies.
-            return False
-
     def _time_out(self, waited_s: float) -> Check:
         symptom = Symptom.HUNG if self._request else Symptom.OTHER
         return self._fail(f"timed out after {format_duration(round(waited_s * 1_000))}", symptom)
@@ -170,7 +159,10 @@ class Probe:
         settings = self.settings
         try:
             async with asyncio.timeout(timeout_s):
-                return await (self._run_command(settings.command) if settings.command else self._connect())
+                if settings.command:
+                    return await self._run_command(settings.command)
+                with self._others.own_request():
+                    return await self._connect()
         except TimeoutError:
             return self._time_out(timeout_s)
         except ssl.SSLCertVerificationError as error:
@@ -201,6 +193,7 @@ class Probe:
             endpoint.host, endpoint.port, ssl=tls, server_hostname=server_name
         )
         try:
+            self._others.ignore(writer.get_extra_info("sockname"))
             if not self._request:
                 return Check.ok()
             writer.write(self._request)
