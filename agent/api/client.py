@@ -350,6 +350,10 @@ class AgentClient:
         query = "?keep_trials=1" if keep_trials else ""
         return self._command(f"/v1/resources/{_path_segment(tag)}/recover{query}")
 
+    def end_wait(self, tag: str) -> AnswerReport:
+        """Let a resource's start or stop time out now, although it still makes progress."""
+        return self._command(f"/v1/resources/{_path_segment(tag)}/end-wait")
+
     def stop_alone(self, tag: str, *, above: bool) -> AnswerReport:
         """Stop one resource while the rest of its hierarchy keeps running.
 

@@ -163,7 +163,7 @@ class StartAction:
     """Request to run a recovery kit's action on a resource.
 
     `ActionFinished` follows within `limit_ms` plus the time needed to kill the action. Each progress report
-    from the kit restarts that timeout, up to a total of `most_ms`.
+    from the kit restarts that timeout, up to a total of `most_ms`. `agent.executor.overtime` may prolong it.
     """
 
     id: ActionId
@@ -307,6 +307,7 @@ class Kind(DeclaredEnum):
     WRITES_RESUMED = "writes-resumed", 5, MOMENTARY
     ROUTE_UNUSED = "route-unused", 4, MOMENTARY
     STOP_FORCED = "stop-forced", 3, MOMENTARY
+    ACTION_PROLONGED = "action-prolonged", 6, Lasting(Severity.WARNING)
     RESTART_DUE = "restart-due", 4, Lasting(Severity.INFO, health="healthy", on_owner=True)
     STRAY_RESOURCE = "stray-resource", 3, Derived("standby-running")
     START_DELAYED = "start-delayed", 3, Derived()

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from agent.core.enums import Fencing, Health, OnAuthorityLost, OnShutdown, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 
+MAX_PROLONGED_STOP_MS = 3_600_000
+
 
 @dataclass(frozen=True, kw_only=True)
 class Limits:
@@ -67,6 +69,14 @@ class Resource:
     tracked: bool = (
         False  # whether its health check determines each node's eligibility; see `policy.tracking`
     )
+    # Whether a start and a planned stop may outlast their timeouts; see `agent.executor.overtime`.
+    may_prolong_start: bool = False
+    may_prolong_stop: bool = False
+
+    @property
+    def max_stop_ms(self) -> int:
+        """Return the longest time that a graceful stop may take in planned work."""
+        return MAX_PROLONGED_STOP_MS if self.may_prolong_stop else self.limits.remove_ms
 
     def outlives(self, dependency: Resource) -> bool:
         """Return whether this resource keeps running while a change replaces or deletes `dependency`.
@@ -145,6 +155,11 @@ class Hierarchy:
             dependencies_ms = max([chain_ms[child] for child in resource.depends_on], default=0)
             chain_ms[resource.tag] = resource.limits.remove_ms + dependencies_ms
         return max(list(chain_ms.values()), default=0)
+
+    @property
+    def stop_overtime_ms(self) -> int:
+        """Return the longest time by which a planned stop may exceed `remove_ms`."""
+        return sum(resource.max_stop_ms - resource.limits.remove_ms for resource in self.resources)
 
     @property
     def replicated(self) -> tuple[Tag, ...]:

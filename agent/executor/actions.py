@@ -4,6 +4,7 @@ Invariants:
 - Every `StartAction` is followed by exactly one `ActionFinished`, however the kit behaves.
 - A finished action leaves nothing running, unless the kernel does not allow a process to be killed.
 - A progress report from the kit restarts the action's timeout, but never extends it beyond `most_ms`.
+  `agent.executor.overtime` adds the progress that the agent observes itself.
 - However many actions start or finish at once, the event loop can serve heartbeats between any two.
 """
 
@@ -27,11 +28,13 @@ from agent.executor.exit_monitor import has_processes
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.interruptions import Interruptions
+from agent.executor.overtime import END_WAIT, SAMPLES_PER_TIMEOUT, Overtime
 from agent.executor.probe import Symptom
 from agent.executor.start_watch import StartWatch
 from agent.process.runner import ABANDONED
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
+from recovery_kits.sdk.workload import ShowsWorkload
 
 CANCEL_TIMEOUT_S = (
     10.0  # How long a cancelled action may take to exit, including the grace period before SIGKILL.
@@ -69,6 +72,7 @@ class _RunningAction:
 
     request: StartAction
     cancelled: asyncio.Future[None] = field(default_factory=_future)  # Resolved to request cancellation.
+    ended: asyncio.Future[None] = field(default_factory=_future)  # Resolved when the operator ends the wait.
     started_s: float = 0.0
     deadline_s: float = math.inf  # The time at which the action times out.
     took_ms: int = 0  # Set when the action finishes or times out.
@@ -89,6 +93,8 @@ class _RunningAction:
     def timeout_detail(self) -> str:
         """Return the failure detail for an action that timed out, including its last progress message."""
         detail = f"timed out after {round(self.deadline_s - self.started_s, 2):g} s and was cancelled"
+        if self.ended.done():
+            detail = f"was cancelled by an operator after {self.took_ms // 1_000} s"
         return f"{detail}; last reported progress: {self.progress}" if self.progress else detail
 
 
@@ -118,7 +124,9 @@ class ActionRunner:
         activity: ActivityLog | None = None,
         interruptions: Interruptions | None = None,
         before_start: Callable[[Tag], Awaitable[None]] = _no_wait,
+        overtime: Overtime | None = None,
     ) -> None:
+        self._overtime = overtime or Overtime()
         self._before_start = before_start  # Raises KitError if a resource must not start.
         self._interruptions = interruptions or Interruptions()
         self._redact = redact  # Removes secrets from the detail of a result.
@@ -158,6 +166,7 @@ class ActionRunner:
     def start(self, request: StartAction) -> None:
         """Start an action in a new task. Its result is passed to the `on_finished` callback."""
         self._in_progress[request.id] = self._latest[request.tag] = running = _RunningAction(request)
+        self._overtime.begin(request)
         name = f"{request.action.value} {request.tag}"
         task = self._group.create_task(self._supervise(running), name=name)
         self._tasks.add(task)
@@ -168,6 +177,19 @@ class ActionRunner:
         running = self._in_progress.get(action)
         if running is not None and not running.cancelled.done():
             running.cancelled.set_result(None)
+
+    def end_wait(self, tag: Tag) -> str:
+        """Let a resource's prolonged action time out now, and describe that. Raise KitError without one."""
+        running = self._latest.get(tag)
+        now_s = asyncio.get_running_loop().time()
+        has_timer = running is not None and running.deadline_s < math.inf
+        if running is None or not has_timer or now_s - running.started_s < running.request.limit_ms / 1_000:
+            raise KitError(tag, END_WAIT, f"no start or stop of {tag} has outlasted its timeout")
+        if not running.ended.done():
+            running.ended.set_result(None)
+        if running.request.action in REMOVALS:
+            return f"the stop of {tag} now counts as timed out, so data that it has not saved may be lost"
+        return f"the start of {tag} now counts as timed out"
 
     def record_progress(self, tag: Tag, text: str) -> None:
         """Record a kit's progress message for a resource's current action, which restarts its timeout."""
@@ -231,7 +253,7 @@ class ActionRunner:
             task = asyncio.create_task(work, name=f"kit of {request.tag}")
         remnants.append(lambda: not task.done())
         try:
-            await _wait_until_deadline(running, task, cancelled)
+            await self._wait_until_deadline(running, kit, task)
             in_time = task.done() or cancelled.done()
             running.took_ms = round((asyncio.get_running_loop().time() - running.started_s) * 1_000)
             if not task.done():
@@ -261,6 +283,39 @@ class ActionRunner:
             if request.action is Action.CHECK:
                 self.check_durations_ms[request.tag] = running.took_ms
             self._report_result(request, *_classify_result(task, request, cancelled=cancelled.done()))
+
+    async def _wait_until_deadline(
+        self, running: _RunningAction, kit: Kit[Any], task: asyncio.Task[Check]
+    ) -> None:
+        """Start the action's timeout, and wait until the action ends or its deadline and overtime pass."""
+        tag = running.request.tag
+        clock = asyncio.get_running_loop().time
+        running.start_timer(clock())
+        futures: list[asyncio.Future[Any]] = [task, running.cancelled, running.ended]
+        watch = None
+        if isinstance(kit, ShowsWorkload) and self._overtime.may_prolong(tag):
+            is_exempt = partial(_limits_start, self._monitor_of(tag))
+            watch = asyncio.create_task(self._overtime.watch(tag, kit, is_exempt), name=f"progress of {tag}")
+        try:
+            while (left_s := self._time_left_s(running, clock())) > 0:
+                done, _ = await asyncio.wait(futures, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    return
+        finally:
+            if watch is not None:
+                watch.cancel()
+
+    def _time_left_s(self, running: _RunningAction, now_s: float) -> float:
+        """Return the time until an action's deadline, after moving a passed one into the overtime.
+
+        The overtime is granted in small parts, so that it ends soon after a loss of the lease.
+        """
+        request = running.request
+        if running.deadline_s <= now_s < (granted_s := self._overtime.granted_until_s(request.tag)):
+            running.deadline_s = min(granted_s, now_s + request.limit_ms / 1_000 / SAMPLES_PER_TIMEOUT)
+            running.progress = f"still working after {now_s - running.started_s:.0f} s"
+            self._overtime.announce(request)
+        return running.deadline_s - now_s
 
     async def _find_early_result(self, running: _RunningAction) -> tuple[Outcome, str] | None:
         """Return the outcome and detail of an action that its kit must not execute, or else None."""
@@ -305,6 +360,7 @@ class ActionRunner:
         running = self._in_progress.pop(request.id)
         if running is self._latest.get(request.tag):
             del self._latest[request.tag]
+            self._overtime.finish(request, outcome)
         more = self._queued_results >= BATCH_THRESHOLD
         detail = _truncate(self._redact(detail))
         self._activity.add_result(request.tag, request.action, outcome, why=detail, took_ms=running.took_ms)
@@ -341,17 +397,11 @@ class ActionRunner:
         return round((now_s - since_s) * 1_000)
 
 
-async def _wait_until_deadline(running: _RunningAction, *futures: asyncio.Future[Any]) -> None:
-    """Start the action's timeout, and wait until one of `futures` completes or the deadline passes.
-
-    A progress report may extend the deadline during the wait.
-    """
-    clock = asyncio.get_running_loop().time
-    running.start_timer(clock())
-    while (left_s := running.deadline_s - clock()) > 0:
-        done, _ = await asyncio.wait(futures, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
-        if done:
-            return
+def _limits_start(monitor: HealthMonitor | None) -> bool:
+    """Return whether a start waits for a health check that has its own timeout or gets error responses."""
+    if monitor is None or not monitor.is_awaited:
+        return False
+    return monitor.probe.settings.start_timeout_ms is not None or monitor.probe.symptom.is_response
 
 
 def _needs_diagnosis(task: asyncio.Task[Check], action: Action, monitor: HealthMonitor) -> bool:

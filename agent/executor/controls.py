@@ -17,6 +17,7 @@ from agent.core.admin.routing import DETAILS
 from agent.core.effects import ControlKit
 from agent.core.events import KitAnswered
 from agent.core.ids import Instant, Tag
+from agent.executor.overtime import END_WAIT
 from recovery_kits.contract import Kit, KitError
 
 CONTROL_TIMEOUT_S = 4.0  # Shorter than the time for which a node waits for the reply to a forwarded command.
@@ -33,7 +34,9 @@ class KitControls:
         group: asyncio.TaskGroup,
         clock_ms: Callable[[], Instant],
         on_response: Callable[[KitAnswered], None],
+        end_wait: Callable[[Tag], str] | None = None,
     ) -> None:
+        self._end_wait = end_wait  # See `ActionRunner.end_wait`.
         self._group, self._clock_ms, self._on_response = group, clock_ms, on_response
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -65,7 +68,10 @@ class KitControls:
             return
         try:
             async with asyncio.timeout(CONTROL_TIMEOUT_S):
-                text = await _call_kit(kit, control)
+                if control.verb == END_WAIT and self._end_wait is not None:
+                    text = self._end_wait(control.tag)
+                else:
+                    text = await _call_kit(kit, control)
         except TimeoutError:
             text = (
                 f"the kit request timed out after {CONTROL_TIMEOUT_S:g} s and was cancelled. "

@@ -18,6 +18,7 @@ from agent.executor.exit_monitor import ExitMonitor
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthChecks
 from agent.executor.interruptions import Interruptions
+from agent.executor.overtime import Overtime
 from agent.executor.probe import Probe
 from agent.executor.reachability import ReachabilityMonitor
 from agent.executor.restore_gate import RestoreGate
@@ -46,7 +47,9 @@ class KitExecutor:
         activity: ActivityLog | None = None,
         longest_start_ms: Callable[[Tag], int] = lambda _tag: 0,
         check_start: Callable[[Tag], str] = lambda _tag: "",
+        overtime: Overtime | None = None,
     ) -> None:
+        self._overtime = overtime or Overtime()
         self._check_start = check_start
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
@@ -76,8 +79,9 @@ class KitExecutor:
             redact=redact,
             interruptions=self._interruptions,
             before_start=self._require_complete_data,
+            overtime=self._overtime,
         )
-        self.controls = KitControls(group, boottime_ms, feed)
+        self.controls = KitControls(group, boottime_ms, feed, self.actions.end_wait)
         self._reachability = ReachabilityMonitor(group, feed)
         self._exit_monitor.open()
 
@@ -100,6 +104,7 @@ class KitExecutor:
     def after_step(self, node_context: NodeContext) -> None:
         """Update the background tasks and the monitors after a step of the core."""
         self.background_tasks.after_step(node_context)
+        self._overtime.after_step(node_context)
         self._drains.after_step(node_context)
         self._reachability.after_step(node_context)
         self._interruptions.after_step(node_context)

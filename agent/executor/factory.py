@@ -31,6 +31,7 @@ from recovery_kits.contract import NOT_REPLICATED, Kit, PoolEvent, Replicas, Sit
 from recovery_kits.registry import kits
 from recovery_kits.sdk.flows import FlowExchange
 from recovery_kits.sdk.units import RunsUnit
+from recovery_kits.sdk.workload import PlannedStops
 
 WARM_UP_BACKOFF_S = (2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
 
@@ -105,6 +106,7 @@ class KitFactory:
         )
         self._kit_classes = kits()
         self.flows = FlowExchange()
+        self.planned_stops = PlannedStops()
         self.share_timer: Callable[[Tag], Awaitable[bool]] = lambda _tag: asyncio.sleep(0, result=False)
         self.protocol_version: Callable[[], int] = lambda: CURRENT_VERSION
         self.kits: Mapping[Tag, Kit[Any]] = {}
@@ -206,6 +208,7 @@ class KitFactory:
             progress=partial(self._progress, tag),
             conditions=ResourceConditions(self._conditions, hierarchy.name, tag),
             flows=self.flows,
+            planned_stops=self.planned_stops,
             share_timer=lambda: self.share_timer(tag),
             protocol_version=lambda: self.protocol_version(),  # noqa: PLW0108 (the agent sets it later)
         )

@@ -143,10 +143,17 @@ def describe_stopped_pools(before: Config, after: Config) -> list[str]:
     return [f"pool {name} will stop on {', '.join(nodes)}" for name, nodes in removed.items() if nodes]
 
 
-def stop_timeout_s(cluster: Cluster, tags: Collection[Tag]) -> float:
-    """Return the longest time that stopping the resources in `tags`, one after another, may take."""
+def stop_timeout_s(cluster: Cluster, tags: Collection[Tag], *, prolonged: bool = True) -> float:
+    """Return the longest time that stopping the resources in `tags`, one after another, may take.
+
+    Unless `prolonged` is false, that includes the extra time of applications that are still working.
+    """
     resources = (resource for spec in cluster.hierarchies for resource in spec.resources)
-    return sum(resource.limits.remove_ms / 1_000 + 1.0 for resource in resources if resource.tag in tags)
+    return sum(
+        (resource.max_stop_ms if prolonged else resource.limits.remove_ms) / 1_000 + 1.0
+        for resource in resources
+        if resource.tag in tags
+    )
 
 
 def altered_resources(before: Config, after: Config) -> tuple[Tag, ...]:

@@ -559,7 +559,8 @@ class Reloader:
         await self._stop_resources(target.node, plan.retiring)
         try:
             if await_owners:  # Two owners that waited before they stop their own resources would deadlock.
-                timeout_s = stop_timeout_s(before.cluster, plan.retiring)
+                # The owner may never get this file, and the wait blocks other changes.
+                timeout_s = stop_timeout_s(before.cluster, plan.retiring, prolonged=False)
                 await self.validator.wait_for_peers(config, plan.retiring, timeout_s)
             await self._save(config, STOPPED_SAVE_TIMEOUT_S if interrupts else None)
         except ConfigRejectedError:

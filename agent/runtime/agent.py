@@ -56,6 +56,7 @@ from agent.executor.activity import ActivityLog
 from agent.executor.executor import KitExecutor
 from agent.executor.factory import KitFactory
 from agent.executor.fault_injection import FaultInjector
+from agent.executor.overtime import Overtime
 from agent.executor.probe import address_findings, build_probes
 from agent.executor.replicas import InSyncSets
 from agent.executor.standby_records import StandbyRecords
@@ -189,6 +190,7 @@ class Agent:
         self._agreements = InSyncSets(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
         self.flows = self._kits.flows
+        self._kits.planned_stops = self._overtime = Overtime(self.conditions, self.notices.add)
         self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
         self.external = ExternalRequests(me, config, boottime_ms, self.feed, platform=platform)
         self.self_fence_timers = SelfFenceTimers(
@@ -361,6 +363,7 @@ class Agent:
                     self._standbys,
                     fault_injector=self.fault_injector,
                     activity=self.activity,
+                    overtime=self._overtime,
                     check_start=self.operations.check_start,
                     redact=self.redact,
                     longest_start_ms=lambda tag: longest_recent_start_ms(

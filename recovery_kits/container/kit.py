@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import time
 from collections.abc import Collection, Mapping
@@ -22,7 +23,8 @@ import msgspec
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from agent.core.model import Thing
+from agent.core.enums import Action
+from agent.core.model import MAX_PROLONGED_STOP_MS, Thing
 from agent.decoding import decode_json
 from agent.system.programs import find_program
 from recovery_kits.container.engine import ENGINE_ERROR_CODE, ContainerState, inspect_container
@@ -41,6 +43,7 @@ from recovery_kits.contract import (
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_shutdown
 from recovery_kits.sdk.results import LAST_LINES, last_lines
+from recovery_kits.sdk.workload import ShowsWorkload, Workload
 
 POLL_INTERVAL_S = 0.5
 # The share of `timeouts.quick_check` for which the engine may take to inspect the container. A hung engine
@@ -101,7 +104,8 @@ class ContainerParameters:
         int,
         Meta(
             description="How long a stopping container may make no progress before it is killed. The whole "
-            "stop may take half of `timeouts.remove`.",
+            "stop may take half of `timeouts.remove`. Unless that is set, a planned stop may also take as "
+            "long as this value or the option `--stop-timeout` allows.",
             ge=0,
             le=3_600_000,
             extra={"alias": "stop_timeout"},
@@ -117,7 +121,7 @@ class ContainerParameters:
                 )
 
 
-class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
+class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload):
     """Creates, checks and deletes one Podman or Docker container."""
 
     kind = "container"
@@ -217,6 +221,14 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
         """Return the PID of the container's main process, if it was running at the last inspection."""
         return (self._main_pid,) if self._main_pid else ()
 
+    async def find_workload(self, action: Action) -> Workload:  # noqa: ARG002 (required by the interface)
+        """Return the container's processes."""
+        main = self._main_process()
+        try:
+            return Workload(await asyncio.to_thread(main.family) if main is not None else ())
+        except OSError:
+            return Workload()
+
     async def takeover_needs(self) -> TakeoverNeeds:
         """Return the ID of the running container's image, which a standby must have under the same name."""
         engine, name, image = self.parameters.engine, self.parameters.name, self.parameters.image
@@ -296,7 +308,7 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
     async def _stop(self, main: MainProcess, deadline: float) -> bool:
         """Have the engine send the container's stop signal, and return whether the container then exited."""
         # The engine's timeout is only a backstop, because the engine cannot see the progress of a shutdown.
-        timeout_s = str(self.tools.limits.remove_ms // 1_000 + 1)
+        timeout_s = str(max(self.tools.limits.remove_ms // 1_000, self._planned_limit_s()) + 1)
         stop = asyncio.create_task(self._try_engine("remove", "stop", "-t", timeout_s, self.parameters.name))
         exited = asyncio.create_task(self._wait_for_shutdown(main, deadline))
         try:
@@ -322,14 +334,28 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
             main.family, stall_s=stall_s, limit_s=limit_s, authority=self.tools.authority
         ):
             return True
+        while time.monotonic() - started < self._planned_limit_s():  # The agent ends a wait without activity.
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if not main.is_alive():
+                return True
         if stall_s:  # With a timeout of 0, the operator has asked for SIGKILL.
             waited_s = time.monotonic() - started
             setting = "half of timeouts.remove" if waited_s >= limit_s else "stop_timeout without progress"
             self._report_kill(f"was still running {waited_s:.0f} s after its stop signal ({setting})")
         return False
 
+    def _planned_limit_s(self) -> int:
+        """Return the container's own stop timeout if the running stop may use all of it, and otherwise 0."""
+        if not self.parameters.stop_within_ms or not self.tools.planned_stops.may_continue(self.tools.tag):
+            return 0
+        values = re.findall(r"(?:^| )--stop-timeout[= ](-?\d{1,18})\b", " ".join(self.parameters.options))
+        option_s = int(values[-1]) if values else 0
+        if option_s < 0:  # The engine would wait forever.
+            return MAX_PROLONGED_STOP_MS // 1_000
+        return max(option_s, self.parameters.stop_within_ms // 1_000)
+
     def _report_kill(self, reason: str) -> None:
-        self.tools.report_forced_stop(f"the container {self.parameters.name} {reason}, so it is killed")
+        self.tools.report_kill(f"the container {self.parameters.name} {reason}, so it is killed")
 
     def _main_process(self) -> MainProcess | None:
         """Return the main process that the container had when it was last seen running, if that is known."""

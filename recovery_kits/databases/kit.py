@@ -23,6 +23,7 @@ from typing import Annotated, ClassVar, Generic, TypeVar
 
 from msgspec import Meta
 
+from agent.core.enums import Action
 from agent.core.model import Thing
 from agent.system.text import shell_word
 from recovery_kits.contract import (
@@ -43,6 +44,7 @@ from recovery_kits.linux.processes import Process
 from recovery_kits.linux.shutdown import ShutdownResult, follow_shutdown
 from recovery_kits.linux.users import as_user
 from recovery_kits.sdk.units import RunsUnit
+from recovery_kits.sdk.workload import ShowsWorkload, Workload
 from recovery_kits.systemd.unit import QUERY_ERRORS
 from recovery_kits.systemd.validation import unit_requirements
 
@@ -100,7 +102,8 @@ class DatabaseParameters:
         Meta(
             description="How long a clean shutdown may make no progress; at most half of `timeouts.remove` "
             "is used. After that, or after three quarters of `timeouts.remove` in total, the server is "
-            "stopped by force and runs crash recovery at its next start.",
+            "stopped by force and runs crash recovery at its next start. A planned stop may take up to an "
+            "hour unless `timeouts.remove` is set.",
             ge=0,
             le=3_600_000,
             extra={"alias": "fast_shutdown_timeout"},
@@ -147,7 +150,7 @@ class Installation:
 Installed = TypeVar("Installed", bound=Installation)
 
 
-class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, Generic[Installed]):
+class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, ShowsWorkload, Generic[Installed]):
     """Base class for kits that run one database server whose data directory moves with the hierarchy."""
 
     brings, looks_at = (), ("files",)
@@ -259,7 +262,7 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, Generic[Inst
 
     async def _stop(self) -> None:
         if await self.server.is_running() and (problem := await self._shut_down()):
-            self.tools.report_forced_stop(
+            self.tools.report_kill(
                 f"{self.program} is being stopped by force and may need crash recovery, because {problem}"
             )
             await self._abort()
@@ -270,6 +273,8 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, Generic[Inst
     async def force_remove(self) -> None:
         """Kill all server processes. Committed transactions are recovered from the log at the next start."""
         if self._unit is None or self._unit.prepare_stop():
+            if self.server.last_scan:
+                self.tools.planned_stops.report_kill(self.tools.tag)
             await self._kill("force-remove")
             await self._stop_unit("force-remove", kill=True)
 
@@ -311,6 +316,11 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, Generic[Inst
     def processes(self) -> Collection[int]:
         """Return the processes in the control group, and the main process, which may be outside it."""
         return {*super().processes(), *(process.pid for process in self.server.main_processes())}
+
+    async def find_workload(self, action: Action) -> Workload:
+        """Return the processes of a shutdown. The kit reports the progress of a start itself."""
+        workers = self._shutdown_workers() if action is Action.REMOVE else []
+        return Workload([process.pid for process in workers])
 
     async def validate(self) -> list[Finding]:
         """Check that this node can start the server, that systemd does not, and that commits are durable."""
@@ -422,7 +432,12 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, Generic[Inst
         if self._unit is None or not await self._unit.request_stop(main_pids):
             await self.server.send_signal(self.shutdown_signal)
         result = await follow_shutdown(
-            wait_for_exit, has_progressed, stall_s=stall_s, limit_s=total_s, authority=self.tools.authority
+            wait_for_exit,
+            has_progressed,
+            stall_s=stall_s,
+            limit_s=total_s,
+            authority=self.tools.authority,
+            may_continue=lambda: self.tools.planned_stops.may_continue(self.tools.tag),
         )
         if result is ShutdownResult.STALLED:
             return f"its shutdown made no progress for {stall_s:g} s (see `fast_shutdown_timeout`)"

@@ -56,6 +56,8 @@ class ServerUnit(GuardedUnit):
             status = await self.status()
         if not status.stopped:
             raise OSError(f"systemctl stop succeeded, but {self.name} is still {status}")
+        if status.result == "timeout":
+            self._tools.planned_stops.report_kill(self._tools.tag)
         if status.active == "failed":
             await self._systemctl("reset-failed")
 

@@ -131,7 +131,7 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         """Run the `force_remove` script, or run the `remove` script again if there is none."""
         await self._run_or_raise(Action.FORCE_REMOVE, self.parameters.force_remove or self.parameters.remove)
         if self.parameters.force_remove is not None:
-            self.tools.report_forced_stop(
+            self.tools.report_kill(
                 "the remove script failed or exceeded timeouts.remove, so the application was stopped with "
                 f"{self.parameters.force_remove}"
             )

@@ -102,10 +102,12 @@ async def follow_shutdown(
     stall_s: float,
     limit_s: float,
     authority: Authority,
+    may_continue: Callable[[], bool] = lambda: False,
 ) -> ShutdownResult:
     """Wait for an application to exit. Give up after `stall_s` without progress, or `limit_s` in total.
 
     `wait_for_exit` waits for at most the given seconds, and returns whether the application has exited.
+    `limit_s` does not apply while `may_continue` returns True.
     """
     now = time.monotonic()
     stalled_at, deadline = now + stall_s, now + limit_s
@@ -115,6 +117,8 @@ async def follow_shutdown(
             stalled_at = now + stall_s
         if now >= stalled_at:
             return ShutdownResult.STALLED
+        if may_continue():
+            deadline = max(deadline, now + SAMPLE_INTERVAL_S)
         if now >= deadline:
             return ShutdownResult.TIMED_OUT
     return ShutdownResult.EXITED

@@ -176,7 +176,8 @@ class OcfKit(Kit[OcfParameters], FindsObstacles):
         for process in leftovers:
             self.tools.log(f"terminated a process that the OCF agent's stop action left running: {process}")
         if leftovers and action != "recover":  # Leftovers are expected after a crash.
-            self.tools.report_forced_stop(
+            report = self.tools.report_kill if action == "force-remove" else self.tools.report_forced_stop
+            report(
                 f"the stop action of ocf:{self.parameters.which} left {len(leftovers)} of its processes "
                 f"running, such as {leftovers[0]}, so they were terminated"
             )

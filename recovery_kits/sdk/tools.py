@@ -16,6 +16,7 @@ from agent.core.phrases import Text
 from agent.core.protocol_version import CURRENT_VERSION
 from recovery_kits.sdk.flows import FlowExchange
 from recovery_kits.sdk.replicas import NOT_REPLICATED, Replicas
+from recovery_kits.sdk.workload import PlannedStops
 
 # The load balancer events that `Tools.tell_pool` emits: a backend ("member") or a whole pool has gone down or
 # come back, or a request class has started or stopped missing its response time target, or a
@@ -277,6 +278,13 @@ class Tools:
     )
     # Returns the lowest protocol version among the voters. Only the `mirror` kit uses it.
     protocol_version: Callable[[], int] = field(default=lambda: CURRENT_VERSION, compare=False)
+    # The agent's knowledge of planned stops. Only the built-in kits use it.
+    planned_stops: PlannedStops = field(default_factory=PlannedStops, compare=False)
+
+    def report_kill(self, text: str) -> None:
+        """Call `report_forced_stop` for a killed application. In planned work, also warn of lost data."""
+        self.report_forced_stop(text)
+        self.planned_stops.report_kill(self.tag)
 
     @property
     def start(self) -> Run:

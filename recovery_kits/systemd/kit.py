@@ -19,6 +19,7 @@ import psutil
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
+from agent.core.enums import Action
 from agent.core.model import Thing
 from agent.system.programs import find_program
 from agent.system.text import shell_word
@@ -36,6 +37,7 @@ from recovery_kits.contract import (
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
 from recovery_kits.sdk.units import RunsUnit
+from recovery_kits.sdk.workload import ShowsWorkload, Workload
 from recovery_kits.systemd import timer
 from recovery_kits.systemd.guard import GUARDABLE, SHUTDOWN_UNIT, may_start, remove_guard
 from recovery_kits.systemd.guarded_unit import GuardedUnit
@@ -84,7 +86,7 @@ class SystemdParameters:
             raise BadParameter("guard", f"only {', '.join(GUARDABLE)} units can be guarded; remove the key")
 
 
-class SystemdKit(Kit[SystemdParameters], RunsUnit):
+class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
     """Manages one systemd unit, such as postgresql@15-main.service, as a resource."""
 
     kind = "systemd"
@@ -129,7 +131,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit):
             return
         for unit in await self._stop("remove", running):
             if unit.result == "timeout":
-                self.tools.report_forced_stop(
+                self.tools.report_kill(
                     f"{unit.name} did not stop within its TimeoutStopSec, so systemd terminated it"
                 )
         # With KillMode=process, as for an init script, systemd does not wait for the daemon to exit.
@@ -145,7 +147,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit):
         if not running:
             return
         names = [unit.name for unit in running]
-        self.tools.report_forced_stop(
+        self.tools.report_kill(
             f"the stop of {', '.join(names)} failed or exceeded timeouts.remove, so SIGKILL is sent"
         )
         try:
@@ -182,6 +184,22 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit):
     async def interruption(self, since_s: float) -> str:
         """Describe a restart of a guarded unit that was requested outside the cluster, or return ""."""
         return await self._guarded.interruption(since_s) if self._guarded else ""
+
+    async def find_workload(self, action: Action) -> Workload:
+        """Return the processes of the unit and its parts. Those of a failed run do not advance a start."""
+        try:
+            units = await self._with_parts(action.value)
+        except KitError:
+            return Workload()
+        if action is not Action.REMOVE:
+            units = [unit for unit in units if not unit.has_crashed]
+        if action is Action.RECOVER:
+            units = [unit for unit in units if unit.active != "deactivating"]
+        return Workload(
+            pids=[pid for unit in units for pid in unit.pids()],
+            command_pids=[unit.control_pid for unit in units if unit.control_pid],
+            has_requested_time=any(unit.has_extended_start for unit in units),
+        )
 
     async def _remove_guard(self) -> None:
         await remove_guard(self.tools.run, self.parameters.unit)

@@ -26,6 +26,7 @@ _PROPERTIES = (
     *("ActiveEnterTimestampMonotonic", "ConsistsOf", "Wants", "Requires", *_COMMANDS),
     *("Triggers", "Accept", "InactiveEnterTimestampMonotonic", "ExecMainStatus"),
     *("TimersCalendar", "TimersMonotonic", "Persistent", "RandomizedDelayUSec", "AccuracyUSec"),
+    *("ControlPID", "TimeoutStartUSec", "StateChangeTimestampMonotonic"),
 )
 _SECONDS = {"y": 31_557_600, "month": 2_629_800, "w": 604_800, "d": 86_400, "h": 3_600, "min": 60, "s": 1}
 _TERMINATED = "143"  # The exit status with which a JVM or a shell answers SIGTERM.
@@ -64,6 +65,8 @@ class UnitStatus:
     on_interval: bool = False  # The unit is a timer with a setting such as OnBootSec or OnUnitActiveSec.
     persistent: bool = False  # The timer keeps its last run in a file.
     max_delay_s: float = 0.0  # The time by which the timer may run after its scheduled time.
+    control_pid: int = 0  # The process of a running command such as ExecStop, or 0.
+    has_extended_start: bool = False  # The running start has used EXTEND_TIMEOUT_USEC.
 
     @property
     def stopped(self) -> bool:
@@ -126,6 +129,8 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         on_interval=bool(values["TimersMonotonic"]),
         persistent=values["Persistent"] == "yes",
         max_delay_s=_seconds(f"{values['RandomizedDelayUSec']} {values['AccuracyUSec']}"),
+        control_pid=int(values["ControlPID"] or 0),
+        has_extended_start=_has_extended_start(values),
     )
 
 
@@ -148,6 +153,12 @@ def _has_crashed(values: Mapping[str, str]) -> bool:
         return values["NRestarts"] not in {"", "0"}
     is_clean = values["Result"] in {"", "success"} or values["ExecMainStatus"] == _TERMINATED
     return not is_clean and values["Job"] in {"", "0"}
+
+
+def _has_extended_start(values: Mapping[str, str]) -> bool:
+    """Return whether a start has outlived TimeoutStartSec, which is the only trace of an extension."""
+    elapsed_s = time.monotonic() - int(values["StateChangeTimestampMonotonic"] or 0) / 1e6
+    return values["SubState"].startswith("start") and 0 < _seconds(values["TimeoutStartUSec"]) < elapsed_s - 1
 
 
 def _runs_nothing(values: Mapping[str, str]) -> bool:

@@ -12,6 +12,7 @@ from tests.docs.alarms import AGENT, alarm_kinds
 LASTING = {kind for kind in Kind if isinstance(kind.course, Lasting)}
 # These alarms record a decision. Any lasting consequence has a kind of its own.
 RECORDS = {
+    Kind.STOP_FORCED,
     Kind.FAILOVER_BEGUN,
     Kind.FENCING_MYSELF,
     Kind.OWNERSHIP_LOST,

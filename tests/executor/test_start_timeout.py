@@ -267,3 +267,19 @@ async def test_start_fails_early_only_if_application_ran_and_exited(has_run, lim
     async with application(behave) as app:
         app.server.reply = CLOSED
         assert await app.run(Action.RESTORE, limit_ms) == (outcome, False)
+
+
+@pytest.mark.parametrize(
+    ("reply", "start_timeout_ms", "is_limited"),
+    [(CLOSED, None, False), (CLOSED, 1_000, True), (response(500), None, True), (response(503), None, True)],
+)
+@on_loop
+async def test_error_responses_and_start_timeout_exclude_overtime(
+    reply, start_timeout_ms, is_limited
+) -> None:
+    async with application(start_timeout_ms=start_timeout_ms) as app:
+        app.server.reply = reply
+        await app.monitor.check_once()
+        assert not actions._limits_start(app.monitor)
+        app.monitor.is_awaited = True
+        assert actions._limits_start(app.monitor) is is_limited

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -171,3 +173,32 @@ def test_stop_that_systemd_escalates_is_reported(host: Host) -> None:
 def test_failed_start_shows_last_lines_of_unit(host: Host) -> None:
     with pytest.raises(KitError, match="no such table"):
         asyncio.run(host.kit("broken.service").restore())
+
+
+@pytest.mark.long
+def test_units_without_timeouts_get_overtime_only_for_progress(box: SystemdContainer) -> None:
+    def repeat(command: str) -> str:
+        return f"for _ in $(seq 20); do {command}; sleep 1; done"
+
+    ready = "systemd-notify --ready; sleep 600 & wait"
+    polls = "ExecStop=sh -c 'kill -STOP $MAINPID; while sleep 0.5; do :; done'"
+    reads = f"dd if={sys.executable} of=/dev/null iflag=direct bs=1M count=2"
+    extends = "systemd-notify EXTEND_TIMEOUT_USEC=30000000"
+    late = "timed out after 16 s"
+    units = {
+        "recovering-start": (f"{repeat(reads)}; {ready}", "", "ok"),
+        "extending-start": (f"{repeat(extends)}; {ready}", "TimeoutStartSec=6", "ok"),
+        "spinning-start": ("while :; do read -r _ </etc/passwd; done", "Nice=19", late),
+        "saving-stop": (f"trap '{repeat(':')}; exit' TERM; {ready}", "KillMode=mixed", "ok"),
+        "frozen-stop": (f"trap '' TERM; {ready}", "", late),
+        "polled-frozen-stop": (ready, polls, late),
+    }
+    for name, (script, setting, _) in units.items():
+        box.path(f"/run/{name}.sh").write_text(script)
+        box.path(f"/run/systemd/system/{name}.service").write_text(
+            "[Service]\nType=notify\nNotifyAccess=all\nTimeoutSec=infinity\n"
+            f"ExecStart=sh /run/{name}.sh\n{setting}\n"
+        )
+    box.run("systemctl", "daemon-reload")
+    output = box.run(sys.executable, str(Path(__file__).with_name("overtime_driver.py")), "16", *units)
+    assert json.loads(output) == {name: expected for name, (_, _, expected) in units.items()}

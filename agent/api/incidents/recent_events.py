@@ -19,6 +19,7 @@ from agent.storage.notice_log import LoggedNotice
 _PLANNED_KINDS = frozenset(
     {Kind.DEPARTING, Kind.PEER_LEFT, Kind.MOVE_BEGUN, Kind.MAINTENANCE, Kind.CONFIG_LOADED, Kind.DRILL}
 )
+_PLANNED_KILL = (Kind.STOP_FORCED, Severity.ALARM)
 _OWNERSHIP_KINDS = frozenset(
     {Kind.OWNERSHIP_RELEASED, Kind.OWNERSHIP_SOUGHT, Kind.OWNERSHIP_TAKEN, Kind.OWNERSHIP_LOST}
 )
@@ -152,7 +153,7 @@ class RecentEvents:
             # The other nodes may not see the condition, and would resolve the incident at once.
             if node == self._me and was_owner and hierarchy.maintenance is None:
                 return Failure(node, describe_condition(node, notice.kind.value, notice.text), since)
-        if notice.kind is Kind.FAILOVER_BEGUN:
+        if notice.kind is Kind.FAILOVER_BEGUN or (notice.kind, notice.severity) == _PLANNED_KILL:
             why = dict(notice.phrase or {}).get("why", notice.text)
             return Failure(node, message("about", what=node, why=why), event.time)
         if notice.kind is Kind.OUT_OF_SERVICE and last is not None and last.kind is Kind.OWNERSHIP_LOST:

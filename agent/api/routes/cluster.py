@@ -61,6 +61,7 @@ from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, Restart
 from agent.core.resources.manual_stop import START, STOP
 from agent.decoding import decode_json
+from agent.executor.overtime import END_WAIT
 from agent.runtime.move_targets import CHECK_ACCESS
 
 T = TypeVar("T")
@@ -234,6 +235,7 @@ class ClusterEndpoints:
             console_post(f"{resource}/recover", self.recover, "Recover a resource", query=("keep_trials",)),
             post(f"{resource}/stop", with_timeout(self.stop), "Stop a single resource", body=AloneBody),
             post(f"{resource}/start", with_timeout(self.start), "Start a stopped resource"),
+            post(f"{resource}/end-wait", with_timeout(self.end_wait), "Time out a prolonged start or stop"),
             post(
                 "/v1/depart",
                 self.depart,
@@ -422,6 +424,11 @@ class ClusterEndpoints:
 
     async def start(self, request: Request) -> Response:
         return await self._resource_command(request, START)
+
+    async def end_wait(self, request: Request) -> Response:
+        hierarchy, tag = self._require_resource(request)
+        command = AskKit(hierarchy=hierarchy, tag=tag, node=None, verb=END_WAIT)
+        return command_response(await self._core.command(command))
 
     async def _resource_command(
         self, request: Request, verb: str, arguments: tuple[tuple[str, str], ...] = ()

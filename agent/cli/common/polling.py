@@ -110,8 +110,11 @@ class Waiter:
         cls, options: Namespace, interrupt_hint: str = _WATCH_HINT, *, interval_s: float | None = None
     ) -> Waiter:
         """Return the settings for a command's `--timeout` and `--json`."""
+        timeout_s = None if options.timeout is None else options.timeout / 1_000
+        is_idle_timeout = getattr(options, "is_idle_timeout", False)
         return cls(
-            timeout_s=None if options.timeout is None else options.timeout / 1_000,
+            timeout_s=None if is_idle_timeout else timeout_s,
+            idle_s=timeout_s if is_idle_timeout else None,
             interval_s=interval_s,
             shows_progress=not options.json,
             interrupt_hint=interrupt_hint,

@@ -38,6 +38,7 @@ from agent.api.reports import (
 from agent.api.reports.drills import DRILL_HOLD_MS
 from agent.cli import exits
 from agent.cli.common.goals import Goal, await_hierarchy, observe
+from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.common.standby import choose_standby
@@ -106,6 +107,7 @@ def run_drill(options: Namespace) -> DrillReport | int:
         return exits.REFUSED
     before = client.status()
     start_time, goals = before.time, _goals(MoveWatcher(client, before), plan)
+    kills = KillReporter(client)
     with ExitStack() as probing:
         probing.enter_context(probe or nullcontext())
         response = client.drill(_drill_request(options, node))
@@ -119,6 +121,7 @@ def run_drill(options: Namespace) -> DrillReport | int:
         if options.back:
             results = [replace(result, returned=_switch_back(client, options, result)) for result in results]
             results = [_with_whole_outage(client, plan.event, result, start_time) for result in results]
+    kills.report()
     report = DrillReport(
         event=plan.event,
         name=plan.name,

@@ -17,6 +17,7 @@ from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
 from agent.cli.common.goals import Goal, in_service_on, observe
+from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter, WaitResult, all_of
 from agent.cli.ui.status import describe_actions, is_making_progress
@@ -36,6 +37,7 @@ def leave(options: Namespace) -> int:
         for view in before.hierarchies
         if view.owner == before.node
     }
+    kills = KillReporter(client)
     revocable = not _is_stop_command()
     is_forced = options.force or not revocable
     response = client.depart(
@@ -50,6 +52,7 @@ def leave(options: Namespace) -> int:
         print_error(f"warning: {response.text}")
         client.depart(revocable=revocable)
     result, after = _await_handover(client, options, moves, goals)
+    kills.report()
     text = "; ".join(map(_describe_outcome, after.hierarchies)) or "There are no hierarchies to hand over"
     if options.json:
         print_json((replace(result, text=text) if result.reached else result).to_report())
@@ -97,7 +100,7 @@ def _await_handover(
     """
     waiter, unmet = Waiter.from_options(options), list[HierarchyView]()
     if _is_stop_command():
-        waiter = replace(waiter, timeout_s=None, idle_s=waiter.timeout_s, reconnects=False)
+        waiter = replace(waiter, timeout_s=None, idle_s=options.timeout / 1_000, reconnects=False)
 
     def evaluate(status: StatusReport) -> Observation:
         for view in status.hierarchies:
@@ -115,7 +118,8 @@ def _await_handover(
         is_stopping = any(_is_stopping_locally(status, view) for view in unmet)
         if is_stopping and _is_stop_command():
             sd_notify.notify(f"EXTEND_TIMEOUT_USEC={options.timeout * 1_000 + EXIT_MARGIN_S * 1_000_000}")
-        return replace(all_of(observations), active=is_stopping)
+        combined = all_of(observations)
+        return replace(combined, active=is_stopping or (combined.active and not _is_stop_command()))
 
     result, status = waiter.until(client.status, evaluate)
     if status.departing is False:

@@ -20,6 +20,7 @@ from agent.cli.common.goals import (
     phase_on,
     stopped_everywhere,
 )
+from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter, WaitResult, all_of, pending
 from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
@@ -48,6 +49,7 @@ def _set_maintenance(
         return exits.USAGE
     client = AgentClient(options.socket)
     evacuation = _Evacuation(client, options.name) if move else None
+    kills = KillReporter(client)
     response = client.maintain(options.name, for_ms=for_ms, why=reason, stop=stop, move=move)
     if not response.accepted:
         if options.json:
@@ -58,6 +60,8 @@ def _set_maintenance(
     if not options.json:
         print_line(response.text)
     result, status = _wait(client, options, evacuation)
+    if stop or move:
+        kills.report()
     if options.json:
         print_json((replace(result, text=response.text) if result.reached else result).to_report())
     elif result.reached:

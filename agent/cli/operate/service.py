@@ -34,6 +34,7 @@ from agent.cli.common.goals import (
     recovered,
     resource_stopped,
 )
+from agent.cli.common.kills import KillReporter
 from agent.cli.common.move_drain import DrainReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Waiter, WaitResult
@@ -176,6 +177,9 @@ def _note_whole_stop(status: StatusReport, name: str) -> None:
 def recover(options: Namespace) -> int:
     """Run `kage recover`: retry a failed resource and wait until it is in service."""
     client = AgentClient(options.socket)
+    if getattr(options, "end_wait", False):
+        options.no_wait = True
+        return await_result(client, options, client.end_wait(options.name), recovered(options.name))
     if getattr(options, "abandon", False):
         status, name = client.status(), options.name
         if all(record.hierarchy != name for record in status.operations):  # Its hierarchy may be deleted.
@@ -284,6 +288,7 @@ def run_steps(
     reverts it and amends its result.
     """
     step, *remaining = steps
+    kills = KillReporter(client)
     response = step.send()
     if response.accepted and not options.json:
         print_line(response.text)
@@ -292,6 +297,7 @@ def run_steps(
         drain = DrainReporter(client, step.goal)
         result = await_hierarchy(Waiter.from_options(options), client, step.name, drain.evaluate)
         drain.report()
+        kills.report()
         if undo is not None and not (result.reached or result.timed_out):
             result = undo(result)
         took_s += result.took_s

@@ -13,6 +13,7 @@ from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import MoveReport
 from agent.api.reports.commands import SequenceReport
 from agent.cli import exits
+from agent.cli.common.kills import KillReporter
 from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.pools.reports import PoolShown
@@ -35,6 +36,7 @@ class _Watcher:
         """Poll until each operation has finished or failed, and return the exit code."""
         # Each operation has its own timeout. This one applies to an agent that does not respond.
         waiter = Waiter(idle_s=self._timeout_ms / 1_000 if self._timeout_ms else None, interrupt_hint="")
+        kills = KillReporter(self._client)
         try:
             result, _ = waiter.until(self._fetch, self._print_progress)
         except NO_RESPONSE:
@@ -43,6 +45,8 @@ class _Watcher:
         except KeyboardInterrupt:
             self._interrupt()
             raise
+        if not self._up:
+            kills.report()
         return self._report_result(round(result.took_s * 1_000))
 
     def _fetch(self) -> SequenceReport:

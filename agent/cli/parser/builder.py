@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from argparse import ArgumentParser
+from argparse import Action, ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -81,6 +81,30 @@ def add_timeout(parser: ArgumentParser, default: str | None = None) -> None:
         default=default,
         metavar="TIME",
         help=f"how long to wait for the operation to complete (default: {described})",
+    )
+
+
+class _ExplicitTimeout(Action):
+    """Stores `--timeout`, and records that it limits the whole wait."""
+
+    def __call__(
+        self, _parser: ArgumentParser, namespace: Namespace, values: object, _option: str | None = None
+    ) -> None:
+        namespace.timeout = values
+        namespace.is_idle_timeout = False
+
+
+def add_idle_timeout(parser: ArgumentParser, default: str) -> None:
+    """Add `--timeout` with a default that does not expire while a resource is starting or stopping."""
+    parser.set_defaults(is_idle_timeout=True)
+    parser.add_argument(
+        "--timeout",
+        action=_ExplicitTimeout,
+        type=duration_ms,
+        default=default,
+        metavar="TIME",
+        help="how long to wait for the operation to complete (default: until no resource action has run for "
+        f"{default})",
     )
 
 

@@ -10,7 +10,7 @@ from agent.cli.parser.builder import (
     add_force_quorum,
     add_hierarchy,
     add_hierarchy_or_all,
-    add_timeout,
+    add_idle_timeout,
     add_wait_options,
 )
 from agent.cli.parser.values import duration_ms, long_duration_ms, task_number
@@ -157,7 +157,14 @@ def _recover(commands: CommandGroup) -> None:
         "run local recovery of a resource, and clear the recorded failures of its hierarchy",
     )
     parser.add_argument("name", metavar="TAG", help="the tag of the resource to recover")
-    parser.add_argument(
+    alternatives = parser.add_mutually_exclusive_group()
+    alternatives.add_argument(
+        "--end-wait",
+        action="store_true",
+        help="instead, let a start or stop that has outlasted its timeout fail now; data that the "
+        "application has not saved may be lost",
+    )
+    alternatives.add_argument(
         "--abandon",
         action="store_true",
         help="instead, give up the interrupted `protect`, `unprotect` or `mirror restore` of the hierarchy "
@@ -188,7 +195,7 @@ def _leave(commands: CommandGroup) -> None:
         "move everything that runs on this node to other nodes, before the host is shut down",
     )
     add_force_quorum(parser, moves=True)
-    add_timeout(parser, "5min")
+    add_idle_timeout(parser, "5min")
     parser.add_argument(
         "--require-handover",
         action="store_true",
@@ -239,7 +246,7 @@ def _maintenance(commands: CommandGroup) -> None:
     turn_on.add_argument(
         "--move", action="store_true", help="move the node's hierarchies or pool instances to other nodes"
     )
-    add_timeout(turn_on, "60s")
+    add_idle_timeout(turn_on, "60s")
 
 
 def _drain(commands: CommandGroup) -> None:

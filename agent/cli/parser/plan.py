@@ -8,8 +8,8 @@ from agent.cli.parser.builder import (
     add_file,
     add_force_move,
     add_force_quorum,
+    add_idle_timeout,
     add_package,
-    add_timeout,
 )
 from agent.cli.parser.values import host_port
 
@@ -117,7 +117,7 @@ def _drill(commands: CommandGroup) -> None:
             metavar="HOST:PORT",
             help="measure the outage that clients see by connecting to this address repeatedly",
         )
-        add_timeout(event, "5min")
+        add_idle_timeout(event, "5min")
     events.add(
         "reports",
         "operate.drill:show_reports",

@@ -19,6 +19,7 @@ from agent.config.toml.reader import Table, parameters_of, read_key, read_known,
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 from agent.core.ids import NodeId, Tag
 from agent.core.model import Resource, Thing
+from recovery_kits.sdk.workload import ShowsWorkload
 
 T = TypeVar("T")
 Address = IPv4Address | IPv6Address
@@ -100,6 +101,8 @@ class ResourceDraft:
     health_checks: HealthChecks
     has_start_timeouts: bool = False
     adaptive_checks: frozenset[NodeId] = frozenset()
+    explicit_timeouts: frozenset[str] = frozenset()  # The keys of its `timeouts` table.
+    shows_workload: bool = False
 
     @property
     def is_tracked(self) -> bool:
@@ -136,6 +139,9 @@ class ResourceDraft:
             reasserts=self.reasserts,
             replicated=self.replicated,
             may_lose=self.may_lose,
+            may_prolong_start=self.shows_workload
+            and self.explicit_timeouts.isdisjoint({"restore", "recover"}),
+            may_prolong_stop=self.shows_workload and "remove" not in self.explicit_timeouts,
             touches=tuple(dict.fromkeys(managed for objects in self.touches.values() for managed in objects)),
         )
 
@@ -220,6 +226,8 @@ def read_resource(
         notes=_collect(kit.notes, parameters) if kit else (),
         health_checks=health_checks,
         has_start_timeouts=isinstance(limits, dict) and not _START_TIMEOUTS.isdisjoint(limits),
+        explicit_timeouts=frozenset(limits if isinstance(limits, dict) else ()),
+        shows_workload=kit is not None and issubclass(kit, ShowsWorkload),
         adaptive_checks=find_adaptive_checks(table, health_checks),
     )
 

@@ -115,7 +115,8 @@ def _stop_timeout_ms(context: NodeContext, name: HierarchyId) -> int:
     """Return how long a stop may wait: the longest graceful stop at each level of dependents, added up."""
     timeout_ms, level = 0, _dependents(context, name)
     while level:
-        timeout_ms += max(context.machines[other].spec.remove_ms for other in level)
+        specs = [context.machines[other].spec for other in level]
+        timeout_ms += max(spec.remove_ms + spec.stop_overtime_ms for spec in specs)
         level = list({dependent for other in level for dependent in _dependents(context, other)})
     return timeout_ms
 

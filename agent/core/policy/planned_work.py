@@ -1,13 +1,14 @@
-"""Distinguishes planned stops and starts from those that a failure causes. No decision depends on this."""
+"""Distinguishes planned stops and starts from those that a failure causes."""
 
 from __future__ import annotations
 
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.events import DrainChanged
-from agent.core.ids import HierarchyId
+from agent.core.ids import HierarchyId, Tag
 from agent.core.phrases import message
 from agent.core.policy import maintenance
+from agent.core.resources.machine import HierarchyMachine
 
 
 def is_in_progress(context: NodeContext, name: HierarchyId) -> bool:
@@ -17,6 +18,14 @@ def is_in_progress(context: NodeContext, name: HierarchyId) -> bool:
         return hierarchy.leaving.planned
     is_first_attempt = hierarchy.planned_start and hierarchy.trouble is None and not hierarchy.tries
     return is_first_attempt and context.authority.register(name).owner == context.state.me
+
+
+def stops_resource(context: NodeContext, machine: HierarchyMachine, tag: Tag) -> bool:
+    """Return whether the stop of a resource on this node is planned work, which includes a host shutdown."""
+    hierarchy = machine.state
+    if hierarchy.leaving is None:
+        return hierarchy.resources[tag].is_excluded
+    return hierarchy.leaving.planned or context.state.departing
 
 
 def is_release_planned(context: NodeContext, name: HierarchyId) -> bool:

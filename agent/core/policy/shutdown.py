@@ -15,7 +15,7 @@ from dataclasses import replace
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import CancelAction, Effect, Kind, Severity, notify
-from agent.core.enums import REMOVALS, OnShutdown, Quorum
+from agent.core.enums import REMOVALS, OnShutdown, PeerStanding, Phase, Quorum
 from agent.core.events import SelfFenceTimersReady
 from agent.core.ids import NEVER, HierarchyId, Instant, later
 from agent.core.messages import Register
@@ -104,7 +104,19 @@ def departure_deadline(context: NodeContext) -> Instant:
         is_ordered = any(spec.waits_for for spec in specs)
         # Each remove may time out and be followed by a forced remove.
         wait_ms += 2 * (sum(remove_ms) if is_ordered else max(remove_ms, default=0))
+        if (overtime_ms := sum(spec.stop_overtime_ms for spec in specs)) and _is_stop_running(context):
+            wait_ms += overtime_ms
     return later(state.stopped_at, wait_ms)
+
+
+def _is_stop_running(context: NodeContext) -> bool:
+    """Return whether this node or a live peer is stopping a hierarchy, or waits for its turn to do so."""
+    peers = [peer for peer in context.state.peers if context.peer_status(peer) is PeerStanding.ALIVE]
+    reports = filter(None, (context.peer_report(peer, name) for peer in peers for name in context.machines))
+    return is_stopping_resources(context) or any(
+        report.phase is Phase.STOPPING or (report.leaving and report.phase is Phase.RUNNING)
+        for report in reports
+    )
 
 
 def release_if_stopped(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:

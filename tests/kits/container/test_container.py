@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec import structs
@@ -385,3 +386,24 @@ def test_force_remove_kills_container_if_engine_hangs_after_inspection(engine: F
     kit.limits = Limits(remove_ms=200)
     asyncio.run(asyncio.wait_for(kit(run).force_remove(), 10))
     assert engine.processes[0].poll() == -9
+
+
+@pytest.mark.parametrize(
+    ("options", "is_planned", "code"),
+    [
+        (("--stop-timeout=600",), True, 0),
+        (("--stop-timeout", "-1"), True, 0),
+        (("--stop-timeout=600",), False, -9),
+        ((), True, -9),
+    ],
+)
+def test_planned_stop_may_use_container_stop_timeout(engine, kit, options, is_planned, code) -> None:
+    saves = "sleep 0.3; exit 0" if code == 0 else ""
+    engine.program = ("sh", "-c", f"trap '{saves}' TERM; echo; while :; do sleep 0.05; done")
+    shop = kit(engine, options=options, stop_within_ms=1)
+    stops = Mock(may_continue=lambda _tag: is_planned)
+    shop.tools = replace(shop.tools, planned_stops=stops, authority=Mock(ms_left=lambda: 0))
+    asyncio.run(shop.restore())
+    asyncio.run(shop.remove())
+    assert engine.processes[0].poll() == code
+    assert stops.report_kill.called == bool(code)

@@ -11,7 +11,9 @@ from dataclasses import replace
 
 import pytest
 
+from recovery_kits.contract import ALWAYS
 from recovery_kits.linux import shutdown
+from recovery_kits.linux.shutdown import ShutdownResult, follow_shutdown
 from recovery_kits.testing import tools
 from tests.kits.fakes import ScriptedRunner
 
@@ -66,3 +68,17 @@ def test_progress_stops_counting_when_lease_is_lost() -> None:
         lambda: [os.getpid()], stall_s=0.05, limit_s=HOUR_S, authority=ExpiringAuthority(3)
     )
     assert not asyncio.run(asyncio.wait_for(wait, 60))
+
+
+@pytest.mark.parametrize(("may_continue", "result"), [(True, "EXITED"), (False, "TIMED_OUT")])
+def test_only_planned_shutdown_outlasts_its_limit(may_continue, result) -> None:
+    exits = iter([False, False, True])
+    shutdown = follow_shutdown(
+        lambda _timeout_s: asyncio.sleep(0, next(exits)),
+        lambda: asyncio.sleep(0, result=True),
+        stall_s=600,
+        limit_s=0,
+        authority=ALWAYS,
+        may_continue=lambda: may_continue,
+    )
+    assert asyncio.run(shutdown) is ShutdownResult[result]

@@ -1,0 +1,29 @@
+"""Warns on stderr that a command's planned work has killed an application."""
+
+from __future__ import annotations
+
+import time
+
+from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from agent.cli.common.aborts import events_since
+from agent.cli.ui.terminal import print_error
+
+
+class KillReporter:
+    """The reporter of the kills that happen after its creation."""
+
+    def __init__(self, client: AgentClient) -> None:
+        self._client = client
+        self._since_time = time.time()
+
+    def report(self) -> None:
+        """Print a warning for each application that was killed."""
+        try:
+            history = self._client.history(HistoryQuery(severity="alarm"))
+        except ApiError:
+            return  # The command's result does not depend on the events.
+        for event in events_since(history, self._since_time):
+            if (event.phrase or {}).get("id") == "planned-kill":
+                print_error(f"warning: on {event.node}, {event.text}")

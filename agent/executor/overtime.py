@@ -1,0 +1,149 @@
+"""Lets a start, or the planned stop of a healthy application, outlast its default timeout while it works.
+
+The application is observed from half of the timeout on, so an ordinary action costs nothing. Each sign of
+progress then grants another half of the timeout. The unit or the container enforces its own limit.
+
+Invariants:
+- A timeout that the configuration sets is never prolonged, and neither is an action after a lost lease.
+- A start needs disk I/O or a request for more time, because a process that spins also uses the CPU.
+- For a stop, any activity of the application is enough, because killing it loses data.
+- An action without progress times out exactly as it would without this module.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from agent.core.context import NodeContext
+from agent.core.effects import Kind, Notice, Severity, StartAction, notify
+from agent.core.enums import REMOVALS, Action, Outcome
+from agent.core.ids import Tag
+from agent.core.phrases import message
+from agent.core.policy import planned_work
+from agent.core.resources.machine import HierarchyMachine
+from agent.executor.work_meter import WorkMeter
+from agent.system.clock import boottime_ms
+from agent.system.conditions import Conditions
+from recovery_kits.sdk.workload import PlannedStops, ShowsWorkload
+
+END_WAIT = "end-wait"  # The verb of the control request with which the operator ends a prolonged action.
+SAMPLES_PER_TIMEOUT = 60
+MIN_DISK_BYTES = 1 << 20  # Less than this in half of a timeout may be only the log of a retry loop.
+_STARTS = frozenset({Action.RESTORE, Action.RECOVER})
+
+
+@dataclass
+class _WatchedAction:
+    """A running start or stop. Times are in seconds on the event loop's clock."""
+
+    request: StartAction
+    max_ms: int = 0  # The longest that progress may prolong the action, or 0.
+    is_planned_stop: bool = False
+    is_kill_reported: bool = False
+    granted_until_s: float = -math.inf
+    meter: WorkMeter = field(default_factory=WorkMeter)
+    disk_bytes: int = 0  # The disk I/O since the last sign of progress.
+
+
+class Overtime(PlannedStops):
+    """The extra time of this node's running starts and stops."""
+
+    def __init__(
+        self, conditions: Conditions | None = None, emit: Callable[[Notice], object] = lambda _notice: None
+    ) -> None:
+        self._conditions = conditions or Conditions(emit)
+        self._emit = emit
+        self._context: NodeContext | None = None
+        self._actions = dict[Tag, _WatchedAction]()
+        self._unstarted = set[Tag]()  # The resources whose last start has not succeeded.
+
+    def after_step(self, context: NodeContext) -> None:
+        """Use the core's current state for the decisions that follow."""
+        self._context = context
+
+    def begin(self, request: StartAction) -> None:
+        """Classify an action that the core has just requested. A later command does not change that."""
+        machine = self._find_machine(request)
+        if machine is None or self._context is None:
+            return
+        tag = request.tag
+        spec = machine.spec_of(tag)
+        if request.action in _STARTS:
+            self._unstarted.add(tag)
+            self._actions[tag] = _WatchedAction(request, request.most_ms if spec.may_prolong_start else 0)
+        elif request.action in REMOVALS and planned_work.stops_resource(self._context, machine, tag):
+            needed = (machine.state.resources[other] for other in (tag, *machine.dependencies(tag)))
+            is_healthy = tag not in self._unstarted and not any(record.failed_why for record in needed)
+            may_prolong = request.action is Action.REMOVE and is_healthy and spec.may_prolong_stop
+            max_ms = spec.max_stop_ms if may_prolong else 0
+            self._actions[tag] = _WatchedAction(request, max_ms, is_planned_stop=True)
+
+    def finish(self, request: StartAction, outcome: Outcome) -> None:
+        """Forget a finished action, and end its condition."""
+        if outcome is Outcome.OK:
+            self._unstarted.discard(request.tag)
+        if self._actions.pop(request.tag, None) is not None:
+            self._conditions.clear(Kind.ACTION_PROLONGED, request.tag)
+
+    def may_continue(self, tag: str) -> bool:
+        """Return whether a resource is in a planned stop that its activity may prolong."""
+        action = self._actions.get(Tag(tag))
+        return action is not None and action.is_planned_stop and self.may_prolong(Tag(tag))
+
+    def may_prolong(self, tag: Tag) -> bool:
+        """Return whether progress may prolong the running action of a resource."""
+        action = self._actions.get(tag)
+        if action is None or not action.max_ms or (machine := self._find_machine(action.request)) is None:
+            return False
+        return machine.state.harmless_by is None and not machine.state.ending
+
+    def granted_until_s(self, tag: Tag) -> float:
+        """Return the loop time until which progress has prolonged the running action of a resource."""
+        return self._actions[tag].granted_until_s if self.may_prolong(tag) else -math.inf
+
+    def report_kill(self, tag: str) -> None:
+        """Raise an alarm if it was planned work that has killed a resource's application."""
+        action = self._actions.get(Tag(tag))
+        if action is None or not action.is_planned_stop or action.is_kill_reported:
+            return
+        action.is_kill_reported = True
+        text = message("planned-kill", tag=tag)
+        name = action.request.hierarchy
+        effect = notify(boottime_ms(), Kind.STOP_FORCED, Severity.ALARM, text, hierarchy=name, tag=Tag(tag))
+        self._emit(effect.notice)
+
+    def announce(self, request: StartAction) -> None:
+        """Show in the status of every node that an action has outlasted its timeout."""
+        tag = request.tag
+        is_stop = request.action in REMOVALS
+        text = message("stop-prolonged", tag=tag) if is_stop else message("start-prolonged", tag=tag)
+        self._conditions.set(Kind.ACTION_PROLONGED, tag, text, hierarchy=request.hierarchy, tag=tag)
+
+    async def watch(self, tag: Tag, kit: ShowsWorkload, is_exempt: Callable[[], bool]) -> None:
+        """Grant time for the progress of a resource's action, except while `is_exempt`, until cancelled."""
+        action = self._actions[tag]
+        clock = asyncio.get_running_loop().time
+        timeout_s = action.request.limit_ms / 1_000
+        latest_s = clock() + action.max_ms / 1_000
+        await asyncio.sleep(timeout_s / 2)
+        while True:
+            if await _has_progressed(action, kit) and not is_exempt():
+                action.granted_until_s = min(clock() + timeout_s / 2, latest_s)
+            await asyncio.sleep(timeout_s / SAMPLES_PER_TIMEOUT)
+
+    def _find_machine(self, request: StartAction) -> HierarchyMachine | None:
+        machine = self._context.machines.get(request.hierarchy) if self._context else None
+        return machine if machine is not None and request.tag in machine.state.resources else None
+
+
+async def _has_progressed(action: _WatchedAction, kit: ShowsWorkload) -> bool:
+    workload = await kit.find_workload(action.request.action)
+    work = await asyncio.to_thread(action.meter.measure, workload)
+    action.disk_bytes += work.disk_bytes
+    if action.disk_bytes >= MIN_DISK_BYTES:
+        action.disk_bytes = 0
+        return True
+    return workload.has_requested_time or (action.is_planned_stop and work.cpu_ns > 0)

@@ -1,0 +1,37 @@
+"""The interface with which a kit lets a slow start or a planned stop outlast its default timeout."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection
+from typing import NamedTuple
+
+from agent.core.enums import Action
+
+
+class Workload(NamedTuple):
+    """The processes that are starting or stopping an application."""
+
+    pids: Collection[int] = ()
+    # The root processes of stop commands. Such a command may only be polling a frozen application.
+    command_pids: Collection[int] = ()
+    has_requested_time: bool = False  # Whether the application has had its supervisor extend a timeout.
+
+
+class ShowsWorkload(ABC):
+    """An additional base class for a kit whose actions `agent.executor.overtime` may prolong."""
+
+    @abstractmethod
+    async def find_workload(self, action: Action) -> Workload:
+        """Return the processes whose work advances the running `action`. The method raises no exception."""
+
+
+class PlannedStops:
+    """The agent's knowledge of planned stops. This base class suits a kit that runs without an agent."""
+
+    def may_continue(self, tag: str) -> bool:  # noqa: ARG002 (used by overrides)
+        """Return whether the running stop of a resource may outlast the kit's share of `timeouts.remove`."""
+        return False
+
+    def report_kill(self, tag: str) -> None:
+        """Report that a resource's application was killed, which raises an alarm during planned work."""

@@ -1,0 +1,219 @@
+"""Tests of starts and planned stops that outlast their timeouts, with real agents in virtual time.
+
+The default timeouts are divided by ten: a stop has 12 s, and a start has 30 s.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from agent.config.tables import ResourceTable
+from agent.executor import work_meter
+from agent.executor.work_meter import Work
+from recovery_kits.sdk.workload import ShowsWorkload, Workload
+from tests.support.virtual_cluster import cluster_toml, resource_toml, simulate
+from tests.support.virtual_cluster.devices import VirtualKit
+
+pytestmark = pytest.mark.slow
+
+LOSS = "planned work had to kill app-db, so data that it had not saved may be lost"
+
+
+@pytest.fixture(autouse=True)
+def application(monkeypatch):
+    """Return the rates at which the application works, and the duration of its next start."""
+    application = SimpleNamespace(cpu_ns=1, disk_bytes=0, requests_time=False, start_s=0)
+
+    class ObservedKit(VirtualKit, ShowsWorkload):
+        async def restore(self):
+            await super().restore()
+            start_s, application.start_s = application.start_s, 0
+            await asyncio.sleep(start_s)
+
+        async def force_remove(self):
+            self.tools.report_kill("killed")
+            await super().force_remove()
+
+        async def find_workload(self, _action):
+            return Workload([1], has_requested_time=application.requests_time)
+
+    def read_counters(_pid):
+        seconds = int(time.monotonic())
+        return Work(seconds * application.cpu_ns, seconds * application.disk_bytes)
+
+    def core_limits(table, original=ResourceTable.core_limits):
+        return replace(original(table), remove_ms=12_000, restore_ms=30_000)
+
+    monkeypatch.setattr("tests.support.virtual_cluster.system.VirtualKit", ObservedKit)
+    monkeypatch.setattr("agent.cli.common.polling.POLL_INTERVAL_S", 1.0)
+    monkeypatch.setattr(work_meter, "_read_counters", read_counters)
+    monkeypatch.setattr(ResourceTable, "core_limits", core_limits)
+    return application
+
+
+def durations_s(host, action):
+    notices = [entry.notice for entry in host.notices("action-finished")]
+    return [round(notice.took_ms / 1_000) for notice in notices if notice.action.value == action]
+
+
+@pytest.mark.parametrize(
+    "command", ["switchover app", "restart app-db", "stop app", "stop app-db", "maintenance on a --move"]
+)
+def test_planned_stop_and_its_command_wait_for_active_application(command) -> None:
+    async def scenario(cluster):
+        await cluster.start(
+            cluster_toml(stop="65s" if "--move" in command else "15s") + resource_toml("app", "other")
+        )
+        result = await cluster["b"].kage(*command.split())
+        assert (result.code, result.stderr) == (0, "")
+        assert "app-db" in [entry.detail for entry in cluster.happened("stopped")]
+        assert not cluster.happened("forced", "fenced")
+        assert len(cluster["a"].notices("action-prolonged")) == 1
+        assert not cluster["a"].status().conditions
+
+    simulate(scenario)
+
+
+def test_explicit_timeout_of_command_ends_only_its_wait() -> None:
+    async def scenario(cluster):
+        await cluster.start(cluster_toml(stop="20s"))
+        assert "timed out" in (await cluster["a"].kage("leave", "--timeout", "5s")).stderr
+        await cluster.until(lambda: cluster.hosts_running("app-db") == ["b"])
+        assert not cluster.happened("forced")
+
+    simulate(scenario)
+
+
+@pytest.mark.long
+def test_configuration_change_waits_for_active_application() -> None:
+    async def scenario(cluster):
+        text = cluster_toml(stop="90s")
+        await cluster.start(text)
+        file = cluster["b"].config_file.with_name("new.toml")
+        file.write_text(text.replace('id = "app-db"', 'id = "other"'))
+        result = await cluster["b"].kage("config", "apply", str(file))
+        assert result.code == 0, result
+        await cluster.until(lambda: cluster.hosts_running("other"))
+
+    simulate(scenario)
+
+
+@pytest.mark.long
+def test_shutdown_of_all_hosts_keeps_order_and_votes_during_prolonged_stop() -> None:
+    async def scenario(cluster):
+        text = cluster_toml("abc", hierarchies={"base": "b"})
+        text += '[hierarchy.app]\nnodes = ["a"]\nwaits_for = ["base"]\n'
+        await cluster.start(text + resource_toml("app", "app-db", stop="70s"))
+        await asyncio.gather(*(cluster[name].shut_down() for name in "abc"))
+        assert not cluster.happened("forced", "fenced")
+        assert [entry.detail for entry in cluster.happened("stopped")] == ["app-db", "base-db"]
+        assert not any("dismiss" in line for line in cluster.trace)
+
+    simulate(scenario)
+
+
+def test_stopping_agent_finishes_prolonged_stop() -> None:
+    async def scenario(cluster):
+        await cluster.start(cluster_toml(stop="45s"))
+        await cluster["a"].kage("switchover", "--no-wait")
+        await cluster["a"].stop_agent()
+        await cluster.until(lambda: cluster.hosts_running("app-db") == ["b"], 20)
+        assert not cluster.happened("forced", "fenced")
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    "command", ["switchover", "leave", "maintenance on a --move", "stop --all", "drill switchover app --yes"]
+)
+def test_frozen_stop_is_killed_in_time_and_reported(application, command) -> None:
+    async def scenario(cluster):
+        await cluster.start(cluster_toml(stop="1h"))
+        application.cpu_ns = 0
+        assert LOSS in (await cluster["a"].kage(*command.split())).stderr
+        assert durations_s(cluster["a"], "remove")[-1] == 12
+        assert cluster["a"].notices("stop-forced")[-1].notice.severity.value == "alarm"
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("setting", "seconds"), [('timeouts.remove = "2min"', 12), ("", 25)])
+def test_active_stop_ends_at_explicit_timeout_or_maximum(monkeypatch, setting, seconds) -> None:
+    async def scenario(cluster):
+        await cluster.start(cluster_toml(stop="1h") + setting)
+        assert LOSS in (await cluster["b"].kage("switchover")).stderr
+        assert durations_s(cluster["a"], "remove")[-1] == seconds
+
+    monkeypatch.setattr("agent.core.model.MAX_PROLONGED_STOP_MS", 25_000)
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_planned", [False, True])
+def test_stop_of_failed_application_is_not_prolonged(is_planned) -> None:
+    async def scenario(cluster):
+        settings = f"local_recovery = false\nfailover = {str(not is_planned).lower()}"
+        await cluster.start(cluster_toml(stop="1h") + settings)
+        cluster["a"].broken.add("app-db")
+        await cluster.until(lambda: cluster["a"].notices("resource-failed"))
+        if is_planned:
+            await cluster["a"].kage("stop", "app", "--no-wait")
+        await cluster.until(lambda: cluster.happened("forced"), 14)
+        assert len(cluster["a"].notices("stop-forced")) == 1 + is_planned
+
+    simulate(scenario)
+
+
+def test_lost_lease_ends_prolonged_stop() -> None:
+    async def scenario(cluster):
+        settings = 'on_authority_lost = "stop"\nstop_timeout = "20s"'
+        await cluster.start(cluster_toml("abc", stop="1h", settings=settings))
+        await cluster["a"].kage("switchover", "--no-wait")
+        await cluster.until(lambda: cluster["a"].notices("action-prolonged"))
+        cluster.network.isolate("a")
+        await cluster.until(lambda: cluster.happened("forced"), 10)
+        assert not cluster.happened("fenced")
+
+    simulate(scenario)
+
+
+def test_operator_sees_and_ends_wait_on_any_node() -> None:
+    async def scenario(cluster):
+        await cluster.start(cluster_toml(stop="1h"))
+        end_wait = ("recover", "app-db", "--end-wait")
+        switchover = asyncio.create_task(cluster["a"].kage("switchover"))
+        await asyncio.sleep(3)
+        assert "has outlasted its timeout" in (await cluster["b"].kage(*end_wait)).stderr
+        await asyncio.sleep(15)
+        for name in "ab":
+            assert " ".join(end_wait) in " ".join((await cluster[name].kage("status")).stdout.split())
+        assert (await cluster["b"].kage(*end_wait)).code == 0
+        assert LOSS in (await switchover).stderr
+        assert cluster.hosts_running("app-db") == ["b"]
+        assert (await cluster["b"].kage(*end_wait)).code == 1
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("behaviour", "setting", "seconds"),
+    [
+        pytest.param({"disk_bytes": 1 << 20}, "", 40, id="recovering"),
+        pytest.param({"requests_time": True}, "", 40, id="extending"),
+        pytest.param({"cpu_ns": 10**9, "disk_bytes": 4_096}, "", 30, id="spinning-and-logging"),
+        pytest.param({"disk_bytes": 1 << 20}, 'timeouts.restore = "5min"', 30, id="explicit"),
+        pytest.param({"disk_bytes": 1 << 20}, 'timeouts.max_restore = "35s"', 35, id="maximum"),
+    ],
+)
+def test_start_outlasts_default_timeout_only_with_progress(application, behaviour, setting, seconds) -> None:
+    async def scenario(cluster):
+        await cluster.start(cluster_toml() + setting)
+        vars(application).update(behaviour, start_s=40)
+        assert (await cluster["a"].kage("switchover")).code == (0 if seconds == 40 else 1)
+        assert durations_s(cluster["b"], "restore") == [seconds]
+
+    simulate(scenario)
