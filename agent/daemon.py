@@ -50,6 +50,7 @@ from agent.system.instance_lock import DirectoryInUseError, lock_directories, ma
 from agent.system.memory import tune_malloc
 from agent.system.realtime import enable_realtime
 from agent.system.text import sanitize
+from agent.system.threads import STARTER, ThreadPool
 from recovery_kits.linux.sockets import port_holders
 
 if TYPE_CHECKING:
@@ -289,8 +290,11 @@ def _run_event_loop(
     open_agent: Callable[[], Awaitable[Agent]], startup: StartupConfig, socket_path: Path
 ) -> int:
     """Run the agent in a new event loop, complete a pending rolling restart, and return the exit code."""
+    for feature in enable_realtime():
+        _log.info("The agent is running without %s", feature)
     try:
-        with asyncio.Runner() as runner:
+        with STARTER.running(), asyncio.Runner() as runner:
+            runner.get_loop().set_default_executor(ThreadPool(None, "asyncio"))
             signals = _Signals(runner.get_loop())
             agent = runner.run(_open(open_agent))
             log.set_redactor(agent.redact)
@@ -327,8 +331,6 @@ def _report_failure(agent: Agent, group: ExceptionGroup[Exception]) -> None:
 
 
 async def _open(open_agent: Callable[[], Awaitable[Agent]]) -> Agent:
-    for feature in enable_realtime():
-        _log.info("The agent is running without %s", feature)
     try:
         return await open_agent()
     except BaseException:
@@ -493,9 +495,9 @@ async def _reload_on_change(agent: Agent, reloader: Reloader, changes: asyncio.Q
     """
     await agent.running.wait()
     file_watcher = await _import_in_thread("agent.reconfig.file_watcher")
-    with contextlib.ExitStack() as stack:
+    async with contextlib.AsyncExitStack() as stack:
         for path in (agent.config.source, agent.config.key_file):
-            stack.enter_context(file_watcher.ConfigWatch(path, lambda: _queue_reload(changes)))
+            await stack.enter_async_context(file_watcher.ConfigWatch(path, lambda: _queue_reload(changes)))
         await reloader.start()  # The files may have changed since they were read at startup.
         while True:
             try:

@@ -18,6 +18,8 @@ import threading
 import time
 from dataclasses import dataclass, field
 
+from agent.system.threads import start_thread
+
 REFRESH_INTERVAL_S = 30.0
 MIN_REFRESH_INTERVAL_S = 1.0  # applies after a connection has failed
 # AWS returns only some of an endpoint's addresses in each response, so earlier ones serve as fallbacks. They
@@ -93,12 +95,17 @@ class Resolver:
             entry, now_s = self._entries.setdefault(host, _Entry()), time.monotonic()
             if entry.resolving or now_s - entry.started_at_s < max_age_s:
                 return
-            try:
-                threading.Thread(target=self._resolve, args=(host, entry), name="dns", daemon=True).start()
-            except RuntimeError as error:  # The host has run out of threads.
+            entry.resolving = True
+            entry.started_at_s = now_s
+            lookup = start_thread("dns", lambda: self._resolve(host, entry))
+            lookup.add_done_callback(lambda _: self._record_thread_error(entry, lookup.exception()))
+
+    def _record_thread_error(self, entry: _Entry, error: BaseException | None) -> None:
+        if error is not None:  # The host has run out of threads.
+            with self._changed:
+                entry.resolving = False
+                entry.started_at_s = -math.inf
                 entry.error = str(error)
-            else:
-                entry.resolving, entry.started_at_s = True, now_s
 
     def record_failure(self, host: str, address: str) -> None:
         """Try `address` last from now on, and look for new addresses of `host`."""

@@ -24,7 +24,6 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
@@ -46,6 +45,7 @@ from agent.aws.timeouts import (
     using,
 )
 from agent.system.blocking import shielded
+from agent.system.threads import ThreadPool, ThreadStartError
 from recovery_kits.contract import Authority, Service
 
 if TYPE_CHECKING:
@@ -137,11 +137,9 @@ class AwsSession:
         max_factor = max(lease_ms / read_timeout_ms, MIN_GROWTH_LIMIT)
         self._scales = defaultdict[str, TimeoutScale](lambda: TimeoutScale(max_factor))  # by API
         self._keep_connected, self._max_calls = keep_connected, threads
-        self._threads = self._call_threads = ThreadPoolExecutor(threads, thread_name_prefix="aws")
+        self._threads = self._call_threads = ThreadPool(threads, "aws")
         if precede is not None:
-            self._call_threads = ThreadPoolExecutor(
-                threads, thread_name_prefix="aws-first", initializer=precede
-            )
+            self._call_threads = ThreadPool(threads, "aws-first", precede)
         self._slots = asyncio.Semaphore(threads)
         self._in_flight: set[asyncio.Future[Any]] = set()
         self._identity_lock = asyncio.Lock()
@@ -438,7 +436,7 @@ class AwsSession:
         work: Callable[[], T],
         *,
         role: str | None = None,
-        pool: ThreadPoolExecutor | None = None,
+        pool: ThreadPool | None = None,
     ) -> T:
         """Run `work` in a worker thread, and raise AwsError if it has not finished within `timeout_s`.
 
@@ -448,11 +446,13 @@ class AwsSession:
         try:
             async with asyncio.timeout(timeout_s):
                 await self._slots.acquire()
-                call = asyncio.wrap_future(self._submit(operation, work, pool or self._threads))
+                call = asyncio.wrap_future((pool or self._threads).submit(work))
                 sent = True
                 self._in_flight.add(call)
                 call.add_done_callback(self._on_call_done)
                 return await shielded(call)  # The slot stays occupied until the thread finishes.
+        except ThreadStartError as error:
+            raise AwsError(AwsFault.NETWORK, operation, "NoThread", text=str(error)) from error
         except TimeoutError as error:
             text = (
                 f"no response within {timeout_s or 0:g} s"
@@ -461,14 +461,6 @@ class AwsSession:
                 "are still in progress"
             )
             raise AwsError(AwsFault.NETWORK, operation, "TimedOut", text=text, role=role) from error
-
-    def _submit(self, operation: str, work: Callable[[], T], pool: ThreadPoolExecutor) -> Future[T]:
-        try:
-            return pool.submit(work)
-        # The host has run out of threads. An existing pool thread may still run `work`.
-        except RuntimeError as error:
-            self._slots.release()
-            raise AwsError(AwsFault.NETWORK, operation, "NoThread", text=str(error)) from error
 
     def _on_call_done(self, call: asyncio.Future[Any]) -> None:
         self._in_flight.discard(call)

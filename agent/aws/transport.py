@@ -22,6 +22,7 @@ from urllib3.exceptions import ConnectTimeoutError, HTTPError, NewConnectionErro
 from agent.aws.resolver import RESOLVER
 from agent.aws.setup import CallLimits
 from agent.aws.timeouts import CALL_TIMEOUTS
+from agent.system.threads import start_background_thread
 
 WARM_CHECK_INTERVAL_S = 1.0  # Each check is one poll of a socket.
 WARM_RETRY_INTERVAL_S = 5.0  # applies after a connection attempt has failed
@@ -63,7 +64,7 @@ class Transport:
 
     def keep_warm(self) -> None:
         """Keep a connection open to the host of the latest call, without sending requests, until `close`."""
-        threading.Thread(target=self._keep_warm, name="aws-warm", daemon=True).start()
+        start_background_thread("aws-warm", self._keep_warm)
 
     def close(self) -> None:
         """Stop the background thread and abort the calls in progress, so that none delays the exit."""

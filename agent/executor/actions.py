@@ -32,6 +32,7 @@ from agent.executor.overtime import END_WAIT, SAMPLES_PER_TIMEOUT, Overtime
 from agent.executor.probe import Symptom
 from agent.executor.start_watch import StartWatch
 from agent.process.runner import ABANDONED
+from agent.system.spawner import wait_for_cancelled_spawns
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.sdk.workload import ShowsWorkload
@@ -213,8 +214,8 @@ class ActionRunner:
     async def _yield_to_loop(self) -> None:
         """Yield to the event loop one caller at a time, so that many actions cannot delay heartbeats.
 
-        On an overloaded host, starting a process blocks the loop. A pause after a slow iteration lets votes
-        and disk writes, which need several iterations, finish before the next action starts.
+        A pause after a slow iteration lets votes and disk writes, which need several iterations, finish
+        before the next action starts.
         """
         clock = asyncio.get_running_loop().time
         async with self._yield_lock:
@@ -348,6 +349,8 @@ class ActionRunner:
         """Execute an action. A check that fails while a dependency is interrupted on request is UNKNOWN."""
         if request.action in {Action.RESTORE, Action.RECOVER}:
             await self._before_start(request.tag)
+        if request.action in REMOVALS:
+            await wait_for_cancelled_spawns()  # Otherwise, a cancelled start could follow the stop.
         result = await _perform(kit, request, monitor, partial(self.record_progress, request.tag))
         is_failed_check = request.action is Action.CHECK and result.health is Health.FAILED
         if is_failed_check and (reason := await self._interruptions.of_dependencies(request.tag)):

@@ -77,6 +77,7 @@ def _is_locked(path: Path) -> bool:
     try:
         with path.open("rb") as file:  # The file is on a tmpfs.
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.flock(file, fcntl.LOCK_UN)  # A child that is being spawned would keep the lock.
     except (BlockingIOError, FileNotFoundError) as error:
         return isinstance(error, BlockingIOError)
     return False

@@ -15,7 +15,7 @@ import errno
 import fcntl
 import os
 import secrets
-import subprocess
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -24,14 +24,13 @@ from pathlib import Path
 
 from agent.fencing import guardian
 from agent.system import syscalls
+from agent.system.child import Child
+from agent.system.spawner import Lane, spawn
 
 PROGRAM = Path(guardian.__file__)
 START_TIMEOUT_S = 5.0  # How long a new guardian may take to become ready.
-_REAP_TIMEOUT_S = 0.1
 _SHARED_FILE_SUFFIX = ".guardian"
 _MAX_OUTPUT_BYTES = 4_096  # Limits the guardian's readiness message or startup error.
-# nice(1) is in the page cache, so a failed disk blocks the launcher instead of the agent's event loop.
-_LAUNCHER = ("nice", "-n", "0", "--")
 
 
 @dataclass(frozen=True)
@@ -127,7 +126,7 @@ async def launch(directory: Path, settings: bytes, deadline: int) -> tuple[Guard
     OSError on failure. If the guardian does not become ready in time, the error is a ChildProcessError with
     its output.
     """
-    link, reader, process = _start(
+    link, reader, process = await _start(
         directory / f"{secrets.token_hex(4)}{_SHARED_FILE_SUFFIX}", settings, deadline
     )
     try:
@@ -135,16 +134,15 @@ async def launch(directory: Path, settings: bytes, deadline: int) -> tuple[Guard
     except BaseException:  # Make sure that a guardian that becomes ready too late exits.
         link.retire()
         link.close()
-        process.kill()
+        os.kill(process.pid, signal.SIGKILL)
         raise
     finally:
         os.close(reader)
         # The launched process has normally exited already, because the guardian is its forked child.
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(_REAP_TIMEOUT_S)
+        process.abandon()
 
 
-def _start(path: Path, settings: bytes, deadline: int) -> tuple[GuardianLink, int, subprocess.Popen[bytes]]:
+async def _start(path: Path, settings: bytes, deadline: int) -> tuple[GuardianLink, int, Child]:
     """Create a guardian's files and start its process. Return the link, its output pipe and the process."""
     content = deadline.to_bytes(guardian.FIELD_BYTES, "little") + bytes(guardian.FIELD_BYTES) + settings
     with ExitStack() as inherited, ExitStack() as undo:
@@ -163,16 +161,14 @@ def _start(path: Path, settings: bytes, deadline: int) -> tuple[GuardianLink, in
         reader, writer = os.pipe2(os.O_CLOEXEC)
         undo.callback(os.close, reader)
         _close_after_launch(inherited, writer)
-        process = subprocess.Popen(
-            (*_LAUNCHER, sys.executable, "-I", "-S", str(PROGRAM), str(memory)),
-            stdin=fifo_reader,
-            stdout=writer,
-            stderr=writer,
-            pass_fds=(memory,),
-            cwd="/",
-            env={},
-            start_new_session=True,
-        )
+        files = (fifo_reader, writer, writer, memory)
+        argv = (sys.executable, "-I", "-S", str(PROGRAM), str(files.index(memory)))
+        undo.callback(link.retire)
+        try:
+            async with asyncio.timeout(START_TIMEOUT_S):
+                process = await spawn(Lane.GUARDIAN, lambda execute: execute(argv, {}, files), Child.discard)
+        except TimeoutError:
+            raise ChildProcessError(_describe_timeout()) from None
         undo.pop_all()  # The caller now owns these resources.
     return link, reader, process
 
@@ -200,11 +196,12 @@ async def _until_ready(reader: int) -> str:
         loop.remove_reader(reader)
     first, _, rest = output.decode(errors="replace").partition("\n")
     if first != guardian.READY:
-        raise ChildProcessError(
-            (first + rest)[-_MAX_OUTPUT_BYTES:]
-            or f"the guardian process did not become ready within {START_TIMEOUT_S:g} s"
-        )
+        raise ChildProcessError((first + rest)[-_MAX_OUTPUT_BYTES:] or _describe_timeout())
     return rest
+
+
+def _describe_timeout() -> str:
+    return f"the guardian process did not become ready within {START_TIMEOUT_S:g} s"
 
 
 def _close_after_launch(inherited: ExitStack, file: int) -> int:

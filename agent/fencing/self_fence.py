@@ -12,15 +12,18 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
-from threading import Thread
 from typing import NoReturn
 
 from agent.config.model import SelfFence
 from agent.fencing import guardian
 from agent.system.command import run
+from agent.system.realtime import raise_thread_priority
+from agent.system.spawner import Lane
+from agent.system.threads import start_thread
 
 SYSRQ, KERNEL_LOG = Path(guardian.SYSRQ), Path(guardian.KERNEL_LOG)
 _COMMAND_TIMEOUT_S = guardian.COMMAND_TIMEOUT_MS / 1_000
@@ -59,7 +62,7 @@ async def fence_self(
 
 async def _run_command(command: tuple[str, ...], timeout_s: float, log: Callable[[str], None]) -> None:
     """Run the configured self-fence command, and log a timeout or a nonzero exit code."""
-    result = await run(command, "", timeout_s)
+    result = await run(command, "", timeout_s, lane=Lane.SELF_FENCE)
     if result.code is None:
         log(f"the self-fence command {command[0]} timed out after {timeout_s:g} s")
     elif result.code != 0:
@@ -78,14 +81,13 @@ class _EmergencyLogger:
 
     def __init__(self, kernel_log: Path) -> None:
         self._kernel_log = kernel_log
-        self._thread: Thread | None = None
+        self._writing: Future[None] | None = None
 
     def __call__(self, text: str) -> None:
-        if self._thread is not None and self._thread.is_alive():
+        if self._writing is not None and not self._writing.done():
             return
-        self._thread = Thread(target=self._write, args=(text,), name="self-fence log", daemon=True)
-        self._thread.start()
-        self._thread.join(_LOG_TIMEOUT_S)
+        self._writing = start_thread("self-fence log", lambda: self._write(text), raise_thread_priority)
+        wait([self._writing], _LOG_TIMEOUT_S)
 
     def _write(self, text: str) -> None:
         with suppress(OSError):  # A container has no kernel log.

@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -31,6 +31,8 @@ from agent.core.model import Cluster
 from agent.fencing import watchdog_device
 from agent.fencing.watchdog_device import DeviceFile, DeviceInfo, RawDevice
 from agent.system.blocking import shielded
+from agent.system.realtime import raise_thread_priority
+from agent.system.threads import ThreadPool
 from recovery_kits.contract import Finding
 
 T = TypeVar("T")
@@ -70,7 +72,7 @@ class Watchdog:
     ) -> None:
         self._path, self._clock, self._opener = path, clock, opener
         self._timeout_s, self._fallback_timeout_s = timeouts
-        self._thread = ThreadPoolExecutor(1, "watchdog")
+        self._thread = ThreadPool(1, "watchdog", raise_thread_priority)
         self._armed: _ArmedDevice | None = None
         self._feeding: Future[None] | None = None
 

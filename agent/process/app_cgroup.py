@@ -12,11 +12,12 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 
 from agent.fencing.guardian_ipc import PROGRAM as GUARDIAN
+from agent.system.threads import ThreadPool
 
 APPS_CGROUP_VARIABLE = "KAGE_APPS_CGROUP"
 _MOUNT = Path("/sys/fs/cgroup")
@@ -32,7 +33,7 @@ class AppCgroupMover:
     def __init__(self, own: Path, apps: Path) -> None:
         self.apps = apps
         self._own, self._apps = own / "cgroup.procs", apps / "cgroup.procs"
-        self._worker = ThreadPoolExecutor(1, "apart")
+        self._worker = ThreadPool(1, "apart")
         self._sweep: Future[None] | None = None
         self._warned = False
 

@@ -19,6 +19,7 @@ from pathlib import Path
 import psutil
 
 _RLIMIT_LOCKS = 10
+_UNLABELLED = resource.getrlimit(_RLIMIT_LOCKS)
 _MIN_LABEL = 1 << 30  # An application that reads the limit finds it practically unlimited.
 
 
@@ -34,7 +35,7 @@ def script_label_for(runtime_dir: Path, tag: str) -> int:
 
 @contextmanager
 def labelling(label: int | None) -> Iterator[None]:
-    """Pass `label`, if any, to the processes that are spawned in the block, which must not await."""
+    """Pass `label`, if any, to the processes that are spawned in the block. Use it in one thread only."""
     if label is None:
         yield
         return
@@ -46,6 +47,12 @@ def labelling(label: int | None) -> Iterator[None]:
     finally:
         with suppress(ValueError, OSError):
             resource.setrlimit(_RLIMIT_LOCKS, (soft, hard))
+
+
+def clear_label(pid: int) -> None:
+    """Remove the label that a new process has inherited if another thread was `labelling` meanwhile."""
+    with suppress(OSError):  # The process has exited, or has changed its user.
+        resource.prlimit(pid, _RLIMIT_LOCKS, _UNLABELLED)
 
 
 def label_of(pid: int) -> int | None:

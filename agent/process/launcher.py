@@ -1,9 +1,9 @@
 """Spawns the commands of recovery kits without blocking the event loop.
 
 Invariants:
-- The event loop never waits for the disk that holds a program. A program that is already in the page cache,
+- A program on a hung filesystem occupies no spawning thread. A program that is already in the page cache,
   such as a check that runs every few seconds, is executed directly. Any other program is executed through
-  setpriv(1), which is itself in the page cache. That costs more than twice the CPU time.
+  setpriv(1), which costs more than twice the CPU time.
 - A command is killed when the agent dies, because it would otherwise keep making changes without the
   knowledge of the next agent.
 - An application never inherits the agent's protection from the OOM killer. Any other command loses that
@@ -17,15 +17,18 @@ import fcntl
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+import threading
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from agent.process.labels import clear_label, labelling
 from agent.process.output import Output
 from agent.system import syscalls
-from agent.system.child import Child
+from agent.system.child import Child, Process
 from agent.system.programs import find_program
+from agent.system.spawner import Execute, Lane, spawn
 
 MAX_DIRECT_COMMANDS = (
     32  # concurrent commands started without setpriv, each of which needs two more descriptors
@@ -60,15 +63,38 @@ class Launcher:
         self._has_groups = has_groups
         # Child processes inherit this protection.
         self._protected = int(Path("/proc/self/oom_score_adj").read_text()) < 0
-        self._direct_count = 0
+        self._direct_slots = threading.Semaphore(MAX_DIRECT_COMMANDS)
 
-    def start(
-        self, argv: Sequence[str], env: Mapping[str, str], output: Output, *, group: Path | None
+    async def start(
+        self,
+        argv: Sequence[str],
+        env: Mapping[str, str],
+        output: Output,
+        *,
+        group: Path | None,
+        label: int | None,
+        kill: Callable[[Child], Coroutine[None, None, None]],
     ) -> Child:
-        """Spawn `argv`, inside the cgroup directory `group` if one is given. Raise OSError on failure."""
-        execute = partial(
-            Child, env=env, stdin=subprocess.DEVNULL, stdout=output.out.file, stderr=output.err.file
-        )
+        """Spawn `argv` with `label`, inside the cgroup directory `group` if one is given.
+
+        Raise OSError on failure. `kill` terminates a command that starts although the caller is cancelled.
+        """
+        lane = Lane.KITS if self._has_groups and label is None else Lane.LABELLED
+        files = (subprocess.DEVNULL, output.out.file, output.err.file)
+
+        def launch(execute: Execute) -> Process:
+            with labelling(label):
+                child = self._launch(lambda command: execute(command, env, files), argv, group)
+            if lane is Lane.KITS:
+                clear_label(child.pid)
+            return child
+
+        return await spawn(lane, launch, kill)
+
+    def _launch(
+        self, execute: Callable[[Sequence[str]], Process], argv: Sequence[str], group: Path | None
+    ) -> Process:
+        """Execute `argv` through the programs that it needs. This runs in a spawning thread."""
         if group is not None:
             enter = ("sh", "-c", _RESET_OOM_SCORE * self._protected + _ENTER_CGROUP, str(group))
             return execute((*enter, *_LAUNCHER, *argv))
@@ -81,16 +107,19 @@ class Launcher:
                 Path(f"/proc/{child.pid}/oom_score_adj").write_bytes(b"0")
         return child
 
-    def _start_directly(self, execute: Callable[[Sequence[str]], Child], argv: Sequence[str]) -> Child | None:
+    def _start_directly(
+        self, execute: Callable[[Sequence[str]], Process], argv: Sequence[str]
+    ) -> Process | None:
         """Spawn `argv` without setpriv if possible. Return None if the caller must use setpriv instead.
 
         That includes a program that cannot be executed, so that setpriv reports the reason.
         """
-        if self._direct_count == MAX_DIRECT_COMMANDS or not is_in_memory(argv[0]):
+        if not is_in_memory(argv[0]) or not self._direct_slots.acquire(blocking=False):
             return None
-        pipe, child = os.pipe(), None
-        self._direct_count += 1
+        pipe: tuple[int, ...] = ()
+        child = None
         try:
+            pipe = os.pipe()
             child = execute(argv)
         except OSError as error:
             if error.filename != argv[0]:
@@ -105,11 +134,11 @@ class Launcher:
             fcntl.fcntl(end, fcntl.F_SETOWN, child.pid)
             fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
-        child.exited.add_done_callback(lambda _: self._release_pipe(pipe))
+        child.on_close = partial(self._release_pipe, pipe)
         return child
 
-    def _release_pipe(self, pipe: tuple[int, int]) -> None:
-        self._direct_count -= 1
+    def _release_pipe(self, pipe: tuple[int, ...]) -> None:
+        self._direct_slots.release()
         for end in pipe:
             os.close(end)
 

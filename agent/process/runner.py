@@ -23,7 +23,6 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -32,11 +31,11 @@ from pathlib import Path
 import psutil
 
 from agent.process.app_cgroup import AppCgroupMover
-from agent.process.labels import labelling
 from agent.process.launcher import EXEC_FAILURE_PREFIX, Launcher
 from agent.process.output import Log, Output
 from agent.process.spool import Spool
 from agent.system.child import ENVIRONMENT, Child, run_shielded
+from agent.system.threads import ThreadPool
 from recovery_kits.contract import CommandFailed
 from recovery_kits.sdk.results import last_lines
 
@@ -71,7 +70,7 @@ class Runner:
         self._grace_s, self._abandon_s = grace_ms / 1000, abandon_ms / 1000
         self._environment = {**ENVIRONMENT, "HOME": os.environ.get("HOME", "/")}
         # A dedicated thread, because the default executor may be full of slow calls.
-        self._scanner = ThreadPoolExecutor(1, "processes")
+        self._scanner = ThreadPool(1, "processes")
         self._abandoned: dict[tuple[str, ...], Child] = {}
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_COMMANDS)
 
@@ -112,9 +111,16 @@ class Runner:
             del self._abandoned[argv]
         output = Output(self._spool, argv[0].rpartition("/")[2], log)
         try:
-            with labelling(label):
-                child = self._launcher.start(argv, env, output, group=group)
-            code = await self._wait_for_exit(child, argv, output)
+            kill = partial(self._kill, argv=argv)
+            try:
+                child = await self._launcher.start(argv, env, output, group=group, label=label, kill=kill)
+                code = await self._wait_for_exit(child, argv, output)
+            except BaseException as error:
+                output.flush()
+                # Attach the last output to the exception, because it may explain why the command hung.
+                if lines := last_lines(output.tail()):
+                    error.add_note(f"last output of {Path(argv[0]).name}: {lines}")
+                raise
             output.flush()
             if code != 0:
                 raise _failure(argv, code, output)
@@ -134,14 +140,8 @@ class Runner:
                 await asyncio.wait([child.exited], timeout=_POLL_INTERVAL_S)
                 if not child.exited.done():  # After the exit, the caller reads the remaining output.
                     output.poll()
-        except BaseException as error:  # Usually a cancellation.
-            try:
-                await run_shielded(self._kill(child, argv))
-            finally:
-                output.flush()
-            # Attach the last output to the exception, because it may explain why the command hung.
-            if lines := last_lines(output.tail()):
-                error.add_note(f"last output of {Path(argv[0]).name}: {lines}")
+        except BaseException:  # Usually a cancellation.
+            await run_shielded(self._kill(child, argv))
             raise
         return child.reap()
 

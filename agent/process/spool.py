@@ -146,6 +146,8 @@ def _has_writer(path: str) -> bool | None:
     except OSError:
         return None
     else:
+        # A child that is being spawned shares the descriptor. Its lease would block the next open.
+        fcntl.fcntl(reader, fcntl.F_SETLEASE, fcntl.F_UNLCK)
         return False
     finally:
         os.close(reader)

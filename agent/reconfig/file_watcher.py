@@ -16,9 +16,13 @@ from pathlib import Path
 from watchdog.events import FileSystemEvent, FileSystemEventHandler
 from watchdog.observers.polling import PollingObserverVFS
 
+from agent.system.realtime import set_worker_priority
+from agent.system.threads import start_thread
+
 POLL_INTERVAL_S = 1.0
 DEBOUNCE_S = 0.5  # A change is reported once the file has been unchanged for this long.
 MISSING_GRACE_S = 10.0  # A file that is missing for this long counts as deleted.
+STOP_TIMEOUT_S = 1.0  # The observer may be stuck on a hung disk.
 
 _MISSING = os.stat_result((0,) * 10)  # the placeholder status of a missing file
 
@@ -34,15 +38,20 @@ class ConfigWatch(FileSystemEventHandler):
         self._observer = PollingObserverVFS(self._stat, _empty_listing, polling_interval=POLL_INTERVAL_S)
         self._timer: asyncio.TimerHandle | None = None
 
-    def __enter__(self) -> ConfigWatch:
+    async def __aenter__(self) -> ConfigWatch:
         self._loop = asyncio.get_running_loop()
         self._observer.schedule(self, str(self._path.parent))
-        self._observer.start()
+        starting = start_thread("file watcher", self._observer.start)  # The start reads the file's status.
+        try:
+            await asyncio.wrap_future(starting)
+        except asyncio.CancelledError:
+            starting.add_done_callback(lambda _: start_thread("file watcher", self._stop))
+            raise
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._observer.stop()
-        self._observer.join(1.0)  # The join has a timeout because the thread may be stuck on a hung disk.
+    async def __aexit__(self, *_: object) -> None:
+        stopping = asyncio.wrap_future(start_thread("file watcher", self._stop))
+        await asyncio.wait([stopping], timeout=STOP_TIMEOUT_S)
         if self._timer is not None:
             self._timer.cancel()
 
@@ -51,6 +60,10 @@ class ConfigWatch(FileSystemEventHandler):
         wait_s = MISSING_GRACE_S if self._stat() is _MISSING else DEBOUNCE_S
         self._loop.call_soon_threadsafe(self._restart_timer, wait_s)
 
+    def _stop(self) -> None:
+        self._observer.stop()
+        self._observer.join()
+
     def _restart_timer(self, wait_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -58,6 +71,7 @@ class ConfigWatch(FileSystemEventHandler):
 
     def _stat(self, _folder: str = "") -> os.stat_result:
         """Return the file's status with ctime in place of mtime, to detect permission changes too."""
+        set_worker_priority()  # The library starts the threads that call this method.
         try:
             status = self._path.stat()
         except OSError:

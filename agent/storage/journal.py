@@ -15,6 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
+from concurrent.futures import wait
 from contextlib import suppress
 from io import BufferedWriter
 from pathlib import Path
@@ -23,6 +24,7 @@ from agent.core.effects import Effect
 from agent.core.events import Event
 from agent.core.state import NodeState
 from agent.storage.journal_codec import encode_entry, encode_header
+from agent.system.threads import start_background_thread
 
 FILE_BYTES = 8 * 1024 * 1024
 MAX_FILES = 4
@@ -61,8 +63,7 @@ class Journal:
         self._dropped = 0
         self._last_error = ""
         self._closing = threading.Event()
-        self._writer = threading.Thread(target=self._run_writer, name="journal", daemon=True)
-        self._writer.start()
+        self._writer = start_background_thread("journal", self._run_writer)
 
     def before_step(self, state: NodeState) -> None:
         """Start a new journal file with a snapshot of `state` if due. Call this before each core step."""
@@ -85,7 +86,7 @@ class Journal:
     def close(self) -> None:
         """Stop the writer thread, waiting up to one second for it to write the queued lines."""
         self._closing.set()
-        self._writer.join(1.0)
+        wait([self._writer], 1.0)
 
     def _enqueue(self, line: bytes) -> None:
         self._written += len(line) + 1

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
+
+from agent.system.threads import start_thread
 
 T = TypeVar("T")
 
@@ -37,9 +38,10 @@ class DiskRunner:
         """Create the runner. `thread_setup` runs in each worker thread first, for example to raise its
         priority.
         """
-        self._thread_setup = thread_setup
         self._lock = asyncio.Lock()
-        self._runner = BlockingRunner("the disk", timeout_s=timeout_s, max_pending=1)
+        self._runner = BlockingRunner(
+            "the disk", timeout_s=timeout_s, max_pending=1, thread_setup=thread_setup
+        )
 
     @property
     def pending_count(self) -> int:
@@ -55,14 +57,9 @@ class DiskRunner:
         operation, such as a close, waits for it.
         """
         await self._lock.acquire()
-        access = asyncio.ensure_future(self._runner.run(lambda: self._run_in_thread(work)))
+        access = asyncio.ensure_future(self._runner.run(work))
         access.add_done_callback(lambda _: self._lock.release())
         return await shielded(access)
-
-    def _run_in_thread(self, work: Callable[[], T]) -> T:
-        if self._thread_setup is not None:
-            self._thread_setup()
-        return work()
 
 
 class BlockingRunner:
@@ -71,7 +68,15 @@ class BlockingRunner:
     `name`, such as "the disk", identifies the device or service in error messages.
     """
 
-    def __init__(self, name: str, *, timeout_s: float, max_pending: int = 4) -> None:
+    def __init__(
+        self,
+        name: str,
+        *,
+        timeout_s: float,
+        max_pending: int = 4,
+        thread_setup: Callable[[], None] | None = None,
+    ) -> None:
+        self._thread_setup = thread_setup
         self._name, self._timeout_s, self._max_pending = name, timeout_s, max_pending
         self._pending: set[Future[Any]] = set()
 
@@ -105,19 +110,4 @@ class BlockingRunner:
         """Start `work` in a daemon thread, which, unlike a thread pool's thread, does not delay process
         exit.
         """
-        future: Future[T] = Future()
-        future.set_running_or_notify_cancel()  # A caller that stops waiting then cannot cancel the future.
-        try:
-            threading.Thread(target=_work, args=(work, future), name=self._name, daemon=True).start()
-        except RuntimeError as error:  # The host has run out of threads.
-            future.set_exception(OSError(errno.EAGAIN, f"cannot start a thread for {self._name}: {error}"))
-        return future
-
-
-def _work(work: Callable[[], T], future: Future[T]) -> None:
-    try:
-        result = work()
-    except BaseException as error:  # noqa: BLE001 (passed on to the waiting caller)
-        future.set_exception(error)
-    else:
-        future.set_result(result)
+        return start_thread(self._name, work, self._thread_setup)

@@ -3,13 +3,12 @@
 The command receives its input, which may contain secrets, on stdin. Its output is captured.
 
 Invariants:
-- A call ends within `timeout_s` plus `KILL_TIMEOUT_S`, regardless of what the command does. A process that
+- A call ends within `timeout_s` plus a few seconds, regardless of what the command does. A process that
   cannot be killed (because it is waiting for a disk) is abandoned, and is reaped whenever it exits.
 - The input is passed in an anonymous in-memory file. It never appears in a filesystem, on the command line or
   in the environment.
 - The size of the captured output is bounded.
-- The event loop never waits for the disk that holds the program. This module executes nice(1), which is in
-  the page cache, and nice executes the program.
+- A program on a hung filesystem occupies no spawning thread, because nice(1) executes it.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from agent.system import syscalls
 from agent.system.child import ENVIRONMENT, Child, run_shielded
+from agent.system.spawner import Lane, spawn
 
 MAX_OUTPUT_BYTES = 65_536  # Only the last this many bytes of stdout and stderr combined are kept.
 KILL_TIMEOUT_S = 2.0
@@ -45,62 +44,66 @@ class CommandResult:
         return self.code == 127 and self.output.startswith(f"{_LAUNCHER[0]}: ")
 
 
-async def run(argv: Sequence[str], stdin: str, timeout_s: float) -> CommandResult:
+async def run(
+    argv: Sequence[str], stdin: str, timeout_s: float, *, lane: Lane = Lane.COMMANDS
+) -> CommandResult:
     """Run `argv` without a shell, in its own session, and return its exit code and output.
 
     The command is killed after `timeout_s`. Raise OSError if it cannot be started.
     """
-    command = _Command(argv, stdin)
+    command = _Command(argv)
+    child = None
+    timeout = asyncio.timeout(timeout_s)
     try:
-        await asyncio.wait([command.child.exited], timeout=timeout_s)
-        return CommandResult(command.code, command.output())
+        async with timeout:
+            child = await command.start(stdin, lane)
+            await asyncio.wait([child.exited])
+    except TimeoutError:
+        if not timeout.expired():
+            raise
     finally:  # Kill the command if it timed out or if the caller was cancelled.
         try:
-            if command.code is None:
-                await run_shielded(command.kill(argv[0]))
+            code = child.reap() if child is not None and child.exited.done() else None
+            output = command.output()
+            if child is not None and code is None:
+                await run_shielded(command.kill(child))
         finally:
             command.close()
+    return CommandResult(code, output)
 
 
 class _Command:
-    """A started external command and the pipe that captures its output."""
+    """An external command and the pipe that captures its output."""
 
-    def __init__(self, argv: Sequence[str], stdin: str) -> None:
+    def __init__(self, argv: Sequence[str]) -> None:
+        self._argv = argv
         self._loop = asyncio.get_running_loop()
         self._output = b""
-        self._reader, writer = os.pipe2(os.O_CLOEXEC)
-        input_file = syscalls.memfd_create("stdin")
-        try:
-            os.pwrite(input_file, stdin.encode(), 0)
-            environment = {**ENVIRONMENT, "HOME": "/root"}
-            self.child = Child(
-                (*_LAUNCHER, *argv), environment, stdin=input_file, stdout=writer, stderr=writer
-            )
-        except OSError:
-            os.close(self._reader)
-            raise
-        finally:
-            os.close(input_file)
-            os.close(writer)
+        self._reader, self._writer = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._reader, False)
         self._loop.add_reader(self._reader, self._read)
 
-    @property
-    def code(self) -> int | None:
-        """Return the exit code, or None if the command is still running."""
-        return self.child.reap() if self.child.exited.done() else None
+    async def start(self, stdin: str, lane: Lane) -> Child:
+        """Spawn the command with the input `stdin`. Call this exactly once."""
+        with ExitStack() as inherited:
+            inherited.callback(os.close, self._writer)
+            input_file = syscalls.memfd_create("stdin")
+            inherited.callback(os.close, input_file)
+            os.pwrite(input_file, stdin.encode(), 0)
+            argv = (*_LAUNCHER, *self._argv)
+            environment = {**ENVIRONMENT, "HOME": "/root"}
+            files = (input_file, self._writer, self._writer)
+            return await spawn(lane, lambda execute: execute(argv, environment, files), self.kill)
 
-    async def kill(self, name: str) -> None:
+    async def kill(self, child: Child) -> None:
         """Kill the command's process group, and abandon the process if it does not exit in time.
 
         The process has not been reaped yet, so its group ID cannot have been reused.
         """
-        with suppress(ProcessLookupError):
-            os.killpg(self.child.pid, signal.SIGKILL)
-        await asyncio.wait([self.child.exited], timeout=KILL_TIMEOUT_S)
-        if self.code is None:
-            _log.warning("%s: cannot kill process %d, so it is left running", name, self.child.pid)
-            self.child.abandon()
+        await child.discard()
+        await asyncio.wait([child.exited], timeout=KILL_TIMEOUT_S)
+        if not child.exited.done():
+            _log.warning("%s: cannot kill process %d, so it is left running", self._argv[0], child.pid)
 
     def output(self) -> str:
         """Return the output so far. If it was truncated, omit the incomplete first line."""

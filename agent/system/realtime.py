@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import logging
 import os
+from contextlib import suppress
 
 from agent.system.memory import lock_memory
 
+WORKER_NICENESS = -20
 _RESET_ON_FORK = os.SCHED_RESET_ON_FORK  # Child processes and new threads start at normal priority.
 
 _log = logging.getLogger(__name__)
@@ -39,6 +41,27 @@ def raise_thread_priority() -> None:
     that is starved of CPU time while it holds the GIL blocks the event loop, regardless of the loop's
     priority.
     """
-    main_thread = os.getpid()  # The thread whose ID equals the PID runs the event loop.
-    if os.sched_getscheduler(main_thread) == os.SCHED_RR | _RESET_ON_FORK:
+    if _is_loop_realtime():
         os.sched_setscheduler(0, os.SCHED_RR | _RESET_ON_FORK, os.sched_param(1))
+
+
+def share_thread_priority() -> None:
+    """Give the event loop's priority to the calling thread and to the threads that it starts."""
+    if _is_loop_realtime():
+        os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
+
+
+def set_worker_priority() -> None:
+    """Give the calling thread the highest priority below real time, if the event loop has real-time priority.
+
+    The loop preempts such a thread, but a crowd of normal tasks cannot starve it while it holds the GIL.
+    """
+    if _is_loop_realtime():
+        with suppress(PermissionError):
+            os.setpriority(os.PRIO_PROCESS, 0, WORKER_NICENESS)  # On Linux, this affects only the thread.
+        os.sched_setscheduler(0, os.SCHED_OTHER | _RESET_ON_FORK, os.sched_param(0))
+
+
+def _is_loop_realtime() -> bool:
+    main_thread = os.getpid()  # The thread whose ID equals the PID runs the event loop.
+    return os.sched_getscheduler(main_thread) == os.SCHED_RR | _RESET_ON_FORK

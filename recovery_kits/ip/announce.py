@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import socket
 import struct
-import threading
 from ipaddress import IPv4Address, IPv6Address
 
+from agent.system.threads import start_thread
 from recovery_kits.linux.checksum import internet_checksum
 
 _ETHERTYPE_ARP, _ETHERTYPE_IPV6 = 0x0806, 0x86DD
@@ -42,10 +42,8 @@ def announce(device: str, mac: str, address: IPv4Address | IPv6Address) -> None:
 
 def _close_in_thread(link: socket.socket) -> None:
     """Close a packet socket in a background thread, so that the event loop is not blocked for 10 to 80 ms."""
-    try:
-        threading.Thread(target=link.close, name="announced", daemon=True).start()
-    except RuntimeError:  # The host cannot start another thread.
-        link.close()
+    # The callback closes the socket if the host cannot start another thread.
+    start_thread("announced", link.close).add_done_callback(lambda _: link.close())
 
 
 def arp_announcement(mac: bytes, address: IPv4Address) -> bytes:

@@ -16,7 +16,6 @@ import os
 import socket
 import sys
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Annotated, Any, ClassVar, TypeVar
@@ -25,6 +24,7 @@ from msgspec import Meta
 
 from agent.core.model import Thing
 from agent.system.addresses import require_local
+from agent.system.threads import ThreadPool
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
 from recovery_kits.lb_health import processes
 from recovery_kits.lb_health.responder import ResponderConfig
@@ -83,7 +83,7 @@ class LbHealthKit(Kit[LbHealthParameters]):
         super().__init__(parameters, tools)
         # Use a dedicated executor, because the default one may be busy with DNS lookups. A single thread
         # ensures that the work of a cancelled action finishes before that of the next action starts.
-        self._thread = ThreadPoolExecutor(1, self.kind)
+        self._thread = ThreadPool(1, self.kind)
 
     @classmethod
     def touches(cls, parameters: LbHealthParameters) -> tuple[Thing, ...]:

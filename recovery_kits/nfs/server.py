@@ -13,11 +13,11 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from agent.system.threads import ThreadPool
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.filesystem.mounts import Mount, read_mounts
 from recovery_kits.linux import processes
@@ -78,7 +78,7 @@ class NfsServer:
         # NFS 4.1 clients treat two servers as the same one only if both report the same scope and owner.
         self._scope = f"{tools.tag}.{tools.site.cluster}"[:_MAX_HOST_NAME_LENGTH]
         # With a single worker thread, the work of a cancelled action finishes before the next action's work.
-        self._thread = ThreadPoolExecutor(1, "nfs")
+        self._thread = ThreadPool(1, "nfs")
 
     async def inspect(self) -> ServerState:
         """Return the current state of the NFS server, its daemons and the exports."""

@@ -76,7 +76,7 @@ async def test_watcher_detects_every_write(tmp_path: Path, way: Callable[[Path, 
     path.parent.mkdir()
     path.write_text("0")
     watched = CountingWatch(path)
-    with watched.watch:
+    async with watched.watch:
         for round_ in range(3):
             way(path, f"{round_} and more")
             await watched.until_called()
@@ -89,7 +89,7 @@ async def test_watcher_detects_deleted_file(tmp_path: Path, monkeypatch: pytest.
     path = tmp_path / "cluster.toml"
     path.write_text("0")
     watched = CountingWatch(path)
-    with watched.watch:
+    async with watched.watch:
         path.unlink()
         await watched.until_called()
 
@@ -110,7 +110,7 @@ async def test_watcher_detects_repointed_directory_symlink(tmp_path: Path) -> No
     switch(0)
     (home / "cluster.toml").symlink_to("..data/cluster.toml")
     watched = CountingWatch(home / "cluster.toml")
-    with watched.watch:
+    async with watched.watch:
         for number in range(1, 4):
             switch(number)
             await watched.until_called()
@@ -127,7 +127,7 @@ async def test_watcher_follows_symlink_to_other_directory(tmp_path: Path) -> Non
     path.symlink_to("../one/real.toml")
     (tmp_path / "link").symlink_to("etc")
     watched = CountingWatch(tmp_path / "link" / "cluster.toml")
-    with watched.watch:
+    async with watched.watch:
         in_place(tmp_path / "one" / "real.toml", "other")
         await watched.until_called()
         (tmp_path / "etc" / "new").symlink_to("../two/real.toml")
@@ -150,7 +150,7 @@ async def test_watcher_detects_change_of_timestamps_or_mode(
     path = tmp_path / "cluster.key"
     path.write_text("0")
     watched = CountingWatch(path)
-    with watched.watch:
+    async with watched.watch:
         touch(path)
         await watched.until_called()
 
@@ -164,7 +164,7 @@ async def test_closing_watcher_stops_its_thread_immediately(
     path.write_text("0")
     before = set(threading.enumerate())
     watched = CountingWatch(path)
-    with watched.watch:
+    async with watched.watch:
         path.write_text("1")
-    assert set(threading.enumerate()) <= before  # Unrelated threads may exit in the meantime.
+    await until(lambda: set(threading.enumerate()) <= before)  # Unrelated threads may exit in the meantime.
     assert watched.calls == 0

@@ -89,7 +89,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         owner.rounds_to_s = rounds_to_s
         cluster = replace(config.cluster, heartbeat=owner.beat, takeover_margin_ms=MARGIN_MS)
         config = replace(config, cluster=cluster, watchdog=WatchdogSetup(device=tmp_path / "none"))
-        monkeypatch.setattr(watchdog, "ThreadPoolExecutor", lambda *_: InlineExecutor())
+        monkeypatch.setattr(watchdog, "ThreadPool", lambda *_: InlineExecutor())
         platform = Platform(open_watchdog=partial(watchdog.Watchdog, opener=owner.open))
         owner.timers = self_fencing.SelfFenceTimers(
             config, tmp_path, owner.clock, make_conditions(), platform=platform

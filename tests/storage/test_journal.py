@@ -60,7 +60,7 @@ class Writer:
 def close(journal: Journal) -> None:
     """Close the journal and wait until all is written. `Journal.close` itself waits only for a second."""
     journal.close()
-    wait_until(lambda: not journal._writer.is_alive())
+    wait_until(journal._writer.done)
 
 
 def journals(directory: Path) -> list[Path]:
@@ -259,7 +259,7 @@ async def test_journal_of_real_agent_replays_to_same_decisions(tmp_path: Path) -
         await until(lambda: notices_of_kind(agent, "in-service"))
         for _ in range(100):
             await agent.command(Recover(hierarchy=NAME, tag=Tag("db")))
-    await until(lambda: not agent._journal._writer.is_alive())
+    await until(agent._journal._writer.done)
     files = journals(tmp_path / "state" / "journal")
     assert 2 <= len(files) <= MAX_FILES
     walked = [list(replay(path)) for path in files]

@@ -13,13 +13,11 @@ import asyncio
 import os
 import platform
 import shutil
-import signal
 import socket
 import sys
 import time
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from subprocess import DEVNULL
@@ -37,8 +35,9 @@ from agent.reconfig.active import SavedConfigDamagedError, read_saved_config
 from agent.storage.journal import FILE_BYTES, MAX_FILES
 from agent.system import syscalls
 from agent.system.atomic_file import create_file
-from agent.system.blocking import BlockingRunner
+from agent.system.blocking import BlockingRunner, shielded
 from agent.system.child import Child
+from agent.system.spawner import Lane, spawn
 from agent.system.text import one_line
 
 COLLECT_TIMEOUT_S = 45.0  # Applies to each file of the bundle; the files are collected concurrently.
@@ -175,15 +174,14 @@ async def _capture_output(*argv: str) -> str:
         raise _CollectionError(f"{argv[0]} is not installed")
     environment = {**os.environ, "COLUMNS": "160", "LC_ALL": "C.UTF-8"}
     with _memory_file() as out, _memory_file() as err:
-        child = Child(
-            (*_LAUNCHER, *argv), environment, stdin=DEVNULL, stdout=out.fileno(), stderr=err.fileno()
+        files = (DEVNULL, out.fileno(), err.fileno())
+        child = await spawn(
+            Lane.COMMANDS, lambda execute: execute((*_LAUNCHER, *argv), environment, files), Child.discard
         )
         try:
-            await child.exited
+            await shielded(child.exited)
         finally:
-            with suppress(ProcessLookupError):
-                os.killpg(child.pid, signal.SIGKILL)  # This also kills any descendants that it left running.
-            child.abandon()
+            await child.discard()  # This also kills any descendants that it left running.
         output, errors = (
             os.pread(stream.fileno(), MAX_FILE_BYTES, 0).decode(errors="replace") for stream in (out, err)
         )

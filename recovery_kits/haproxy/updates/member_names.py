@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,6 +24,7 @@ from agent.config.schema.balancer_pools import Pool, PoolMember
 from agent.config.toml.host_port import HostPort
 from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
+from agent.system.threads import start_background_thread
 from recovery_kits.contract import Finding
 
 RESOLVE_INTERVAL_S = 10.0
@@ -43,7 +44,7 @@ class MemberNames:
         self._resolved = pool
         # The thread of the lookups writes these two. It is a daemon, because a lookup cannot be cancelled.
         self._found, self._errors = _Addresses(), dict[str, str]()
-        self._lookups: threading.Thread | None = None
+        self._lookups: Future[None] | None = None
         self._due_s = 0.0
 
     async def resolved_pool(self) -> Pool:
@@ -56,7 +57,7 @@ class MemberNames:
         stored = await asyncio.to_thread(self._read) if self._stored is None else self._stored
         lookups = self._start_lookups()
         if is_first and not stored.keys() >= set(self._hosts):
-            await asyncio.to_thread(lookups.join, _FIRST_WAIT_S)
+            await asyncio.to_thread(wait, [lookups], _FIRST_WAIT_S)
         addresses = stored | self._found.copy()
         if addresses != stored:
             await asyncio.to_thread(replace_file, self._file, msgspec.json.encode(addresses))
@@ -67,7 +68,7 @@ class MemberNames:
     async def findings(self) -> list[Finding]:
         """Look up the names, and report those that do not resolve as a note. Nothing is stored."""
         if self._hosts:
-            await asyncio.to_thread(self._start_lookups().join, _FIRST_WAIT_S)
+            await asyncio.to_thread(wait, [self._start_lookups()], _FIRST_WAIT_S)
         return [] if (warning := self.warning) is None else [warning]
 
     @property
@@ -94,11 +95,10 @@ class MemberNames:
             else:
                 yield name
 
-    def _start_lookups(self) -> threading.Thread:
-        if self._lookups is None or (time.monotonic() >= self._due_s and not self._lookups.is_alive()):
+    def _start_lookups(self) -> Future[None]:
+        if self._lookups is None or (time.monotonic() >= self._due_s and self._lookups.done()):
             self._due_s = time.monotonic() + RESOLVE_INTERVAL_S
-            self._lookups = threading.Thread(target=self._look_up_all, name="backend-names", daemon=True)
-            self._lookups.start()
+            self._lookups = start_background_thread("backend-names", self._look_up_all)
         return self._lookups
 
     def _look_up_all(self) -> None:

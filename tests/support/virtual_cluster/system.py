@@ -11,8 +11,8 @@ import asyncio
 import errno
 import os
 import sqlite3
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from importlib.metadata import EntryPoint
 from itertools import count
@@ -81,6 +81,7 @@ def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
         "subprocess.Popen.__init__": forbid,
         "os.fork": forbid,
         "os.posix_spawn": forbid,
+        "agent.system.spawner._get_pool": forbid,
     }
     # These parts of the product only adapt threads or Unix sockets, or inspect the operating system.
     adapters: list[tuple[object, str, object]] = [
@@ -124,8 +125,8 @@ def _start_blocking_call(_runner: BlockingRunner, work: Callable[[], Any]) -> An
     return loop.start_blocking_call(work)
 
 
-@contextmanager
-def _watch_file(path: Path, changed: Callable[[], None]) -> Iterator[None]:
+@asynccontextmanager
+async def _watch_file(path: Path, changed: Callable[[], None]) -> AsyncIterator[None]:
     """Call `changed` after each change of the file, with the timing of the real watcher."""
 
     def version() -> object:
