@@ -48,6 +48,7 @@ from agent.system import log, sd_notify
 from agent.system.blocking import DiskRunner
 from agent.system.instance_lock import DirectoryInUseError, lock_directories, mark_restarting
 from agent.system.memory import tune_malloc
+from agent.system.posix_spawn import make_popen_release_gil
 from agent.system.realtime import enable_realtime
 from agent.system.text import sanitize
 from agent.system.threads import STARTER, ThreadPool
@@ -91,6 +92,7 @@ def run(
     """
     log.configure()
     tune_malloc()
+    make_popen_release_gil()
     try:
         with lock_directories((state_dir, runtime_dir)):
             open_agent, startup = prepare(config_path, node, state_dir, runtime_dir, platform=platform)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -387,3 +388,25 @@ def test_commands_wait_for_agent_only_in_shared_loop() -> None:
     # The demo and the lab check drive whole hosts from outside.
     commands = {name for name in found if not name.startswith(("demo/", "lab/"))}
     assert commands == {"common/polling.py", *OTHER_LOOPS}, "Wait with agent.cli.common.polling.Waiter."
+
+
+def test_agent_starts_threads_and_processes_only_off_the_event_loop() -> None:
+    """These calls block their caller. `agent.system.threads` and `agent.system.spawner` replace them."""
+    root = Path(__file__).parents[1]
+    call = re.compile(r"\b(Thread|ThreadPoolExecutor|Popen|subprocess\.run|create_subprocess_\w+)\(")
+    found = {
+        str(path.relative_to(root))
+        for package in ("agent", "recovery_kits")
+        for path in (root / package).rglob("*.py")
+        if call.search(path.read_text())
+    }
+    assert {
+        path for path in found if not path.startswith(("agent/cli", "agent/console", "agent/doctor"))
+    } == {
+        "agent/system/threads.py",
+        "agent/system/log.py",  # This thread starts before the event loop.
+        "agent/runtime/comparison/usage.py",  # Only the CLI starts this thread.
+        "recovery_kits/mirror/recording/recorder.py",  # This is a helper process.
+        "agent/services/hosts/system.py",  # This module and the next one spawn in worker threads.
+        "recovery_kits/mirror/fine/wrappers.py",
+    }

@@ -7,6 +7,8 @@ or `{"error": …, "hint": …}` with a matching HTTP status. Every wait has a t
 
 from __future__ import annotations
 
+import asyncio
+import difflib  # noqa: F401 (a mistyped name must not make the event loop import it)
 import grp
 import logging
 import os
@@ -44,7 +46,7 @@ def _build_application(backend: Backend, api: ClusterEndpoints, *, console: bool
     offered = [operation for operation in operations(backend, api) if operation.console or not console]
 
     async def describe(_request: Request) -> Response:
-        return to_json(openapi(offered, version()))
+        return to_json(openapi(offered, await asyncio.to_thread(version)))
 
     return Starlette(
         routes=[*(operation.route() for operation in offered), Route("/v1/openapi.json", describe)],
@@ -71,7 +73,7 @@ async def serve_console(backend: Backend, directory: Path) -> None:
     """
     api = ClusterEndpoints(backend, privileged=False)
     try:
-        group = _prepare_socket_directory(directory)
+        group = await asyncio.to_thread(_prepare_socket_directory, directory)
         await serve_on(
             directory / "agent.sock",
             _build_application(backend, api, console=True),

@@ -11,9 +11,11 @@ import errno
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from collections.abc import Mapping, Sequence
-from subprocess import DEVNULL
 
+_VFORK_RELEASES_GIL = (3, 11, 5)
 _SETSIGDEF = 0x04  # The flags are from spawn.h.
 _SETSID = 0x80
 # Python ignores the first two signals, and glibc would make the child ignore its two internal ones.
@@ -24,6 +26,12 @@ _libc = ctypes.PyDLL(None)  # These calls never block, so they keep the GIL.
 _posix_spawn = ctypes.CDLL(None).posix_spawn
 # Before glibc 2.34, the child relies on O_CLOEXEC, which Python sets on every descriptor.
 _add_close_from = getattr(_libc, "posix_spawn_file_actions_addclosefrom_np", lambda *_: 0)
+
+
+def make_popen_release_gil() -> None:
+    """Keep a worker thread's use of `subprocess` from stopping the event loop, at the cost of a full fork."""
+    if sys.version_info[:3] < _VFORK_RELEASES_GIL:
+        vars(subprocess)["_USE_VFORK"] = False  # The module's documentation provides this switch.
 
 
 def resolve_program(name: str, env: Mapping[str, str]) -> str:
@@ -72,7 +80,7 @@ def _add_files(actions: ctypes.Array[ctypes.c_uint64], files: Sequence[int]) -> 
             sources[target] = max(len(files), *sources) + 1
             _check(_libc.posix_spawn_file_actions_adddup2(actions, source, sources[target]))
     for target, source in enumerate(sources):
-        if source == DEVNULL:
+        if source == subprocess.DEVNULL:
             _check(_libc.posix_spawn_file_actions_addopen(actions, target, b"/dev/null", os.O_RDWR, 0))
         else:
             _check(_libc.posix_spawn_file_actions_adddup2(actions, source, target))

@@ -10,7 +10,7 @@ import logging
 import os
 from contextlib import suppress
 
-from agent.system.memory import lock_memory
+from agent.system.memory import load_interpreter, lock_memory
 
 WORKER_NICENESS = -20
 _RESET_ON_FORK = os.SCHED_RESET_ON_FORK  # Child processes and new threads start at normal priority.
@@ -25,6 +25,7 @@ def enable_realtime() -> list[str]:
     refused = []
     try:
         lock_memory()
+        load_interpreter()
     except OSError as error:
         refused.append(f"locked memory ({error.strerror})")
     try:

@@ -120,7 +120,9 @@ class AttachedKit(Kit[P], Generic[P, Device]):
         """
         program, package = self.program
         missing = (
-            [] if find_program(program) else [Finding(f"{program}(8) is not installed", f"install {package}")]
+            []
+            if await asyncio.to_thread(find_program, program)
+            else [Finding(f"{program}(8) is not installed", f"install {package}")]
         )
         try:
             return missing + await self._attachable.findings()

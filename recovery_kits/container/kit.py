@@ -241,7 +241,7 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload):
     async def validate(self) -> list[Finding]:
         """Check that the container engine is installed and responds, and that the image is on this node."""
         engine, image = self.parameters.engine, self.parameters.image
-        if find_program(engine) is None:
+        if await asyncio.to_thread(find_program, engine) is None:
             return [
                 Finding(
                     f"{engine} is not installed",

@@ -398,7 +398,9 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, ShowsWorkloa
 
     async def _run_client(self, installed: Installed, *client: str) -> str:
         """Run a client as the server's user, and return its output. May raise CommandFailed or OSError."""
-        return await self.tools.run(*as_user(installed.user), *client, env=installed.environment)
+        return await self.tools.run(
+            *await asyncio.to_thread(as_user, installed.user), *client, env=installed.environment
+        )
 
     async def _shut_down(self) -> str:
         """Request a clean shutdown, and wait while it makes progress. Return why it failed, or "" on success.

@@ -67,7 +67,9 @@ class DatabaseServer:
         """
         logs = (own_log, self.log) if own_log else (self.log,)
         self.log_offsets = await asyncio.to_thread(lambda: {log: _size(log) for log in logs})
-        await run(*as_user(user), "sh", "-c", _IN_BACKGROUND, str(self.log), *argv, env=env)
+        await run(
+            *await asyncio.to_thread(as_user, user), "sh", "-c", _IN_BACKGROUND, str(self.log), *argv, env=env
+        )
 
     async def processes(self) -> list[Process]:
         """Scan for the server's processes and return them. The result is also stored in `last_scan`."""

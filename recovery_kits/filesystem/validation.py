@@ -25,7 +25,11 @@ async def findings(parameters: FilesystemParameters, run: Run, fstab: Path = _FS
 
     Raises OSError if a check cannot be run.
     """
-    missing = [name for name in ("mount", "umount", "findfs", "dd", "sh") if find_program(name) is None]
+    missing = [
+        name
+        for name in ("mount", "umount", "findfs", "dd", "sh")
+        if await asyncio.to_thread(find_program, name) is None
+    ]
     if missing:
         problem = f"required programs are not installed: {', '.join(missing)}"
         return [Finding(problem, "install util-linux, mount and coreutils")]
@@ -48,7 +52,8 @@ async def _device_findings(parameters: FilesystemParameters, run: Run) -> list[F
         return [Finding(f"{device.path} is not a block device on this node", remedy)]
     if parameters.type == "auto":
         return []
-    if find_program("blkid") is None:  # The finding is uncertain, because mounting works without blkid.
+    # The finding is uncertain, because mounting works without blkid.
+    if await asyncio.to_thread(find_program, "blkid") is None:
         problem = "required programs are not installed: blkid"
         return [Finding(problem, "install util-linux", certain=False)]
     try:

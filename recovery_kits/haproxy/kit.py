@@ -320,7 +320,7 @@ class HaproxyKit(Kit[HaproxyParameters], ServesClients, DrainsClients):
 
     async def validate(self) -> list[Finding]:
         """Check the HAProxy installation, configuration, certificates, lifecycle hook and discovery."""
-        if find_program(PROGRAM) is None:
+        if await asyncio.to_thread(find_program, PROGRAM) is None:
             return [Finding("HAProxy is not installed", "apt-get install haproxy")]
         if (rejection := await self._check_config(self.parameters)) is not None:
             if self.parameters.raw and not rejection.key:  # Some of HAProxy's errors have no line number.
@@ -333,7 +333,7 @@ class HaproxyKit(Kit[HaproxyParameters], ServesClients, DrainsClients):
         findings += await self._updater.certificate_findings()
         findings += await self.forwarding.findings()
         findings += await self.gateway.findings()
-        findings += self._drain.findings()
+        findings += await asyncio.to_thread(self._drain.findings)
         return [*findings, *self._default_findings, *await self._pools.discovery_findings()]
 
     async def reach(self) -> Mapping[str, bool]:
@@ -363,7 +363,7 @@ class HaproxyKit(Kit[HaproxyParameters], ServesClients, DrainsClients):
 
     async def relies_on(self) -> Sequence[Same]:
         """Return the HAProxy executable, certificates and error pages, which must match on every node."""
-        program = find_program(PROGRAM) or PROGRAM
+        program = await asyncio.to_thread(find_program, PROGRAM) or PROGRAM
         files = await asyncio.to_thread(lambda: list(referenced_files(self.parameters)))
         return (Same("program", program), *(Same("file", str(file)) for file in files))
 

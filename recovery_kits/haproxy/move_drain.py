@@ -114,7 +114,10 @@ class MoveDrain:
     async def withdraw(self) -> None:
         """Delete the table that a killed agent left behind. Its pause has expired, so an error is ignored."""
         with suppress(OSError):
-            if find_program(nftables.PROGRAM) is not None and await self._table.fingerprint():
+            if (
+                await asyncio.to_thread(find_program, nftables.PROGRAM) is not None
+                and await self._table.fingerprint()
+            ):
                 await self._table.delete()
 
     def _stage_timeout_s(self, timeout_ms: int) -> float:

@@ -172,11 +172,13 @@ class Proxy:
     async def kill(self) -> None:
         """Kill all processes of this HAProxy instance and wait until they exit. Raise OSError on failure."""
         self._reload_deadline_s = 0.0
-        await asyncio.to_thread(processes.kill_all, PROGRAM, self._is_own, _KILL_TIMEOUT_S, _worker_uids())
+        await asyncio.to_thread(
+            lambda: processes.kill_all(PROGRAM, self._is_own, _KILL_TIMEOUT_S, _worker_uids())
+        )
 
     async def has_processes(self) -> bool:
         """Return whether any process of this HAProxy instance exists, even one that does not respond."""
-        return bool(await asyncio.to_thread(processes.running, PROGRAM, self._is_own, _worker_uids()))
+        return bool(await asyncio.to_thread(lambda: processes.running(PROGRAM, self._is_own, _worker_uids())))
 
     async def open_ports(self) -> bool:
         """Enable the frontend, and return whether HAProxy is now listening on all of its ports."""

@@ -128,7 +128,7 @@ class LvmKit(Kit[LvmParameters]):
     async def validate(self) -> list[Finding]:
         """Check that LVM is installed, that the volume group exists, and that it is not activated at boot."""
         group = self.parameters.group
-        if find_program("vgs") is None:
+        if await asyncio.to_thread(find_program, "vgs") is None:
             return [Finding("LVM is not installed", "apt install lvm2")]
         try:
             (row,) = await self._report("vgs", "vg_autoactivation")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import socket
@@ -59,7 +60,7 @@ class MariadbInstallation(Installation):
 
         May raise CommandFailed or OSError.
         """
-        output = await run(*as_user(self.user), *self.command, "--verbose", "--help")
+        output = await run(*await asyncio.to_thread(as_user, self.user), *self.command, "--verbose", "--help")
         pairs = (line.split(None, 1) for line in output.splitlines())
         return {pair[0]: pair[1].strip() for pair in pairs if len(pair) == 2}
 
@@ -69,7 +70,9 @@ class MariadbInstallation(Installation):
         MySQL omits this value from its settings. May raise CommandFailed or OSError.
         """
         defaults = [f"--defaults-file={self.config}"] if self.config else []
-        output = await run(*as_user(self.user), self.command[0], *defaults, "--print-defaults")
+        output = await run(
+            *await asyncio.to_thread(as_user, self.user), self.command[0], *defaults, "--print-defaults"
+        )
         if not (names := _LOG_ERROR.findall(output)):
             return ""
         name = names[-1] or socket.gethostname().partition(".")[0]

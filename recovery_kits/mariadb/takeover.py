@@ -92,7 +92,9 @@ async def takeover_needs(
     data, user, pids = parameters.data, installed.user, [process.pid for process in main]
     values = await _settings(run, data, installed)
     defaults = [f"--defaults-file={installed.config}"] if installed.config else []
-    options = await run(*as_user(user), installed.command[0], *defaults, "--print-defaults")
+    options = await run(
+        *await asyncio.to_thread(as_user, user), installed.command[0], *defaults, "--print-defaults"
+    )
     configs = [installed.config] if installed.config else [*_SYSTEM_CONFIGS, Path(installed.home, ".my.cnf")]
     tree = await asyncio.to_thread(read_config_tree, configs, parse_includes)
     loaded = await asyncio.to_thread(lambda: dict(_plugins(data / values["plugin-dir"], options, pids)))

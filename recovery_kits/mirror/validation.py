@@ -47,7 +47,7 @@ async def findings(
 ) -> list[Finding]:
     """Run all host checks for a mirror and return the problems found. Changes nothing. Raises OSError."""
     return [
-        *_program_findings(),
+        *await asyncio.to_thread(_program_findings),
         *await _module_findings(tools),
         *await _disk_findings(spec, classify_disk, chunk_kib, mirror_exists=bool(tools.replicas.in_sync())),
         *await asyncio.to_thread(_instance_store_findings, spec.disk),
@@ -113,7 +113,7 @@ async def _disk_findings(
             _filesystem_finding(spec, disk.problem, disk.filesystem),
             *await chunk_findings(path, chunk_kib),
         ]
-    if disk.layout is not None and find_program("dmsetup") is None:
+    if disk.layout is not None and await asyncio.to_thread(find_program, "dmsetup") is None:
         return [Finding(f"the converted disk {path} needs dmsetup", f"install the package {DMSETUP_PACKAGE}")]
     if disk.content is DiskContent.FOREIGN:
         remedy = (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.nfs.server import INSPECT_ERRORS, NfsServer
@@ -15,7 +17,7 @@ _UNIT = HOST_UNITS[0]
 
 async def validate_host(server: NfsServer, run: Run) -> list[Finding]:
     """Check the NFS programs, kernel module and systemd unit, and look for another NFS server."""
-    missing = [name for name in _PROGRAMS if find_program(name) is None]
+    missing = [name for name in _PROGRAMS if await asyncio.to_thread(find_program, name) is None]
     if missing:
         return [
             Finding(

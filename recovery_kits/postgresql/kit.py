@@ -125,7 +125,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
                 "its data directory.",
             )
         await asyncio.to_thread((data / "postmaster.pid").unlink, missing_ok=True)
-        show_setting = (*as_user(installed.user), *self._command(installed), "-C")
+        show_setting = (*await asyncio.to_thread(as_user, installed.user), *self._command(installed), "-C")
         directories = await self.tools.run(
             *show_setting, "unix_socket_directories", env=installed.environment
         )

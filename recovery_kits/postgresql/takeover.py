@@ -127,7 +127,7 @@ async def _query(
     options = ("-XwAtq", "--set=ON_ERROR_STOP=1", *(f"--command={command}" for command in commands))
     # The session is a superuser's, so it must not resolve names in schemas that other roles control.
     environment = {**installed.environment, "PGOPTIONS": "-c search_path=pg_catalog"}
-    output = await run(*as_user(installed.user), *client, *options, env=environment)
+    output = await run(*await asyncio.to_thread(as_user, installed.user), *client, *options, env=environment)
     values = dict[str, list[str]]()
     for line in sorted(set(output.split("\n")) - {""}):
         kind, value = decode_json(line, type=tuple[str, str])

@@ -55,7 +55,8 @@ async def findings(
 async def read_setting(run: Run, data: Path, installed: PostgresqlInstallation, name: str) -> str:
     """Return the value that a setting would have if the server were started now."""
     command = (str(installed.programs / "postgres"), "-D", str(data), "-c", f"config_file={installed.config}")
-    return (await run(*as_user(installed.user), *command, "-c", f"data_directory={data}", "-C", name)).strip()
+    switch = await asyncio.to_thread(as_user, installed.user)
+    return (await run(*switch, *command, "-c", f"data_directory={data}", "-C", name)).strip()
 
 
 def _permission_findings(data: Path) -> Iterator[Finding]:

@@ -225,7 +225,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
         Also add a note for a unit whose state says little about the application.
         """
         name = self.parameters.unit
-        if find_program("systemctl") is None:
+        if await asyncio.to_thread(find_program, "systemctl") is None:
             return [
                 Finding("systemctl is not installed", "use the generic kit on nodes that do not run systemd")
             ]

@@ -3,6 +3,7 @@
 import fcntl
 import os
 import signal
+import time
 
 
 class StalledProgram:
@@ -16,6 +17,7 @@ class StalledProgram:
 
     def __enter__(self):
         self._file = os.open(self.path, os.O_RDONLY)
+        self._expires_s = time.monotonic() + 45
         fcntl.fcntl(self._file, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(self._file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
         return self
@@ -29,4 +31,5 @@ class StalledProgram:
 
     def release(self):
         """Let the executions proceed."""
+        assert time.monotonic() < self._expires_s, "the test was blocked until the kernel broke the lease"
         fcntl.fcntl(self._file, fcntl.F_SETLEASE, fcntl.F_UNLCK)

@@ -81,3 +81,23 @@ def test_boottime_matches_kernel_uptime_and_is_monotonic() -> None:
     assert boottime_ms() >= first
     assert boot_id() == boot_id()
     assert len(boot_id()) == 36
+
+
+AGENT_THREADS_PROGRAM = """
+import asyncio, os
+from agent.fencing.watchdog import Watchdog
+from agent.system import command
+from agent.system.realtime import enable_realtime
+from agent.system.threads import STARTER, start_thread
+
+enable_realtime()
+with STARTER.running():
+    feeder = Watchdog(None, (2, 1), int)._thread
+    assert feeder.submit(os.sched_getscheduler, 0).result() == os.sched_getscheduler(0)
+    assert start_thread("worker", lambda: os.sched_getparam(0)).result().sched_priority == 0
+    assert "SCHED_RR" not in asyncio.run(command.run(("chrt", "-p", "0"), "", 60)).output
+"""
+
+
+def test_watchdog_feeder_has_priority_of_loop_but_workers_and_commands_do_not() -> None:
+    subprocess.run([sys.executable, "-c", AGENT_THREADS_PROGRAM], timeout=120, check=True)

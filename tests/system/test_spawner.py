@@ -4,17 +4,20 @@ import asyncio
 import os
 import signal
 import socket
+import subprocess
 
 import pytest
 
 from agent.config.model import SelfFence
+from agent.core.enums import Action, Outcome
 from agent.fencing.self_fence import fence_self
 from agent.process import launcher
 from agent.process.runner import Runner
 from agent.system import command, spawner
 from agent.system.child import Child
-from agent.system.posix_spawn import posix_spawn
+from agent.system.posix_spawn import make_popen_release_gil, posix_spawn
 from agent.system.spawner import Lane, spawn
+from tests.support.fake_kit import action_harness, returning
 from tests.support.stalled_program import StalledProgram
 from tests.support.waiting import on_loop, until
 
@@ -33,6 +36,16 @@ async def test_loop_runs_while_launcher_waits_for_disk(stalled, tmp_path):
     assert not running.done()
     stalled.release()
     assert await running == "ran\n"
+
+
+@on_loop
+async def test_loop_runs_while_subprocess_waits_for_disk_in_worker_thread(stalled, monkeypatch):
+    monkeypatch.setattr(subprocess, "_USE_VFORK", True, raising=False)
+    make_popen_release_gil()
+    running = asyncio.create_task(asyncio.to_thread(subprocess.check_call, [stalled.path, "true"]))
+    await until(stalled.is_awaited)
+    stalled.release()
+    await running
 
 
 @on_loop
@@ -107,3 +120,19 @@ async def test_child_has_own_session_root_directory_and_default_sigpipe():
 def test_spawn_rejects_text_that_c_would_misread(word, env):
     with pytest.raises(ValueError, match=r"null byte|variable name"):
         posix_spawn("/bin/true", ["true", word], env, ())
+
+
+@on_loop
+async def test_stop_waits_for_cancelled_spawn_that_cannot_be_killed(stalled, tmp_path, monkeypatch):
+    monkeypatch.setattr(spawner, "CANCEL_TIMEOUT_S", 0)
+    start = asyncio.create_task(Runner(tmp_path / "output")("sleep", "600"))
+    await until(stalled.is_awaited)
+    start.cancel()
+    await asyncio.wait([start])
+    async with action_harness(returning(None)) as harness:
+        harness.start(Action.REMOVE, timeout_ms=50)
+        assert (await harness.wait_result())[0] is Outcome.TIMED_OUT
+        assert not harness.kit.called
+        stalled.release()
+        harness.start(Action.REMOVE)
+        assert await harness.wait_result() == (Outcome.OK, "")

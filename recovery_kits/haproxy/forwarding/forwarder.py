@@ -153,7 +153,7 @@ class Forwarder:
 
     async def findings(self) -> list[Finding]:
         """Report a missing program or kernel feature. Only root can query the kernel."""
-        if find_program(PROGRAM) is None:
+        if await asyncio.to_thread(find_program, PROGRAM) is None:
             return [
                 Finding("nft is not installed, but packet forwarding needs it", "apt-get install nftables")
             ]
@@ -290,7 +290,8 @@ async def delete_table(tools: Tools, name: str) -> None:
     file = _record_file(tools, name)
     if (record := await _read_record(file)) is not None:
         await tools.flows.lists.finish(tools.tag, 0.0)
-        if find_program(PROGRAM) is not None:  # Otherwise the table was never created.
+        # Without the program, the table was never created.
+        if await asyncio.to_thread(find_program, PROGRAM) is not None:
             await Hold(name, tools).release()
             await Table(name, tools).delete()
         await _delete_entries(record, record.endpoints)

@@ -88,7 +88,9 @@ class DataPath:
         if any(ip_address(address).version != 4 for address in self.addresses.values()):
             problem = "self_balancing uses the preferred comm path, which has IPv6 addresses"
             return [Finding(problem, "prefer a comm path with IPv4 addresses", key=("self_balancing",))]
-        if missing := [program for program in ("ip", "bridge") if find_program(program) is None]:
+        if missing := [
+            program for program in ("ip", "bridge") if await asyncio.to_thread(find_program, program) is None
+        ]:
             problem = f"self_balancing needs programs that are not installed: {', '.join(missing)}"
             return [Finding(problem, "apt-get install iproute2")]
         # The kernel would reject rules for a tunnel device that does not exist yet.
@@ -115,7 +117,8 @@ class DataPath:
 
 async def delete_data_path(tools: Tools) -> None:
     """Delete every kernel object of a resource's gateway, whatever its settings were."""
-    if find_program(PROGRAM) is not None:  # Otherwise nothing was created, because the guard comes first.
+    # Without the program, nothing was created, because the guard comes first.
+    if await asyncio.to_thread(find_program, PROGRAM) is not None:
         await delete_table(tools, _FORWARDING)
         await Tunnel(tools).delete()
         await Table(_GUARD, tools).delete()

@@ -16,6 +16,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -221,7 +222,7 @@ class Conversion:
     async def _require_clean(self, filesystem: Filesystem) -> None:
         clean = filesystem.clean
         if clean is None:
-            _require_program("xfs_logprint", "xfsprogs")
+            await asyncio.to_thread(_require_program, "xfs_logprint", "xfsprogs")
             # A dirty log can list many transactions. The sed filter avoids reading them into memory.
             script = 'xfs_logprint -t "$0" | sed -n "/state: </{p;q}"'
             clean = "state: <CLEAN>" in await self._tools.run("sh", "-c", script, self._spec.disk)
@@ -233,8 +234,8 @@ class Conversion:
             )
 
     async def _require_tools(self) -> None:
-        _require_program("mdadm", "mdadm")
-        _require_program("dmsetup", DMSETUP_PACKAGE)
+        await asyncio.to_thread(_require_program, "mdadm", "mdadm")
+        await asyncio.to_thread(_require_program, "dmsetup", DMSETUP_PACKAGE)
         try:
             await self._tools.run("modprobe", "--dry-run", "--quiet", "dm-zero")
         except CommandFailed as error:
