@@ -41,6 +41,8 @@ from recovery_kits.contract import Check, Kit
 MIN_INTERVAL_S = 5.0
 MAX_INTERVAL_S = 600.0
 TIMEOUT_S = 3.0  # For one RPC or one scan of /proc.
+PROBE_BURST = 20  # The number of boot probes that may start at once.
+PROBE_INTERVAL_S = 0.05  # The time between further ones.
 OWNER_TIMEOUT_S = 5.0  # The time that a standby waits for the owner's own check after maintenance.
 OWNER_POLL_INTERVAL_S = 0.2
 
@@ -89,6 +91,8 @@ class Footprints:
         self._updates = dict[HierarchyId, _Update]()
         self._proc = DiskRunner(TIMEOUT_S)
         self._sampling = asyncio.Lock()
+        self._pacing = asyncio.Lock()
+        self._probe_due_s = 0.0
         context.rpc.register(FETCH, self._handle_fetch)
 
     async def load(self) -> None:
@@ -115,6 +119,8 @@ class Footprints:
         """Return the result that replaces a check with a gate, or None if the check must run."""
         name, tag = request.hierarchy, request.tag
         if request.gate is CheckGate.IF_PRESENT:
+            if await self._wait_for_turn() and self._needs_real_check(name, tag):
+                return None
             await self._fetch(name)
         elif request.gate is CheckGate.UNLESS_ONLY_ON_OWNER and not await self._works_on_owner(name, tag):
             return None
@@ -128,6 +134,32 @@ class Footprints:
         if request.gate is CheckGate.IF_PRESENT:
             return Check.unknown("the check was skipped, because nothing identifies a local instance")
         return None
+
+    async def _wait_for_turn(self) -> bool:
+        """Pace the boot probes, which all become due at once, and return whether this one was delayed.
+
+        A sweep suspends the pacing, because a start on another node may be waiting for it.
+        """
+        clock = asyncio.get_running_loop().time
+        is_delayed = self._pacing.locked()
+        async with self._pacing:
+            due_s = max(self._probe_due_s, clock() - PROBE_BURST * PROBE_INTERVAL_S) + PROBE_INTERVAL_S
+            if due_s > clock():
+                if any(machine.state.strays.to_check for machine in self._core().machines.values()):
+                    return True
+                is_delayed = True
+                await asyncio.sleep(due_s - clock())
+            self._probe_due_s = due_s
+        return is_delayed
+
+    def _needs_real_check(self, name: HierarchyId, tag: Tag) -> bool:
+        """Return whether a sweep that accepts no passive evidence awaits the result of a resource's probe."""
+        machine = self._core().machines.get(name)
+        return (
+            machine is not None
+            and tag in machine.state.strays.to_check
+            and not machine.state.strays.only_probes
+        )
 
     async def _is_present(self, tag: Tag, footprint: Footprint) -> bool:
         """Return whether the footprint matches a process that belongs to no other resource."""

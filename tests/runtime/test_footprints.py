@@ -1,5 +1,6 @@
 """Tests of the decision whether a standby runs a script's check."""
 
+import asyncio
 import socket
 from unittest.mock import AsyncMock, Mock
 
@@ -11,6 +12,7 @@ from agent.core.protocol_version import FOOTPRINT_VERSION
 from agent.process.footprint import Footprint
 from agent.runtime import footprints
 from agent.runtime.footprints import Footprints, OwnerReport
+from tests.support.virtual_time import VirtualTime
 from tests.support.waiting import on_loop
 
 ABSENT = Footprint(programs=("absent",))
@@ -62,3 +64,27 @@ async def test_every_gate_runs_check_if_port_is_open(tmp_path):
 async def test_older_owner_leaves_resource_unwatched_after_boot(tmp_path):
     report = OwnerReport({"app": ABSENT}, ("app",))
     assert await infer(tmp_path, report, FOOTPRINT_VERSION - 1) == [Health.UNKNOWN, RUNS, RUNS]
+
+
+@pytest.mark.parametrize("is_sweep", [False, True])
+def test_boot_probes_are_paced_until_a_sweep_needs_them(tmp_path, is_sweep):
+    context = Mock(state_dir=tmp_path)
+    context.cluster.owner_of.return_value = None
+    machine = Mock()
+    machine.spec.resources = []
+    machine.state.strays = Mock(to_check=[], only_probes=False)
+    core = Mock(machines={"db": machine})
+    standby = Footprints(context, core=lambda: core, kits=dict, runtime_dir=tmp_path)
+    request = StartAction(1, "db", "app", Action.CHECK, 1_000, gate=CheckGate.IF_PRESENT)
+
+    async def probe():
+        probes = [asyncio.create_task(standby.infer_result(request)) for _ in range(100)]
+        await asyncio.sleep(1.01)
+        assert sum(task.done() for task in probes) == 40
+        machine.state.strays.to_check = ["app"] * is_sweep
+        return await asyncio.gather(*probes)
+
+    time = VirtualTime(1_000)
+    with asyncio.Runner(loop_factory=time.loop) as runner:
+        assert (runner.run(probe())[-1] is RUNS) == is_sweep
+    assert time.now_s == pytest.approx(1_001.05 if is_sweep else 1_004)
