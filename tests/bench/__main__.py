@@ -24,6 +24,7 @@ from tests.bench import (
     forwarding,
     health_checks,
     large_cluster,
+    lease,
     manager_comparison,
     many_hierarchies,
     mirror,
@@ -40,6 +41,7 @@ from tests.bench import (
 )
 from tests.bench.figures import TABLE_HEADER, Figure
 from tests.machines.machine import PROJECT
+from tests.released.checkout import PREVIOUS_RELEASE
 
 OUTPUT = PROJECT / "build/bench.json"
 
@@ -105,6 +107,11 @@ def _benchmarks(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Ca
         "crowd-conservative": lambda: large_cluster.figures("conservative", 30 if quick else 60),
         "growth": lambda: scaling.growth(quick=quick),
         "hierarchies": lambda: many_hierarchies.figures(1 if quick else 2),
+        "first-starts": lambda: lease.first_starts(1 if quick else 10, None),
+        "first-starts-previous": lambda: lease.first_starts(1 if quick else 10, PREVIOUS_RELEASE),
+        "overload": lambda: lease.overload(20 if quick else 60, None),
+        "overload-previous": lambda: lease.overload(20 if quick else 60, PREVIOUS_RELEASE),
+        "beside-previous": lambda: lease.beside_previous(1 if quick else 3, 15 if quick else 40),
         "hierarchies-pacemaker": many_hierarchies.pacemaker,
         "console": lambda: console.heartbeats(15 if quick else 60),
         "route-flip": lambda: route_flip.figures(times),

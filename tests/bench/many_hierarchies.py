@@ -24,6 +24,7 @@ from tests.machines.machine import PATH, wait_until
 from tests.machines.plain import NETWORKS, START_TIMEOUT_S, PlainCluster
 from tests.machines.reference import CONFIG, KAGE, RUNTIME
 from tests.machines.settings import Settings
+from tests.released.checkout import release_environment
 
 COUNTS, CHAIN = (2, 20, 100), 5
 LAYOUTS = {3: "3 nodes", 2: "2 nodes, arbiter"}
@@ -84,9 +85,11 @@ CIB = """
 class Chains(PlainCluster):
     """A Kagemusha cluster with `count` chains of resources. Two nodes get an arbiter."""
 
-    def __init__(self, nodes: int, count: int) -> None:
+    def __init__(self, nodes: int, count: int, release: str | None = None, preset: str = "balanced") -> None:
         super().__init__(tuple(f"n{number:02}" for number in range(nodes)))
         self.count = count
+        self._preset = preset
+        self._environment = AWS_ENVIRONMENT | (release_environment(release) if release else {})
 
     def _build(self) -> None:
         super()._build()
@@ -107,7 +110,7 @@ class Chains(PlainCluster):
         script.chmod(0o755)
 
     def _settings(self) -> Settings:
-        settings = dict[str, object]()
+        settings: dict[str, object] = {"cluster.preset": self._preset}
         if len(self.nodes) == 2:
             settings |= {"aws.region": "us-east-1", "arbiter.kind": "dynamodb", "arbiter.table": "votes"}
         scripts = dict.fromkeys(("restore", "remove", "quick_check"), "/mnt/disk/application")
@@ -135,7 +138,7 @@ class Chains(PlainCluster):
     def start_daemons(self, *nodes: str) -> None:
         """Start the cluster manager on the nodes."""
         for node in nodes:
-            self.agents[node].start(**AWS_ENVIRONMENT)
+            self.agents[node].start(**self._environment)
 
     def power_on(self, node: str) -> None:
         """Boot a node after a power cut."""
