@@ -366,6 +366,7 @@ class Kind(DeclaredEnum):
     STANDBY_READY = "standby-ready", 2, MOMENTARY
     AGENT_STARTED = "agent-started", 2, MOMENTARY
     PAUSED = "paused", 1, MOMENTARY
+    WATCHDOG_NEAR_MISS = "watchdog-near-miss", 6, MOMENTARY
     DEPARTING = "departing", 1, MOMENTARY
     LEAVE_REVOKED = "leave-revoked", 5, MOMENTARY
     INCIDENT = "incident", 4, Derived()

@@ -13,12 +13,15 @@ Invariants:
   counting.
 - The event loop never waits for the device. A dedicated thread does the I/O and checks the clock just before
   writing, so a feed that comes too late is dropped.
+- That thread has the event loop's priority, and feeds only when the loop requests it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import math
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -32,11 +35,13 @@ from agent.fencing import watchdog_device
 from agent.fencing.watchdog_device import DeviceFile, DeviceInfo, RawDevice
 from agent.system.blocking import shielded
 from agent.system.realtime import raise_thread_priority
-from agent.system.threads import ThreadPool
+from agent.system.threads import ThreadPool, ThreadStartError
 from recovery_kits.contract import Finding
 
 T = TypeVar("T")
 DEVICE_TIMEOUT_S = 2.0  # For opening and for closing the device.
+MAX_TESTED_TIMEOUTS = 32  # Each test is a call to the device while it is being opened.
+NEAR_MISS_SHARE = 1 / 3  # A feed is a near miss if less than this share of the timeout was left.
 
 
 class WatchdogError(Exception):
@@ -75,6 +80,7 @@ class Watchdog:
         self._thread = ThreadPool(1, "watchdog", raise_thread_priority)
         self._armed: _ArmedDevice | None = None
         self._feeding: Future[None] | None = None
+        self._near_misses = deque[int](maxlen=1)
 
     async def open(self, deadline: Instant | None) -> str:
         """Open and arm the device, and return its name and timeout for the log.
@@ -90,6 +96,8 @@ class Watchdog:
         except TimeoutError as error:
             text = f"opening the watchdog device {self._path} timed out after {DEVICE_TIMEOUT_S:g} s"
             raise WatchdogError(text, "use another watchdog device, such as softdog") from error
+        except ThreadStartError as error:
+            raise WatchdogError(str(error), "raise the host's limit on tasks") from error
         finally:
             if self._armed is None:  # Close the device if the abandoned open still succeeds later.
                 opening.add_done_callback(lambda late: _close_abandoned(late, disarm=deadline is None))
@@ -105,6 +113,10 @@ class Watchdog:
         assert self._armed is not None, "the watchdog is not open"
         if self._feeding is None or self._feeding.done():
             self._feeding = self._thread.submit(self._feed, self._armed, deadline)
+
+    def take_near_miss_ms(self) -> int | None:
+        """Return the time that was left at the latest near miss since the previous call, or None."""
+        return self._near_misses.pop() if self._near_misses else None
 
     @property
     def min_timeout_ms(self) -> int:
@@ -170,7 +182,8 @@ class Watchdog:
 
         If the device is unsuitable, close it and raise `WatchdogError`.
         """
-        wanted = sorted({1, self._fallback_timeout_s, self._timeout_s})
+        step_s = math.ceil(self._timeout_s / MAX_TESTED_TIMEOUTS)
+        wanted = sorted({1, self._fallback_timeout_s, *range(self._timeout_s, 0, -step_s)})
         try:
             actual = {seconds: watchdog_device.set_timeout(raw, seconds) for seconds in wanted}
         except OSError as error:
@@ -210,6 +223,8 @@ class Watchdog:
                 errno.EINVAL,
                 f"the watchdog device accepted a timeout of {timeout_s} s earlier, but now uses {actual_s} s",
             )
+        if (left_ms := armed.fires_at - now) < NEAR_MISS_SHARE * armed.timeout_s * 1_000:
+            self._near_misses.append(max(left_ms, 0))  # The device does not count during a suspension.
         armed.timeout_s, armed.fires_at = timeout_s, fires_at
 
 

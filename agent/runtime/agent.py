@@ -105,6 +105,7 @@ class _StoredState(NamedTuple):
     loaded: LoadedState
     notices: NoticeLog
     previous_run_end: float | None  # the Unix time at which the previous run ended, or None if it is unknown
+    was_reset: bool  # whether an unexplained reset of the host ended the previous run
 
 
 class Agent:
@@ -130,7 +131,11 @@ class Agent:
         store, notices = Store(state_dir / "state.db", version), NoticeLog(state_dir / "events.jsonl", me)
         loaded = await store.load()
         await notices.load()
-        stored = _StoredState(store, loaded, notices, await downtime.previous_run_end(state_dir / "journal"))
+        journal = state_dir / "journal"
+        # An agent may have run in this boot without saving its state, but not without its output directory.
+        is_first_run = loaded.boot_id != platform.boot_id() and not (runtime_dir / "output").exists()
+        was_reset = is_first_run and await downtime.is_reset_unexplained(journal, notices.all())
+        stored = _StoredState(store, loaded, notices, await downtime.previous_run_end(journal), was_reset)
         agent = cls(
             me,
             config,
@@ -172,6 +177,7 @@ class Agent:
             stored.notices,
             stored.previous_run_end,
         )
+        self._was_reset = stored.was_reset
         self.comm = self._make_comm()
         self.conditions = Conditions(self.notices.add, self.redact)
         self.supervisor = Supervisor(self.conditions)
@@ -194,7 +200,7 @@ class Agent:
         self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
         self.external = ExternalRequests(me, config, boottime_ms, self.feed, platform=platform)
         self.self_fence_timers = SelfFenceTimers(
-            config, runtime_dir, boottime_ms, self.conditions, platform=platform
+            config, runtime_dir, boottime_ms, self.conditions, platform=platform, emit=self.emit
         )
         self._may_act_until: dict[HierarchyId, Instant] = {}
         self._journal = platform.open_journal(state_dir / "journal", version)
@@ -378,7 +384,11 @@ class Agent:
                 tasks = self.supervisor.start(group, *self._jobs())
                 await asyncio.sleep(0)  # Let the comm task bind its ports or fail.
                 if not tasks[0].done():
-                    self.notices.add(downtime.startup_notice(self.version, self._previous_run_end))
+                    self.notices.add(
+                        downtime.startup_notice(
+                            self.version, self._previous_run_end, after_reset=self._was_reset
+                        )
+                    )
                     self.running.set()
                 self.feed(Tick(boottime_ms()))
                 await self._stop.wait()

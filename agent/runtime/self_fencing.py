@@ -23,12 +23,12 @@ import msgspec
 from agent.config.model import Config
 from agent.config.schema.watchdog import MIN_TIMEOUT_MS, SLACK_MS, timeouts_for
 from agent.core.context import NodeContext
-from agent.core.effects import Kind
+from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.events import SelfFenceTimersReady
-from agent.core.ids import FOREVER, Instant, later
+from agent.core.ids import FOREVER, NEVER, Instant, later
 from agent.core.messages import Register
-from agent.core.phrases import message
+from agent.core.phrases import Text, message
 from agent.core.policy.shutdown import unattended_registers
 from agent.decoding import decode_json
 from agent.fencing import reset_scope
@@ -39,6 +39,7 @@ from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.system.conditions import Conditions
 
 RETRY_INTERVAL_S = 5.0
+NEAR_MISS_INTERVAL_MS = 60_000  # The minimum time between two events about the watchdog's near misses.
 
 _log = logging.getLogger(__name__)
 
@@ -57,7 +58,10 @@ class SelfFenceTimers:
         conditions: Conditions,
         *,
         platform: Platform = REAL_PLATFORM,
+        emit: Callable[[Kind, Severity, Text], None] = lambda *_: None,
     ) -> None:
+        self._emit = emit
+        self._next_near_miss_at = NEVER
         self._config, self._clock_ms, self._conditions = config, clock_ms, conditions
         self._platform = platform
         self._guardian: GuardianSupervisor | None = None
@@ -139,9 +143,15 @@ class SelfFenceTimers:
         if self._watchdog is None:
             return
         self._watchdog.feed(deadline)
+        self._report_near_miss(self._watchdog.take_near_miss_ms())
         last_in_ms = (deadline or FOREVER) - self._clock_ms() - self._last_feed_ms
         if (wait_ms := min(last_in_ms, MIN_TIMEOUT_MS // 2)) > 0:
             self._feed_timer = asyncio.get_running_loop().call_later(wait_ms / 1_000, self._feed, deadline)
+
+    def _report_near_miss(self, left_ms: int | None) -> None:
+        if left_ms is not None and self._clock_ms() >= self._next_near_miss_at:
+            self._next_near_miss_at = later(self._clock_ms(), NEAR_MISS_INTERVAL_MS)
+            self._emit(Kind.WATCHDOG_NEAR_MISS, Severity.WARNING, message("watchdog-near-miss", ms=left_ms))
 
     @property
     def _last_feed_ms(self) -> int:

@@ -45,6 +45,12 @@ def last_written(directory: Path) -> float | None:
     return path.stat().st_mtime if path.exists() else None
 
 
+def has_recorded_stop(directory: Path) -> bool:
+    """Return whether the journal's last run was asked to stop. Raise OSError if there is no journal."""
+    with (directory / "journal-0.jsonl").open("rb") as file:
+        return b'"stopping":true' in file.readline() or any(b'"kind":"Stopping"' in line for line in file)
+
+
 class Journal:
     """Writes the core's events to rotating files in a background thread.
 

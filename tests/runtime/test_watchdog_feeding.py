@@ -15,8 +15,10 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema.watchdog import WatchdogSetup
+from agent.core.effects import Kind, Severity
 from agent.core.ids import FOREVER, NEVER, Instant
 from agent.core.model import Heartbeat
+from agent.core.phrases import message
 from agent.fencing import watchdog
 from agent.runtime import self_fencing
 from agent.runtime.platform import Platform
@@ -54,6 +56,7 @@ class Owner(WatchdogModel):
         super().__init__()
         self._time, self.beat, self.self_fence_deadline = time, beat, Instant(0)
         self.timers: self_fencing.SelfFenceTimers
+        self.events: list[tuple[object, ...]] = []
         self.watchdog_ms = 0  # The value that is reported to the core.
 
     def clock(self) -> Instant:
@@ -92,7 +95,12 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         monkeypatch.setattr(watchdog, "ThreadPool", lambda *_: InlineExecutor())
         platform = Platform(open_watchdog=partial(watchdog.Watchdog, opener=owner.open))
         owner.timers = self_fencing.SelfFenceTimers(
-            config, tmp_path, owner.clock, make_conditions(), platform=platform
+            config,
+            tmp_path,
+            owner.clock,
+            make_conditions(),
+            platform=platform,
+            emit=lambda *event: owner.events.append(event),
         )
         with asyncio.Runner(loop_factory=time.loop) as runner:
             owner.clock()
@@ -112,7 +120,9 @@ async def renew_with_lag(owner: Owner, share: float = 1.0) -> None:
 
 @pytest.mark.parametrize(("interval_ms", "dead_after_ms"), HEARTBEAT_TIMINGS)
 def test_watchdog_never_fires_while_peer_renews_lease(run: Run, interval_ms: int, dead_after_ms: int) -> None:
-    assert run(interval_ms, dead_after_ms, renew_with_lag).opened
+    owner = run(interval_ms, dead_after_ms, renew_with_lag)
+    assert owner.opened
+    assert not owner.events
 
 
 def test_device_is_not_opened_if_timings_leave_no_time_to_feed(run: Run) -> None:
@@ -177,3 +187,23 @@ def test_unclean_exit_disarms_watchdog_only_if_known_to_be_idle(
         await owner.timers.close(disarm=False)
 
     assert (run(250, 2_000, ends).fires_at is None) is is_disarmed
+
+
+@pytest.mark.parametrize("age_ms", [20, 600, 1_270, 3_300, 5_500])
+def test_hung_loop_is_reset_within_last_second_before_deadline(run: Run, age_ms: int) -> None:
+    async def renew_and_hang(owner: Owner) -> None:
+        owner.renew_lease(age_ms)
+
+    owner = run(1_250, 10_000, renew_and_hang)
+    assert owner.self_fence_deadline - 1_000 < owner.fires_at <= owner.self_fence_deadline
+
+
+def test_repeated_near_misses_are_one_event(run: Run) -> None:
+    async def stall(owner: Owner) -> None:
+        for _ in range(3):
+            owner.renew_lease(0)
+            owner._time.now_s += 9
+        owner.renew_lease(0)
+
+    text = message("watchdog-near-miss", ms=1_000)
+    assert run(1_250, 10_000, stall).events == [(Kind.WATCHDOG_NEAR_MISS, Severity.WARNING, text)]

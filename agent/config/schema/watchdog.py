@@ -28,7 +28,7 @@ class WatchdogSetup:
 
 
 class Timeouts(NamedTuple):
-    """The timeouts, in seconds, that the agent sets on the watchdog device in addition to the 1 s minimum."""
+    """The timeouts, in seconds, that the watchdog device must support. The agent also uses shorter ones."""
 
     longest_s: int  # Expires before the self-fence deadline if the lease renewal arrived without delay.
     # Expires before the self-fence deadline after any renewal, even a delayed one. A device that does not
