@@ -20,6 +20,7 @@ import os
 import signal
 import tempfile
 import time
+from collections import deque
 from contextlib import suppress
 from pathlib import Path
 
@@ -29,6 +30,8 @@ FILE_BYTES = 1 << 20  # the amount of trailing output that is preserved when a f
 PREALLOCATED_BYTES = 1 << 16  # the space that is preallocated for each file
 MAX_SPARE_FILES = 16  # the maximum number of empty files that are kept for reuse
 _TIDY_INTERVAL_S = 60
+_RECHECK_S = 5  # A writer that remains after this time is a daemon, whose file is left to `tidy`.
+_MAX_RECHECKED_FILES = 512
 _KEEP_SIZE, _KEEP_SIZE_PUNCH_HOLE = 0x01, 0x01 | 0x02  # linux/falloc.h
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -40,6 +43,7 @@ class Spool:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._spare: list[str] = []
+        self._kept = deque[tuple[Path, float]](maxlen=_MAX_RECHECKED_FILES)
         self._tidied_at = 0.0
         self._make_folder()
 
@@ -65,10 +69,12 @@ class Spool:
 
         Keep the file if a daemon still writes to it, reuse it if it is empty, and otherwise delete it.
         """
+        self._recheck_kept_files()
         with suppress(OSError):  # The file has been deleted externally.
             has_writer = _has_writer(path)
             if has_writer:  # Rename the file to show which command started the writer.
-                Path(path).rename(self._folder / f"{name}-{Path(path).name}")
+                kept = Path(path).rename(self._folder / f"{name}-{Path(path).name}")
+                self._kept.append((kept, time.monotonic() + _RECHECK_S))
             elif has_writer is False and len(self._spare) < MAX_SPARE_FILES and _is_reusable(path):
                 self._spare.append(path)
             else:
@@ -81,6 +87,19 @@ class Spool:
             with suppress(OSError):  # For example, /run is full.
                 self._make_folder()
                 tidy(self._folder)
+
+    def _recheck_kept_files(self) -> None:
+        """Delete up to two recently kept files whose writers have gone.
+
+        A child that is being spawned briefly shares every descriptor, so a burst would otherwise fill /run.
+        """
+        for _ in range(min(2, len(self._kept))):
+            path, until_s = self._kept.popleft()
+            with suppress(OSError):
+                if not _has_writer(str(path)):
+                    path.unlink()
+                elif time.monotonic() < until_s:
+                    self._kept.append((path, until_s))
 
     def _make_folder(self) -> None:
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -176,11 +176,12 @@ def test_repeatedly_cancelled_command_leaves_no_child_process(runner: asyncio.Ru
         running = asyncio.ensure_future(process.run(("sleep", "600"), "", timeout_s=0))
         for _ in range(steps):
             await asyncio.sleep(0)
+        has_timed_out = running.done()  # A spawn that is still queued ends at once.
         for _ in range(3):
             running.cancel()
             await asyncio.sleep(0)
-        with pytest.raises(asyncio.CancelledError):
-            await running
+        await asyncio.wait([running])
+        assert running.cancelled() != has_timed_out
         assert [child for child in psutil.Process().children() if child.name() in {"nice", "sleep"}] == []
 
     runner.run(body())

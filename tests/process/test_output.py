@@ -13,6 +13,7 @@ import pytest
 
 from agent.process import output, spool
 from agent.process.runner import Runner
+from agent.process.spool import Spool
 from tests.support.capabilities import MOUNTS, require
 from tests.support.commands import is_process_running, pids_in, script
 from tests.support.waiting import until
@@ -224,3 +225,13 @@ def test_overlong_line_is_truncated_in_bytes_between_characters(unit: bytes, sho
     lines: list[str] = []
     output.LineLog(lines.append)(unit * 2_000)
     assert lines == [shown * (output.LINE_BYTES // 3) + " …"]
+
+
+def test_briefly_shared_files_do_not_accumulate(tmp_path: Path) -> None:
+    files = Spool(tmp_path)
+    for _ in range(20):
+        file, path = files.acquire("check")
+        assert path is not None
+        files.release(path, "check")
+        os.close(file)
+    assert len(list(tmp_path.iterdir())) == 1
