@@ -43,7 +43,7 @@ class Spool:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._spare: list[str] = []
-        self._kept = deque[tuple[Path, float]](maxlen=_MAX_RECHECKED_FILES)
+        self._kept = deque[tuple[str, float]](maxlen=_MAX_RECHECKED_FILES)
         self._tidied_at = 0.0
         self._make_folder()
 
@@ -73,10 +73,12 @@ class Spool:
         with suppress(OSError):  # The file has been deleted externally.
             has_writer = _has_writer(path)
             if has_writer:  # Rename the file to show which command started the writer.
-                kept = Path(path).rename(self._folder / f"{name}-{Path(path).name}")
+                unique = path.rpartition("/")[2].rpartition("-")[2]  # A reused file may have a prefix.
+                kept = f"{self._folder}/{name}-{unique}"
+                os.rename(path, kept)  # noqa: PTH104 (Path is slower)
                 self._kept.append((kept, time.monotonic() + _RECHECK_S))
-            elif has_writer is False and len(self._spare) < MAX_SPARE_FILES and _is_reusable(path):
-                self._spare.append(path)
+            elif has_writer is False:
+                self._reuse_or_delete(path)
             else:
                 Path(path).unlink()
 
@@ -89,17 +91,23 @@ class Spool:
                 tidy(self._folder)
 
     def _recheck_kept_files(self) -> None:
-        """Delete up to two recently kept files whose writers have gone.
+        """Reclaim up to two recently kept files whose writers have gone.
 
         A child that is being spawned briefly shares every descriptor, so a burst would otherwise fill /run.
         """
         for _ in range(min(2, len(self._kept))):
             path, until_s = self._kept.popleft()
             with suppress(OSError):
-                if not _has_writer(str(path)):
-                    path.unlink()
+                if not _has_writer(path):
+                    self._reuse_or_delete(path)
                 elif time.monotonic() < until_s:
                     self._kept.append((path, until_s))
+
+    def _reuse_or_delete(self, path: str) -> None:
+        if len(self._spare) < MAX_SPARE_FILES and _is_reusable(path):
+            self._spare.append(path)
+        else:
+            Path(path).unlink()
 
     def _make_folder(self) -> None:
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)

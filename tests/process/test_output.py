@@ -234,4 +234,4 @@ def test_briefly_shared_files_do_not_accumulate(tmp_path: Path) -> None:
         assert path is not None
         files.release(path, "check")
         os.close(file)
-    assert len(list(tmp_path.iterdir())) == 1
+    assert len(list(tmp_path.iterdir())) == 2
