@@ -1,7 +1,7 @@
 """Spawns child processes in threads, because a spawn waits for the disk and for a task of normal priority.
 
 Invariants:
-- A spawning thread lasts as long as the process, because its exit would trigger its children's `--pdeathsig`.
+- A spawning thread lasts as long as the event loop, because its exit triggers its children's `--pdeathsig`.
 - A spawn never waits for one in another `Lane`.
 - A cancelled spawn is dropped if it is still queued, and otherwise its child is killed, even while that waits
   for its program. Until either is certain, `wait_for_cancelled_spawns` does not return.
@@ -18,8 +18,8 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from enum import Enum
-from functools import cache
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 from agent.system import syscalls
 from agent.system.child import Child, Process, run_shielded
@@ -45,13 +45,8 @@ class Lane(Enum):
     SELF_FENCE = ("spawn-self-fence", 1)
 
 
-@cache
-def _get_pool(lane: Lane) -> ThreadPool:
-    name, size = lane.value
-    return ThreadPool(size, name, raise_thread_priority)
-
-
-os.register_at_fork(after_in_child=_get_pool.cache_clear)
+# Each loop has its own threads, so a child inherits the namespaces of the thread that runs the loop.
+_pools = WeakKeyDictionary[asyncio.AbstractEventLoop, dict[Lane, ThreadPool]]()
 _cancelled: set[_Spawn] = set()  # The cancelled spawns whose programs may still start.
 
 
@@ -75,6 +70,14 @@ async def wait_for_cancelled_spawns() -> None:
     """Wait until no cancelled spawn can still start its program. The caller must apply a timeout."""
     while _cancelled:  # noqa: ASYNC110 (other threads change the set)
         await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def _get_pool(lane: Lane) -> ThreadPool:
+    pools = _pools.setdefault(asyncio.get_running_loop(), {})
+    if lane not in pools:
+        name, size = lane.value
+        pools[lane] = ThreadPool(size, name, raise_thread_priority)
+    return pools[lane]
 
 
 class _Spawn:

@@ -1,10 +1,11 @@
 """Tests that a spawn which waits for its program delays neither the event loop nor self-fencing."""
 
 import asyncio
+import gc
 import os
 import signal
-import socket
 import subprocess
+import threading
 
 import pytest
 
@@ -19,7 +20,7 @@ from agent.system.posix_spawn import make_popen_release_gil, posix_spawn
 from agent.system.spawner import Lane, spawn
 from tests.support.fake_kit import action_harness, returning
 from tests.support.stalled_program import StalledProgram
-from tests.support.waiting import on_loop, until
+from tests.support.waiting import on_loop, until, wait_until
 
 
 @pytest.fixture
@@ -89,23 +90,24 @@ async def test_self_fence_command_overtakes_stalled_spawns(stalled, tmp_path):
         child.reap()
 
 
-def test_child_outlives_event_loop_that_spawned_it():
-    """`--pdeathsig` would kill the child if its spawning thread ended."""
-    ours, theirs = socket.socketpair()
-    argv = ("setpriv", "--pdeathsig", "KILL", "cat")
+def test_spawning_thread_lasts_exactly_as_long_as_its_event_loop():
+    """`--pdeathsig` would kill a child if the thread that spawned it ended earlier."""
+    threads = []
 
-    async def start():
-        child = await spawn(
-            Lane.KITS, lambda execute: execute(argv, {}, [theirs.fileno()] * 3), Child.discard
-        )
-        ours.send(b"1")
-        assert ours.recv(1) == b"1"
-        return child
+    def launch(execute):
+        threads.append(threading.current_thread())
+        return execute(["true"], {}, ())
 
-    with ours, theirs:
-        child = asyncio.run(start())
-    child._process.close()
-    assert child.reap() == 0
+    async def spawn_twice():
+        for _ in range(2):
+            child = await spawn(Lane.LABELLED, launch, Child.discard)
+            await child.exited
+            child.reap()
+            gc.collect()
+
+    asyncio.run(spawn_twice())
+    assert threads[0] is threads[1] is not threading.current_thread()
+    wait_until(lambda: gc.collect() >= 0 and not threads[0].is_alive())
 
 
 @on_loop
