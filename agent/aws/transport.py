@@ -49,11 +49,14 @@ class Transport:
             members = {"transport": self, "ConnectionCls": connection}
             pool_classes[scheme] = type(pool.__name__, (_Pool, pool), members)
 
+    def first_hop(self) -> str:
+        """Return the URL to which the client connects, which is that of its proxy or its endpoint."""
+        return str(self._http._proxy_config.proxy_url_for(self._endpoint) or self._endpoint)  # noqa: SLF001
+
     def resolve_endpoint(self) -> None:
         """Start to resolve the client's endpoint, or its proxy, ahead of the first call."""
-        url = self._http._proxy_config.proxy_url_for(self._endpoint) or self._endpoint  # noqa: SLF001
         with contextlib.suppress(ValueError):  # The first call reports a malformed URL.
-            if host := urlsplit(url).hostname:
+            if host := urlsplit(self.first_hop()).hostname:
                 self.hosts.add(host)
         self.refresh_addresses()
 

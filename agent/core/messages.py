@@ -164,6 +164,7 @@ class ReachabilityReport:
     reached: int
     asked: int
     mark: str  # fingerprint of the targets; counts are compared only if the fingerprints are equal
+    cut_off: bool = False  # whether the node has lost the comm path of a `link`, and all of its targets
 
 
 @dataclass(frozen=True, kw_only=True)

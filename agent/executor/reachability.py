@@ -5,6 +5,7 @@
 Invariants:
 - The core receives an event whenever a hierarchy's count changes.
 - If a kit fails or times out, the count is reported as unknown.
+- The targets of a `link` with a `comm_path` count as reachable, and are not probed, while that path works.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ import logging
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from agent.core.context import NodeContext
+from agent.core.enums import PathState, PeerStanding
 from agent.core.events import ReachFound
-from agent.core.ids import Tag
+from agent.core.ids import PathId, Tag
 from agent.core.messages import ReachabilityReport
 from agent.core.model import Hierarchy
 from agent.system.clock import boottime_ms
@@ -73,7 +76,13 @@ class ReachabilityMonitor:
 
     async def _poll_hierarchy(self, node_context: NodeContext, spec: Hierarchy) -> None:
         kits = [self._kits[resource.tag] for resource in spec.resources if resource.tag in self._kits]
-        reach = _combine(await asyncio.gather(*map(self._poll_kit, kits)))
+        results = [_assume_reachable(node_context, kit) for kit in kits]
+        polled = [kit for kit, assumed in zip(kits, results, strict=True) if not assumed]
+        found = await asyncio.gather(*map(self._poll_kit, polled))
+        reach = _combine([*results, *found])
+        for kit, targets in zip(polled, found, strict=True):
+            if reach is not None and targets and _watched_path(kit) and not any(targets.values()):
+                reach = replace(reach, cut_off=True)
         machine = node_context.machines.get(
             spec.name
         )  # A reload may have removed the hierarchy during the poll.
@@ -101,6 +110,20 @@ class ReachabilityMonitor:
             _log.warning("%s: cannot determine which network targets are reachable: %s", tag, reason)
             self._errors[tag] = reason
         return None
+
+
+def _watched_path(kit: Kit[Any]) -> PathId | None:
+    return kit.parameters.comm_path if kit.kind == "link" else None
+
+
+def _assume_reachable(node_context: NodeContext, kit: Kit[Any]) -> dict[str, bool]:
+    """Return a kit's targets as reachable if it watches a comm path that is not suspect, or else {}."""
+    if (path := _watched_path(kit)) is None:
+        return {}
+    peers = [peer for peer in node_context.state.peers.values() if peer.standing is PeerStanding.ALIVE]
+    if {peer.paths[path].state for peer in peers if path in peer.paths} == {PathState.DOWN}:
+        return {}
+    return {f"{kit.tools.tag} {target}": True for target in kit.parameters.reach}
 
 
 def _combine(results: Iterable[Mapping[str, bool] | None]) -> ReachabilityReport | None:

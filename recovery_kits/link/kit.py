@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated
@@ -36,6 +37,15 @@ class LinkParameters:
             extra={"same_on_all_nodes": True},
         ),
     ]
+    comm_path: Annotated[
+        str | None,
+        Meta(
+            description="The comm path on the clients' interface. If this is set, the targets count only "
+            "while that path is down, and show which node has lost the interface.",
+            examples=["main"],
+            extra={"same_on_all_nodes": True, "safe": True, "since": 6},
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         if len(set(self.reach)) < len(self.reach):
@@ -56,9 +66,9 @@ class LinkKit(MarkerKit[LinkParameters]):
     async def quick_check(self) -> Check:
         """Probe the targets, and report UNKNOWN if any is unreachable.
 
-        Fail only if the marker file is missing.
+        Fail only if the marker file is missing. With a `comm_path`, that path has the alarm instead.
         """
-        if (check := await super().quick_check()) != Check.ok():
+        if (check := await super().quick_check()) != Check.ok() or self.parameters.comm_path:
             return check
         unreachable = await self._unreachable_targets()
         return Check.unknown(f"cannot connect to {', '.join(unreachable)}") if unreachable else Check.ok()
@@ -73,6 +83,9 @@ class LinkKit(MarkerKit[LinkParameters]):
         )
         reachable = dict[str, bool]()
         for target, result in zip(self._targets, results, strict=True):
+            if self.parameters.comm_path and isinstance(result, (socket.gaierror, TimeoutError)):
+                reachable[str(target.endpoint)] = False  # The name servers are behind the same interface.
+                continue
             if isinstance(result, BaseException):
                 raise self.unanswered("reach", f"cannot probe {target.endpoint}: {result}") from result
             reachable[str(target.endpoint)] = result

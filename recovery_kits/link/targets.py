@@ -33,7 +33,7 @@ class LinkTarget:
 
     async def is_reachable(self) -> bool:
         """Return whether the target accepts a TCP connection. Raise OSError if it cannot be probed at all."""
-        address = await self._resolve()
+        address = await self.resolve()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(address, self.endpoint.port)
@@ -44,7 +44,7 @@ class LinkTarget:
         writer.transport.abort()
         return True
 
-    async def _resolve(self) -> str:
+    async def resolve(self) -> str:
         """Resolve the target's host name.
 
         On failure, return the cached address, or raise OSError without one.

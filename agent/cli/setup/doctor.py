@@ -11,6 +11,7 @@ from pathlib import Path
 
 from agent.api.reports import DoctorReport, DoctorView, FindingView
 from agent.cli import exits
+from agent.cli.common import client_interface
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.common.host_checks import run_host_checks
 from agent.cli.common.proxy_warnings import find_proxy_warnings
@@ -77,6 +78,9 @@ async def _build_report(config: Config, node: NodeId) -> DoctorReport:
     notes = [*config.notes, *host_notes]
     if not is_worker(node, config):
         notes += _recommend_defaults(config)
+        if unwatched := client_interface.find_unwatched(config):
+            targets = await client_interface.find_targets(config, node)
+            notes += [client_interface.describe_missing_link(config, name, targets) for name in unwatched]
     for tag, setup in config.resources.items():
         if setup.kit == "mirror" and (own := setup.parameters.get(node)):
             with suppress(OSError):  # The kit's own check reports a missing disk.

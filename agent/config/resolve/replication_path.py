@@ -1,6 +1,6 @@
-"""Validation of a mirror's `comm_path` parameter, which selects the comm path for replication traffic.
+"""Validation of the `comm_path` parameter of a mirror or a link.
 
-The mirror kit cannot validate the name itself, because kit parameters are read without the rest of the file.
+A kit cannot validate the name itself, because kit parameters are read without the rest of the file.
 """
 
 from __future__ import annotations
@@ -11,19 +11,20 @@ from agent.config.resolve.hierarchies import HierarchyDraft
 from agent.config.toml.reader import Table
 from agent.config.toml.values import Problems, did_you_mean, show
 
-_KIT, _KEY = "mirror", "comm_path"
+_KITS = ("mirror", "link")
+_KEY = "comm_path"
 
 
 def check_replication_paths(
     document: Table, hierarchies: Iterable[HierarchyDraft], names: Sequence[str], problems: Problems
 ) -> None:
-    """Report each mirror's `comm_path` that is not one of `names`, at the line that sets it."""
+    """Report each resource's `comm_path` that is not one of `names`, at the line that sets it."""
     if not names:  # The absence of comm paths has already been reported.
         return
     for hierarchy in hierarchies:
         for resource in hierarchy.resources.values():
             table = document["hierarchy"][hierarchy.name]["resource"][resource.tag]
-            if table.get("kit") != _KIT:
+            if table.get("kit") not in _KITS:
                 continue
             tables = {resource.where: table}
             if isinstance(overrides := table.get("node"), dict):

@@ -11,7 +11,7 @@ from agent.core.enums import Action, Fault
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag, later
 from agent.core.model import Resource
 from agent.core.phrases import Phrase, Text, message
-from agent.core.policy import move_backoff, rollback, shared_faults, tracking
+from agent.core.policy import move_backoff, reachability, rollback, shared_faults, tracking
 from agent.core.policy.eligibility import best_successor, candidates, eligible_peers, is_fallback
 from agent.core.policy.move_rules import Cause
 from agent.core.policy.placement import describe_no_successor
@@ -96,6 +96,17 @@ def apply_tracking(context: NodeContext, machine: HierarchyMachine, at: Instant)
         text = message("failing-over", to=str(successor), why=message("about", what=tag, why=why))
         notice = machine.notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text)
     return [notice, *machine.set_goal(Goal.DOWN, at)]
+
+
+def leave_if_cut_off(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
+    """Fail over if this node has lost the clients' interface and a peer has not. Return None otherwise."""
+    name = machine.spec.name
+    if (successor := reachability.rescue_target(context, name, at)) is None:
+        return None
+    machine.state.leaving = PendingRelease(successor=successor)
+    why = reachability.describe_difference(context, name, successor)
+    text = message("failing-over", to=str(successor), why=why)
+    return [machine.notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text), *machine.set_goal(Goal.DOWN, at)]
 
 
 def hand_over(

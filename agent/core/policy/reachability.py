@@ -11,6 +11,8 @@ Invariants:
 - An unknown result is not treated as a count, and counts for different sets of targets are not compared.
 - A node hands over for this reason at most once per `failure_timeout`. During that time it gets the hierarchy
   back only if it is needed or an operator requests it.
+- The move from an owner that is *cut off* is exempt from that limit, and leaves no record. It replaces the
+  takeover that would have happened if the lost comm path were the only one.
 """
 
 from __future__ import annotations
@@ -40,7 +42,10 @@ def track_leads(context: NodeContext, name: HierarchyId, eligible: Collection[No
     """
     hierarchy = context.machines[name].state
     ahead = [
-        node for node in eligible if lead(context, name, node) > 0 and not has_yielded(context, name, node)
+        node
+        for node in eligible
+        if lead(context, name, node) > 0
+        and (_can_rescue(context, name, node) or not has_yielded(context, name, node))
     ]
     hierarchy.outreached = {node: hierarchy.outreached.get(node, at) for node in ahead}
 
@@ -66,6 +71,24 @@ def handover_target(context: NodeContext, name: HierarchyId, at: Instant) -> Nod
         and not move_backoff.delays_optional_move(context, context.machines[name], node, at)
     ]
     return next(iter(ready), None)
+
+
+def rescue_target(context: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
+    """Return the peer to which this owner must fail over now because it is cut off, or None."""
+    for node, since in context.machines[name].state.outreached.items():
+        if _can_rescue(context, name, node) and context.deadlines.passed(later(since, STABLE_LEAD_MS), at):
+            return node
+    return None
+
+
+def is_cut_off(context: NodeContext, name: HierarchyId, node: NodeId) -> bool:
+    """Return whether `node` has lost the interface that a `link` resource of the hierarchy watches."""
+    reach = _reported_reach(context, name, node)
+    return reach is not None and reach.cut_off
+
+
+def _can_rescue(context: NodeContext, name: HierarchyId, node: NodeId) -> bool:
+    return is_cut_off(context, name, context.state.me) and not is_cut_off(context, name, node)
 
 
 def lead(context: NodeContext, name: HierarchyId, node: NodeId, over: NodeId | None = None) -> int:
@@ -124,8 +147,9 @@ def describe_outlook(context: NodeContext, name: HierarchyId) -> str:
     )
     if hierarchy.hands_off:
         outcome = "the hierarchy does not move while it is in maintenance"
-    elif moved or move_backoff.delays_optional_move(
-        context, context.machines[name], ahead, context.state.stepped_at
+    elif not _can_rescue(context, name, ahead) and (
+        moved
+        or move_backoff.delays_optional_move(context, context.machines[name], ahead, context.state.stepped_at)
     ):
         outcome = (
             "the hierarchy does not move because it was moved recently. "

@@ -278,6 +278,8 @@ def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> 
         return failover.fail_over(context, machine, hierarchy.trouble, at)
     if (rolling_back := failover.roll_back(context, machine, at)) is not None:
         return rolling_back
+    if (rescuing := failover.leave_if_cut_off(context, machine, at)) is not None:
+        return rescuing
     target = reachability.handover_target(context, name, at) if hierarchy.arrived else None
     if target and is_cleared(machine, target) and not move_obstacle(context, name, Cause.REACH, at):
         reason = reachability.describe_difference(context, name, target)

@@ -131,3 +131,16 @@ def test_duplicate_target_is_rejected() -> None:
     twice = HostPort("10.0.3.21", 8080)
     with pytest.raises(BadParameter, match="twice"):
         LinkParameters(reach=(twice, twice))
+
+
+@on_loop
+async def test_link_with_comm_path_counts_unresolved_name_as_unreachable_without_alarm(kit, monkeypatch):
+    def look_up(*_, **__):
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+    monkeypatch.setattr(targets.socket, "getaddrinfo", look_up)
+    kit = LinkKit(LinkParameters(reach=(HostPort("db.example.com", 443),), comm_path="main"), kit.tools)
+    await kit.restore()
+    assert await kit.reach() == {"db.example.com:443": False}
+    assert (await kit.quick_check()).health is Health.OK
+    assert [finding.note for finding in await kit.validate()] == [True]

@@ -35,11 +35,12 @@ from agent.cli.guided.protect import (
     tables,
     trial,
 )
-from agent.cli.guided.protect.address import describe_unwatched_interface, plan_address
+from agent.cli.guided.protect.address import plan_address
 from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.discovery import Discovery
 from agent.cli.guided.protect.engines import ENGINES
 from agent.cli.guided.protect.exports import Exports
+from agent.cli.guided.protect.link import plan_link
 from agent.cli.guided.protect.migration import (
     Journal,
     Migration,
@@ -111,6 +112,7 @@ class Procedure:
         """Verify the prerequisites, and return the plan."""
         cluster, application, standbys = self._cluster, self._application, self._all_nodes[1:]
         self._reports = reports = self._verify()
+        link_steps, link_notes = plan_link(cluster, self._name) if self._has_clients else ([], [])
         steps = [
             *([self._storage.step()] if self._storage else []),
             *(self._standby_step(node, report) for node, report in reports.items() if node != self._active),
@@ -119,6 +121,7 @@ class Procedure:
             *self._exports.steps(self._all_nodes),
             *self._address.steps,
             *self._outside.steps,
+            *link_steps,
             *database.remaining_steps(cluster, self._name, application.standalone_server),
         ]
         if not self._storage:
@@ -130,7 +133,7 @@ class Procedure:
             hierarchy=self._name,
             steps=steps,
             port=int(str(check["port"])) if check else self._exposed.port if self._exposed else None,
-            notes=[*(self._notes() if application.units else ()), *self._outside.notes],
+            notes=[*(self._notes() if application.units else ()), *self._outside.notes, *link_notes],
             closing_notes=self._result_notes,
             roll_back=self._roll_back,
             recheck=self._recheck,
@@ -400,7 +403,6 @@ class Procedure:
             yield "without --check, a service that hangs counts as healthy."
         if not self._has_clients and not options.no_vip:
             yield "the service gets no virtual IP address; see --vip."
-        yield from describe_unwatched_interface(self._cluster, self._name) if self._has_clients else ()
         if self._widens:
             yield "the server will listen on all addresses. pg_hba.conf still decides who may connect."
         elif self._is_hidden:

@@ -1,0 +1,32 @@
+"""Plans the `link` resource with which a service fails over when its owner loses the clients' interface."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+from agent.cli.common import client_interface
+from agent.cli.guided.protect.address import add_resources, describe_unwatched_interface
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.steps import Step
+from agent.config.load import parse
+from agent.core.ids import NodeId
+from recovery_kits.registry import kits
+
+_COMMENT = "# Moves the service if its node loses this comm path, and no longer reaches these hosts either."
+
+
+def plan_link(cluster: Cluster, name: str) -> tuple[list[Step], list[str]]:
+    """Return the step that adds the resource to a hierarchy with new defaults, or else a note."""
+    if not describe_unwatched_interface(cluster, name):
+        return [], []
+    config = parse(cluster.text, Path("the active configuration"), kits(), None)
+    targets = asyncio.run(client_interface.find_targets(config, NodeId(cluster.me)))
+    is_new = name in config.with_new_defaults if cluster.hierarchy(name) else cluster.new_hierarchy_keys
+    tag = client_interface.link_tag(name)
+    if not (is_new and targets) or tag in cluster.tags():
+        return [], [client_interface.describe_missing_link(config, name, targets)]
+    table = f"\n{_COMMENT}\n{client_interface.render_table(config, name, targets)}"
+    add = partial(add_resources, cluster, name, table, [tag])
+    return [Step("failover after the loss of the clients' interface", add, detail=table.lstrip())], []
