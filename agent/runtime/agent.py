@@ -281,6 +281,7 @@ class Agent:
             get_config=lambda: self.config,
             check_target=self._move_targets.rejection,
             awaits_client_path=lambda name: self.client_paths.is_pending(name),  # noqa: PLW0108 (created later)
+            waive_return=lambda name, node: self.client_paths.waive_return(name, node),  # noqa: PLW0108
             clear_trials=self.readiness.service.clear_everywhere,
             find_obstacles=self._obstacles.find,
             operations=self.operations,

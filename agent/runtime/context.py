@@ -76,6 +76,8 @@ class ServiceContext:
     awaits_client_path: Callable[[HierarchyId], bool] = lambda _name: False
     # Clears the failed trials of a hierarchy, and returns the nodes that had one; see `service_records`.
     clear_trials: Callable[[HierarchyId], Awaitable[list[NodeId]]] = lambda _name: asyncio.sleep(0, [])
+    # Keeps a forced move to a node from being reversed, and returns the reason why that has failed, or "".
+    waive_return: Callable[[HierarchyId, NodeId], Awaitable[str]] = lambda _name, _node: asyncio.sleep(0, "")
     operations: OperationGate | None = None  # Every agent has one.
 
     @property

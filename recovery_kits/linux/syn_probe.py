@@ -17,6 +17,7 @@ import os
 import secrets
 import socket
 import struct
+from collections.abc import Sequence
 from ipaddress import ip_address
 
 from recovery_kits.linux.tcp_segments import ACK, RST, SYN, TCP_HEADER, build_segment
@@ -25,6 +26,8 @@ _SO_ATTACH_FILTER = 26
 _MAX_HEADER_BYTES = 60 + TCP_HEADER.size  # An IPv4 header with all options precedes the segment.
 # The instructions of classic BPF that the filter uses.
 _LOAD_IP_HEADER_SIZE, _LOAD_CONSTANT, _LOAD_HALF_WORD, _JUMP_IF_EQUAL, _RETURN = 0xB1, 0x01, 0x48, 0x15, 0x06
+
+Instruction = tuple[int, int, int, int]  # The code, the jumps if true and if false, and the operand.
 
 
 class RawSocketError(OSError):
@@ -79,6 +82,11 @@ def receive_only(raw: socket.socket, port: int) -> None:
         (_RETURN, 0, 0, _MAX_HEADER_BYTES),
         (_RETURN, 0, 0, 0),
     )
+    attach_filter(raw, instructions)
+
+
+def attach_filter(raw: socket.socket, instructions: Sequence[Instruction]) -> None:
+    """Replace a socket's filter with a program in classic BPF."""
     program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *fields) for fields in instructions))
     raw.setsockopt(
         socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(instructions), ctypes.addressof(program))

@@ -143,6 +143,9 @@ class FakeAgent:
             raise self.status_error
         return self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
 
+    async def waive_return(self, name: str, node: str) -> str:
+        return ""
+
     async def clear_trials(self, name: str) -> list[str]:
         return []
 

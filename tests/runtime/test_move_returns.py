@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from ipaddress import ip_address
+from unittest.mock import Mock
 
 import pytest
 
@@ -23,6 +24,11 @@ from tests.support.virtual_cluster.devices import VirtualKit
 pytestmark = pytest.mark.slow
 
 VIP = "10.9.9.9"
+RETURNED = (
+    f"app has returned to a, because {VIP}:80 on b did not answer a: timed out. If only the probe is "
+    'blocked, set client_probes = "owner", or with defaults = "0.6", run: '
+    "kage switchover app --node b --force"
+)
 SHORT_BACKOFF = '[hierarchy.app]\nfailure_timeout = "10s"\n'
 
 
@@ -40,8 +46,18 @@ def probes(monkeypatch):
     return results
 
 
-async def start(cluster, *, has_reached_b=True):
-    await cluster.start(cluster_toml("ab"))
+@pytest.fixture(autouse=True)
+def watch(monkeypatch):
+    """Replace the class that watches for answers to clients, of which there are none by default."""
+    watch = Mock()
+    watch.return_value.has_answered.return_value = False
+    monkeypatch.setattr(returns, "AnswerWatch", watch)
+    return watch
+
+
+async def start(cluster, *, has_reached_b=True, defaults="0.5", nodes="ab"):
+    header = "[hierarchy.app]\n"
+    await cluster.start(cluster_toml(nodes).replace(header, f'{header}defaults = "{defaults}"\n'))
     await visit(cluster, "ba" if has_reached_b else "")
 
 
@@ -79,7 +95,7 @@ def test_switchover_returns_and_reports_rollback_even_after_restart_of_target(pr
             False,
             True,
         )
-        assert report["text"] == f"app has returned to a, because {VIP}:80 on b did not answer a: timed out"
+        assert report["text"] == RETURNED
 
     simulate(scenario, seed=1)
 
@@ -95,7 +111,7 @@ def test_agent_returns_once_without_command_although_no_node_answers(probes, com
         await asyncio.sleep(50)
         assert starts(cluster) == "ba"
         assert [
-            "app stays on a" in text and "did not answer" in text for text in decisions(cluster, "a")
+            "app stays on a" in text and "before the move" in text for text in decisions(cluster, "a")
         ] == [True]
 
     simulate(scenario, seed=1)
@@ -175,6 +191,132 @@ def test_stop_during_checks_is_not_reversed(probes, monkeypatch):
     simulate(scenario, seed=1)
 
 
+@pytest.mark.parametrize(("nodes", "is_confirmed"), [("ab", True), ("ab", False), ("abc", True)])
+def test_rescue_from_unreachable_node_is_neither_reversed_nor_blamed(probes, nodes, is_confirmed):
+    async def scenario(cluster):
+        target = nodes[-1]
+        await start(cluster, has_reached_b=False, nodes=nodes)
+        await visit(cluster, target + "a")
+        probes["b"] = Check.failed("timed out")
+        await asyncio.sleep(22 if is_confirmed else 12)
+        assert bool(cluster["b"].notices("client-path-failed")) == is_confirmed
+        command = await launch(cluster, "switchover", "--node", target, for_s=0)
+        await cluster.until(lambda: cluster.happened("stopped"))
+        probes["a"] = probes.pop("b")
+        result = await command
+        await asyncio.sleep(5)
+        assert starts(cluster) == target
+        assert ["on a before the move" in text for text in decisions(cluster, target)] == [True]
+        assert not cluster[target].agent.readiness.service.shortfalls("app")
+        assert ("a was unreachable before the move" in result.stderr) == is_confirmed
+
+    simulate(scenario, seed=1)
+
+
+def test_failed_start_rolls_back_to_unreachable_node(probes):
+    async def scenario(cluster):
+        await start(cluster, has_reached_b=False, defaults="0.6")
+        probes["b"] = Check.failed("timed out")
+        await cluster.until(lambda: cluster["b"].notices("client-path-failed"))
+        cluster["b"].broken.add("app-db")
+        result = await cluster["a"].kage("switchover", "--force", "--json")
+        assert (json.loads(result.stdout)["rolled_back"], starts(cluster)) == (True, "a")
+
+    simulate(scenario, seed=1)
+
+
+def test_repaired_fault_of_origin_prevents_no_return(probes):
+    async def scenario(cluster):
+        await start(cluster)
+        probes["b"] = Check.failed("timed out")
+        await cluster.until(lambda: cluster["b"].notices("client-path-failed"))
+        failure = probes.pop("b")
+        await asyncio.sleep(3)
+        probes["a"] = failure
+        await succeed(cluster, "switchover", "--no-wait")
+        await cluster.until(lambda: starts(cluster) == "ba")
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("caller", "ab")
+def test_first_move_returns_each_time_until_it_is_forced(probes, watch, caller):
+    async def scenario(cluster):
+        await start(cluster, has_reached_b=False, defaults="0.6")
+        for expected in ("ba", "baba") if caller == "a" else ():
+            probes["a"] = Check.failed("timed out")
+            command = await launch(cluster, "switchover", "--json")
+            await cluster.until(lambda expected=expected: starts(cluster) == expected)
+            probes.clear()
+            assert json.loads((await command).stdout)["text"] == RETURNED
+        await visit(cluster, "")
+        probes["a"] = Check.failed("timed out")
+        await cluster[caller].kage("switchover", "app", "--node", "b", "--force")
+        await asyncio.sleep(5)
+        assert starts(cluster) == "b"
+        assert "forced the move" in decisions(cluster)[-1]
+        watch.assert_called_with(VIP, 80, [ip_address("10.0.1.1"), ip_address("10.0.1.2")])
+        assert watch.return_value.close.call_count >= watch.call_count
+
+    simulate(scenario, seed=1)
+
+
+def test_drill_reports_return_from_first_move(probes):
+    async def scenario(cluster):
+        await start(cluster, has_reached_b=False, defaults="0.6")
+        probes["a"] = Check.failed("timed out")
+        command = await launch(cluster, "drill", "switchover", "app", "--yes", "--back", "--json")
+        await cluster.until(lambda: starts(cluster) == "ba")
+        probes.clear()
+        result = await command
+        assert (result.code, json.loads(result.stdout)["hierarchies"][0]["text"]) == (1, RETURNED)
+
+    simulate(scenario, seed=1)
+
+
+def test_force_of_aborted_move_does_not_apply_to_the_next(probes):
+    async def scenario(cluster):
+        await start(cluster, has_reached_b=False, defaults="0.6")
+        cluster["a"].unstoppable.add("app-db")
+        assert (await cluster["a"].kage("switchover", "--force")).code == 1
+        cluster["a"].unstoppable.clear()
+        await visit(cluster, "")
+        probes["a"] = Check.failed("timed out")
+        await succeed(cluster, "switchover", "--no-wait")
+        await cluster.until(lambda: starts(cluster) == "ba")
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("case", ["client answered", "cannot watch", "never answered"])
+def test_first_move_stays_without_evidence_that_clients_are_lost(probes, watch, case):
+    async def scenario(cluster):
+        await start(cluster, has_reached_b=False, defaults="0.6")
+        probes["a"] = Check.failed("timed out")
+        await succeed(cluster, "switchover", "--no-wait")
+        await cluster.until(lambda: cluster.happened("stopped"))
+        probes.pop("b", None)
+        await asyncio.sleep(30)
+        assert starts(cluster) == "b"
+        assert any("other clients" in text for text in decisions(cluster)) == (case == "client answered")
+
+    watch.return_value.has_answered.return_value = case == "client answered"
+    watch.side_effect = PermissionError() if case == "cannot watch" else None
+    if case == "never answered":
+        probes["b"] = Check.failed("timed out")
+    simulate(scenario, seed=1)
+
+
+def test_move_to_proven_node_watches_no_packets(watch):
+    async def scenario(cluster):
+        await start(cluster, defaults="0.6")
+        await visit(cluster, "b")
+        assert watch.call_count == 1
+        assert watch.return_value.close.called
+
+    simulate(scenario, seed=1)
+
+
 EMPTYING = pytest.mark.parametrize("command", ["leave", "maintenance on a --move"])
 
 
@@ -194,7 +336,7 @@ def test_emptied_node_takes_hierarchy_back_until_command_is_repeated(probes, com
         result = await running
         report = json.loads(result.stdout)
         assert (result.code, report["rolled_back"]) == (1, True)
-        assert report["text"] == f"app has returned to a, because {VIP}:80 on b did not answer a: timed out"
+        assert report["text"] == RETURNED
         assert len(cluster["a"].notices("leave-revoked")) == (command == "leave")
         await asyncio.sleep(25)
         assert starts(cluster) == "ba"

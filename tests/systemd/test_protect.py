@@ -89,7 +89,7 @@ def test_takeover_test_fails_behind_firewall_and_passes_after_repair(cluster: Cl
     finally:
         standby.run("nft", "delete table inet wall")
     assert "db-02 does not answer on port 8000" in output
-    assert f"does not answer db-01 at {VIP}:8000" in output
+    assert f"has returned to db-01, because {VIP}:8000 on db-02 did not answer db-01" in output
     assert "after the last move to this node" in active.run("sh", "-c", "kage ready || true")
     assert "The test passed: app ran on db-02, and is back on db-01" in protect(
         cluster, f"{PROTECT_APP} --test"

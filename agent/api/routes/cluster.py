@@ -368,7 +368,11 @@ class ClusterEndpoints:
             ignore_order=body.ignore_order,
             use_local_config=body.use_local_config,
         )
-        return await self._await_with_timeout(self._core.command(command))
+        answer = await self._await_with_timeout(self._core.command(command))
+        is_forced = answer.accepted and body.force
+        if is_forced and node and (error := await self._core.waive_return(command.hierarchy, node)):
+            return replace(answer, text=f"{answer.text}; a failed probe may still reverse the move: {error}")
+        return answer
 
     async def out_of_service(self, request: Request) -> Response:
         body = await self._await_with_timeout(read_body(request))

@@ -45,6 +45,10 @@ class CoreCommands:
         """Clear the failed trials of a hierarchy on all reachable nodes, and return those that had one."""
         return await self._context.clear_trials(name)
 
+    async def waive_return(self, name: HierarchyId, node: NodeId) -> str:
+        """Keep a forced move to `node` from being reversed. Return the reason why that has failed, or ""."""
+        return await self._context.waive_return(name, node)
+
     def on_sequence(self, handler: Callable[[bool], Awaitable[bool]]) -> None:
         """Register the handler for a peer's `announce_sequence`."""
         self._context.rpc.register(BEGIN_SEQUENCE, handler)

@@ -72,6 +72,7 @@ class MoveWatcher:
             for path in paths:
                 if path.why and path.state in {"pending", "failed"}:
                     cause = f"{path.address} on {hierarchy.owner} did not answer {path.node}: {path.why}"
+                    cause += _describe_override(hierarchy) if path.node != hierarchy.owner else ""
             return self._unmet_client_path(hierarchy) or observation
 
         return self._aborts.guard(evaluate)
@@ -81,7 +82,17 @@ class MoveWatcher:
         place = f"{hierarchy.name} runs on {hierarchy.owner}"
         before = find_hierarchy(self._before, hierarchy.name) or hierarchy
         way_back = f" --node {before.owner}" if before.owner in (hierarchy.ranking or ()) else ""
+        is_rescue = before.owner != hierarchy.owner and any(
+            path.state == "failed" and path.node != before.owner for path in before.client_paths
+        )
         for path in hierarchy.client_paths:
+            if path.state == "failed" and is_rescue and path.node == before.owner:
+                text = (
+                    f"{place}, but {path.tag} does not answer {path.node} at {path.address}: {path.why}. "
+                    f"{path.node} was unreachable before the move, so the fault may be in its network. "
+                    "Test the address from a client"
+                )
+                return Observation(failed=True, text=text)
             if path.state == "failed":
                 text = (
                     f"{place}, but {path.tag} does not answer {path.node} at {path.address} "
@@ -132,6 +143,14 @@ def moved_to(node: str, before: HierarchyView) -> Goal:
         )
 
     return evaluate
+
+
+def _describe_override(hierarchy: HierarchyView) -> str:
+    """Return a sentence to append that tells how to keep a hierarchy on a node that no standby can probe."""
+    return (
+        '. If only the probe is blocked, set client_probes = "owner", or with defaults = "0.6", run: '
+        f"kage switchover {hierarchy.name} --node {hierarchy.owner} --force"
+    )
 
 
 def _describe_late_rollback(hierarchy: HierarchyView, origin: str) -> str:

@@ -33,7 +33,7 @@ from agent.core.messages import ClientPathReport, Report, shorten_reason
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.phrases import message
-from agent.core.policy import maintenance
+from agent.core.policy import maintenance, reachability
 from agent.core.protocol_version import CLIENT_PATH_VERSION, RESTART_PROBE_VERSION
 from agent.runtime.client_paths.probes import build_probe
 from agent.runtime.client_paths.returns import MoveReturns
@@ -93,6 +93,7 @@ class ClientPathMonitor:
         self._feed, self._redact, self._service = feed, redact, service
         self._verified = VerifiedPaths(context.state_dir)
         self._results = dict[_Path, ClientPathReport]()
+        self._failing = set[_Path]()  # The paths whose last probe has failed, even if that is unconfirmed.
         self._changed, self._start_lock = asyncio.Event(), asyncio.Lock()
         self._inputs: object = None
         self._is_loaded = False
@@ -108,6 +109,10 @@ class ClientPathMonitor:
     def set_obstacles(self, obstacles: Sequence[Finding]) -> None:
         """Replace the known faults outside this host that make virtual addresses on it unreachable."""
         self._obstacles = obstacles
+
+    async def waive_return(self, name: HierarchyId, target: NodeId) -> str:
+        """Keep a forced move from being reversed. Return the reason why that has failed, or ""."""
+        return await self.returns.waive(name, target) if self.returns is not None else ""
 
     def after_step(self, node_context: NodeContext) -> None:
         """Schedule an update if the configuration, a node's report or a peer's liveness has changed."""
@@ -151,7 +156,12 @@ class ClientPathMonitor:
             while True:
                 self._changed.clear()
                 specs = self._node.state.cluster.hierarchies
-                wanted = {path for spec in specs for path in self._own_paths(spec)}
+                wanted = set[_Path]()
+                for spec in specs:
+                    paths = list(self._paths(spec))
+                    wanted.update(self._own_paths(spec, paths))
+                    self._record_baseline(spec.name, paths)
+                self._failing &= wanted
                 for path in tasks.keys() - wanted:
                     tasks.pop(path).cancel()
                     self._announce_drop(path)
@@ -163,6 +173,22 @@ class ClientPathMonitor:
                 self._record_service()
                 await asyncio.sleep(BATCH_S)
                 await self._changed.wait()
+
+    def _record_baseline(self, name: HierarchyId, paths: Iterable[_Path]) -> None:
+        """Record which paths answer, for the comparison after the hierarchy's next move."""
+        answers = dict[PathKey, bool]()
+        for path in paths:
+            report = self._results.get(path) or self._reported(path)
+            if report is not None and report.result in {OK, FAILED, PENDING} and not path.in_restart:
+                key = PathKey(report.tag, report.host, report.port, path.key.remote)
+                answers[key] = report.result == OK and path not in self._failing
+        if self.returns is not None:
+            self.returns.observe(name, answers, self._verified.keys)
+
+    def _set_failing(self, path: _Path, *, is_failing: bool) -> None:
+        if is_failing != (path in self._failing):
+            self._failing ^= {path}
+            self._changed.set()
 
     def _running_here(self) -> Iterator[Hierarchy]:
         specs, me = self._node.state.cluster.hierarchies, self._context.me
@@ -198,7 +224,8 @@ class ClientPathMonitor:
                 node, report = failed[0]
                 address = str(HostPort(report.host, report.port))
                 text = message("shortfall-trial", tag=report.tag, node=node, address=address, why=report.why)
-                self._service.record_failure(spec.name, text)
+                if not self.returns.was_cut_off(spec.name, node):
+                    self._service.record_failure(spec.name, text)
                 self.returns.has_failed.set()
                 continue
             # The owner's own probe does not pass its firewall, so it cannot replace that of a standby.
@@ -256,10 +283,10 @@ class ClientPathMonitor:
         )
         self._verified.replace(known.intersection(configured))
 
-    def _own_paths(self, spec: Hierarchy) -> Iterator[_Path]:
+    def _own_paths(self, spec: Hierarchy, paths: Iterable[_Path]) -> Iterator[_Path]:
         """Yield the paths that this node must probe, and those that it has yet to verify as a stand-in."""
         me = self._context.me
-        for path in self._paths(spec):
+        for path in paths:
             if path.prober == me:
                 yield path
             elif path.key.remote and me in spec.nodes and not path.in_restart:
@@ -318,6 +345,9 @@ class ClientPathMonitor:
         """Return whether a standby can probe, and no planned work may be disturbing its network."""
         if (report := self._report_of(standby)) is None:
             return False
+        core, owner = self._node.context, self._context.cluster.owner_of(name)
+        if reachability.is_cut_off(core, name, standby) and reachability.lead(core, name, standby, owner) < 0:
+            return False  # Its probes would blame the owner for the standby's own fault.
         if not (report.departing or maintenance.node_record(self._node.state, standby)):
             return True
         # Such a node is eligible only during its handover, and the planned work waits for that.
@@ -399,6 +429,7 @@ class ClientPathMonitor:
                 if failures > 1 and path in self._results and self._results[path].result == PENDING:
                     self._announce_delay(path, started_at - failing_since)
                 failures = 0
+                self._set_failing(path, is_failing=False)
                 self._record(path, OK, check)
                 await asyncio.sleep(RESTART_INTERVAL_S if path.in_restart else interval_s)
                 continue
@@ -413,6 +444,7 @@ class ClientPathMonitor:
             if not self._has_heard(path.owner, since=started_at):
                 continue
             failures += 1
+            self._set_failing(path, is_failing=check.health is Health.FAILED)
             if path.key not in self._verified.keys:
                 self._record(path, UNVERIFIED, check)
                 await asyncio.sleep(UNVERIFIED_INTERVAL_S if failures >= INITIAL_CONFIRMATIONS else 0)

@@ -132,6 +132,8 @@ FORMATS: dict[str, Any] = {
     "check-start response": list[str],
     "begin-sequence request": bool,
     "begin-sequence response": bool,
+    "waive-return request": str,
+    "waive-return response": bool,
     "clear-trial request": str,
     "clear-trial response": bool,
     "connections response": bool,

@@ -38,6 +38,7 @@ class Link:
     max_bytes: int = 65_535  # Larger datagrams and segments are dropped.
     passes_tcp: bool = True
     is_cut: bool = False
+    cut_prefixes: tuple[str, ...] = ()  # Packets to the addresses that start with one of these are lost.
 
 
 class Network:
@@ -86,7 +87,8 @@ class Network:
         """Return the time that a packet takes, or None if it is lost."""
         receiver = self.host_of(target[0])
         link = self.link(self.host_of(source[0]), receiver)
-        if link.is_cut or size > link.max_bytes or receiver not in self.powered:
+        is_cut = link.is_cut or target[0].startswith(link.cut_prefixes)
+        if is_cut or size > link.max_bytes or receiver not in self.powered:
             return None
         if (tcp and not link.passes_tcp) or int(target[0].split(".")[2]) in self.cut_paths:
             return None
