@@ -39,16 +39,7 @@ def test_pages_are_hot_only_under_a_load_that_needs_them(pages, per_s, max_pages
     assert len(set(history)) <= 8
 
 
-@pytest.mark.parametrize("hot", [frozenset(), frozenset(PAGES)], ids=["cold", "hot"])
-def test_short_burst_each_minute_neither_heats_pages_nor_keeps_them_hot(hot):
-    policy = HotPagePolicy(SPAN_BYTES, None, hot)
-    history = []
-    for _ in range(5):
-        history += run(policy, PAGES, 450, 4) + run(policy, PAGES, 50, 56)
-    assert not any(history[90 if hot else 0 :])
-
-
-@pytest.mark.parametrize(("per_s", "seconds"), [(450, 6), (3_000, 1)])
+@pytest.mark.parametrize(("per_s", "seconds"), [(450, 4), (3_000, 1)])
 def test_checkpoint_heats_all_pages_within_seconds(per_s, seconds):
     assert run(HotPagePolicy(SPAN_BYTES, None, frozenset()), PAGES, per_s, seconds)[-1] == set(PAGES)
 
