@@ -210,9 +210,12 @@ def _filter(name: str, values: list[str]) -> list[dict[str, Any]]:
 def _map_values(
     fact: Mapping[str, Any] | FactUnavailableError, convert: Callable[[Any], T]
 ) -> dict[str, T] | FactUnavailableError:
-    return (
-        fact if isinstance(fact, FactUnavailableError) else {key: convert(item) for key, item in fact.items()}
-    )
+    if isinstance(fact, FactUnavailableError):
+        return fact
+    try:
+        return {key: convert(item) for key, item in fact.items()}
+    except KeyError as error:
+        return _to_incomplete("EC2", error)
 
 
 async def _local_instance_id(aws: Aws) -> str | FactUnavailableError:
@@ -242,9 +245,21 @@ async def _describe(
     if not any(selectors.values()):
         return {}
     try:
-        return parse(await aws.ec2(operation, **selectors))
+        response = await aws.ec2(operation, **selectors)
     except AwsError as error:
         return _to_unavailable(error)
+    try:
+        return parse(response)
+    except KeyError as error:
+        return _to_incomplete(operation, error)
+
+
+def _to_incomplete(source: str, error: KeyError) -> FactUnavailableError:
+    """Return the error for a missing field. EC2 declares every field of a response as optional."""
+    return FactUnavailableError(
+        f"{source}: the response lacks the field {error}",
+        "run the command again, because the resource may just have been created or deleted",
+    )
 
 
 def _to_unavailable(error: AwsError) -> FactUnavailableError:
