@@ -124,7 +124,12 @@ class _DataHistory:
                     for old in earlier.uses:
                         device = changed.get((service.hierarchy, old.volume or old.path), "")
                         if _names_other_disk(device, old, me):
-                            yield message("config-detaches-data", tag=service.tag, path=str(old.path))
+                            yield message(
+                                "config-detaches-data",
+                                name=service.hierarchy,
+                                tag=service.tag,
+                                path=str(old.path),
+                            )
 
     def _read(self, text: str) -> tuple[DataLayout, dict[str, Any]]:
         """Return the layout of a version, and the receipts of the hierarchies whose data has left them."""
@@ -216,6 +221,6 @@ def _check_service(before: Service, after: Service, layout: DataLayout) -> Itera
         if before.data and after.data and before.data.is_relative_to(old.path):
             is_kept &= any(map(after.data.is_relative_to, (old.path, *provided)))
         if not is_kept:
-            yield message("config-detaches-data", tag=after.tag, path=str(old.path))
+            yield message("config-detaches-data", name=after.hierarchy, tag=after.tag, path=str(old.path))
         elif new and old.path in before.awaits - after.awaits:
             yield message("config-precedes-data", tag=after.tag, path=str(old.path))

@@ -489,7 +489,9 @@ class Agent:
 
         The core responds to every command within its own timeout.
         """
-        return await self.operations.submit(command, partial(self._pending_commands.submit, command, user))
+        return await self.operations.submit(
+            command, lambda admitted: self._pending_commands.submit(admitted, user)
+        )
 
     @property
     def kits(self) -> Mapping[Tag, Kit[Any]]:

@@ -3,7 +3,8 @@
 Such a command may have stopped units that the cluster does not manage, so no resource shows the outage.
 
 `kage unprotect` takes bare mount points away. If it dies before its commit, this service creates them again,
-so that the cluster can start the hierarchy.
+so that the cluster can start the hierarchy. It also moves a hierarchy back that has failed over while a
+directory was being added, because its units can start only here.
 
 Invariants:
 - A journal is deleted only if an operator has abandoned the addition of a directory before its downtime.
@@ -23,16 +24,18 @@ import msgspec
 from agent.config.records import RECEIPTS
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId
+from agent.core.messages import BringInService
 from agent.core.phrases import message
 from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
+from agent.runtime.operations.gate import RECHECK_TIMEOUT_S
 from agent.runtime.operations.records import OperationRecords
 from agent.services.hosts import removal
 from agent.services.hosts.record import move_journal_path
 from agent.system.blocking import DiskRunner
 from agent.system.instance_lock import is_locked
 from agent.system.operation_lock import LockHeldError
-from agent.system.operation_record import ADD_DIRECTORY
+from agent.system.operation_record import ADD_DIRECTORY, FIRST_VERSION, OperationRecord
 
 INTERVAL_S = 10.0  # A journal must be found twice in a row, because systemd repeats a command that is killed.
 IDLE_INTERVAL_S = 30.0  # Applies while there is no journal, because each check starts a thread.
@@ -87,21 +90,29 @@ class UnfinishedCommands:
     def __init__(self, context: ServiceContext) -> None:
         self._context, self._disk = context, DiskRunner(DISK_TIMEOUT_S)
         self._found = dict[str, str]()
+        self._recalled = dict[str, str]()  # The ID of the run for which each hierarchy was moved back.
 
     async def run(self) -> None:
         """Check the journals until cancelled."""
         while True:
             with suppress(OSError):  # The conditions stay as they are. The store check reports the disk.
                 await self.check()
-            await (asyncio.sleep(INTERVAL_S) if self._found else self._idle())
+            if gate := self._context.operations:
+                for record in gate.records.list_open():
+                    await self._recall(gate.records, record)
+            await self._await_change()
 
-    async def _idle(self) -> None:
-        gate = self._context.operations
-        interrupted = gate.records.interrupted if gate else asyncio.Event()
+    async def _await_change(self) -> None:
+        """Wait for the next periodic check, or for a record that changes the result."""
+        event = asyncio.Event()
+        if gate := self._context.operations:
+            event = gate.records.progressed if self._found else gate.records.interrupted
         with suppress(TimeoutError):
-            async with asyncio.timeout(IDLE_INTERVAL_S):
-                await interrupted.wait()
-        interrupted.clear()
+            async with asyncio.timeout(INTERVAL_S if self._found else IDLE_INTERVAL_S):
+                await event.wait()
+        if gate:
+            gate.records.progressed.clear()
+            gate.records.interrupted.clear()
 
     async def check(self) -> None:
         """Read the journals once, and update the conditions. Raise OSError if the disk fails."""
@@ -135,6 +146,24 @@ class UnfinishedCommands:
             hierarchy = HierarchyId(name) if name in configured else None
             context.conditions.set(Kind.COMMAND_UNFINISHED, name, text, hierarchy=hierarchy)
         self._found = found
+
+    async def _recall(self, records: OperationRecords, record: OperationRecord) -> None:
+        """Request the hierarchy of an interrupted run once, if its owner may not start the units."""
+        context = self._context
+        name = HierarchyId(record.hierarchy)
+        if (record.node, record.state) != (context.me, "interrupted") or not record.is_confining:
+            return
+        if self._recalled.get(name) == record.id or context.cluster.hierarchy_maintenance(name):
+            return
+        owner = context.cluster.owner_of(name)
+        # An older agent has started the units, so a move would hide what they have written.
+        if owner not in context.cluster.alive_peers() or context.protocol_version < FIRST_VERSION:
+            return
+        silent = await records.synchronize(RECHECK_TIMEOUT_S)  # The run may have been abandoned elsewhere.
+        if not silent and record in records.list_open(name):
+            response = await context.submit(BringInService(hierarchy=name, node=context.me))
+            if response.accepted:
+                self._recalled[name] = record.id
 
     async def _discard_journal(self, records: OperationRecords, name: str) -> bool:
         """Delete the journal of an abandoned run that has nothing to undo, and return whether it is gone."""

@@ -35,6 +35,8 @@ class OperationRecord(msgspec.Struct, frozen=True, kw_only=True):
     withheld: tuple[str, ...] = ()
     # The mounts that the configuration must contain before the withheld resources have all of their data.
     awaited: tuple[str, ...] = ()
+    # The resources that use a directory which only `node` has, until the operation has replicated it.
+    confined: tuple[str, ...] = ()
     number: int = 0  # Orders the runs of one node.
     revision: int = 0  # Orders the states of one run.
 
@@ -42,6 +44,11 @@ class OperationRecord(msgspec.Struct, frozen=True, kw_only=True):
     def is_open(self) -> bool:
         """Return whether the operation still has to be finished or abandoned."""
         return self.state in {"running", "interrupted"}
+
+    @property
+    def is_confining(self) -> bool:
+        """Return whether the confined resources may run on `node` only. In the downtime, `awaited` rules."""
+        return bool(self.confined) and not self.awaited
 
     @property
     def abandon_command(self) -> str:

@@ -157,6 +157,21 @@ def during_addition(state):
     return structs.replace(status(view, LOST), operations=[record])
 
 
+def during_first_protection(state):
+    record = OperationRecord(hierarchy="groupware", id="1", kind="protect", state=state, **OPERATION_VALUES)
+    tree = [
+        structs.replace(resources()[-1], tag=f"groupware-{kit}", kit=kit) for kit in ("filesystem", "mirror")
+    ]
+    return structs.replace(status(hierarchy(tree=tree)), operations=[record])
+
+
+def with_withheld_unit(state):
+    record = structs.replace(during_addition(state).operations[0], withheld=("batch",))
+    view = hierarchy(tree=with_batch_resource("OSU", why="an operator stopped it alone"))
+    view = structs.replace(view, maintenance=structs.replace(MAINTENANCE, why=""))
+    return structs.replace(status(view), operations=[record])
+
+
 CASES = {
     "all is well": Case(
         status(),
@@ -360,6 +375,37 @@ CASES = {
             ("interrupted", ("kage protect app", "kage recover groupware --abandon")),
         )
     },
+    **{
+        f"its first protection is {state}": Case(
+            during_first_protection(state),
+            tone,
+            [
+                verdict_message(headline, node="db-01"),
+                verdict_message("only-storage"),
+                verdict_message(f"operation-{state}", **OPERATION_VALUES),
+            ],
+            commands,
+        )
+        for state, tone, headline, commands in (
+            ("running", "moving", "being-protected", ()),
+            (
+                "interrupted",
+                "unknown",
+                "half-protected",
+                ("kage protect app", "kage recover groupware --abandon"),
+            ),
+        )
+    },
+    "an interrupted addition has stopped its unit": Case(
+        with_withheld_unit("interrupted"),
+        "down",
+        [
+            verdict_message("withheld", node="db-01", tags=["batch"]),
+            verdict_message("operation-interrupted", **OPERATION_VALUES),
+            verdict_message("maintenance", until=END_TIME_VALUE),
+        ],
+        ("kage protect app", "kage recover groupware --abandon"),
+    ),
     "the other node is in maintenance": Case(
         status(
             hierarchy(why_not=("", "it is in maintenance")), structs.replace(peer(), maintenance=MAINTENANCE)

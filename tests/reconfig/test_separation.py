@@ -11,6 +11,7 @@ import pytest
 from agent.cli.guided.protect.tables import hierarchy_table, resource_table
 from agent.config.load import parse
 from agent.config.records import render_comment
+from agent.reconfig.detached_data import find_deleted_services, find_detached
 from agent.reconfig.history import HISTORY_FILE, Version
 from agent.reconfig.participant import ConfigRequest
 from agent.reconfig.separation import find_separations
@@ -142,6 +143,32 @@ def test_uuid_is_rejected_only_if_it_names_an_unrelated_disk(tmp_path, monkeypat
     reasons = [phrase["id"] for phrase in find_separations(*configs, tmp_path, me="b")]
     assert reasons == [DETACHES] * (target == "vdx")
     assert not find_separations(*configs, tmp_path, me="b", allow=["detach-data"])
+
+
+@pytest.mark.parametrize(
+    ("active", "proposed", "paths"),
+    [
+        (TWO, protected(service=None), ["/srv/one", "/srv/two"]),
+        (
+            database("/mnt/app/data").replace("app-unit", "app-server"),
+            protected(service=None),
+            ["/mnt/app/data"],
+        ),
+        (database("/mnt/app/15"), protected(service=None), []),
+        (ONE, protected("one", service=None), []),
+        (ONE, BASE, []),
+        (TWO, ONE, []),
+    ],
+    ids=["directories", "moved database", "other database", "unit only", "hierarchy", "service stays"],
+)
+def test_rollback_is_suspect_only_if_it_undoes_half_of_a_protection(active, proposed, paths):
+    assert [str(data.path) for data in find_deleted_services(active, proposed)] == paths
+
+
+def test_detached_directory_is_remembered_until_its_hierarchy_is_deleted():
+    found = find_detached("app", list(enumerate(["[", TWO, TWO, protected(service=None), ONE])))
+    assert {str(data.copy): number for data, number in found.items()} == {"/mnt/app/two": 2}
+    assert not find_detached("app", list(enumerate([TWO, BASE, ONE])))
 
 
 class Mount(Kit):

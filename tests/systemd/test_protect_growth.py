@@ -86,3 +86,19 @@ def test_directories_join_protected_service_with_one_stop_and_lose_no_write(clus
 
     owner.run("kage", "switchover", "app")
     assert [rows(standby, f"/srv/{name}") for name in ("first", "second", "third")] == [rows(standby)] * 3
+
+
+def test_abandoned_downtime_restarts_the_service_on_its_original(cluster):
+    owner, standby = cluster.boxes.values()
+    rollback = f"config rollback {client(owner).versions()[-2].number}"
+    assert "would stop and delete app-service" in kage(cluster, rollback, code=1)
+    fault = "kill:sync -- /var/lib/kagemusha-leftovers/srv /srv|kill:_with_mounts"
+    kage(cluster, GROW, fault=fault, code=KILLED)
+    waiting = "systemctl list-units --no-legend 'kagemusha-resume-*'"
+    wait_until(lambda: not shell(owner, waiting), 5 * TIMEOUT_S, "the repetition has ended", 2)
+    assert "CRITICAL" in shell(standby, "kage status --check || :")
+    assert "run this command there" in shell(standby, "! kage recover app --abandon 2>&1")
+    assert "does not replicate /srv/second" in kage(cluster, "recover app --abandon", code=0)
+    assert_protected(owner)
+    assert rows(owner, "/srv/second") == rows(owner)
+    assert "db-02 is ready" in kage(cluster, GROW, code=0)

@@ -14,9 +14,11 @@ from agent.api.analysis.service_state import (
     INTERRUPTED,
     SERVING,
     failed_on,
+    find_first_protection,
     interrupts_service,
     is_down_for_restart,
     is_planned,
+    list_withheld,
     service_state,
 )
 from agent.api.reports import Advice, HierarchyView, Problem, Saying, StatusReport, Values, Verdict
@@ -31,6 +33,17 @@ _HEADLINE_PROBLEMS = {"no-backends", "writes-stalled", "not-serving"}  # These a
 def with_headline(status: StatusReport, hierarchy: HierarchyView, verdict: Verdict) -> Verdict:
     """Return `verdict` with the headline, tone and advice for a fault or move that its ID does not show."""
     state = service_state(status, hierarchy)
+    if record := find_first_protection(status, hierarchy):
+        is_running = record.state == "running"
+        headline = Saying(
+            id="being-protected" if is_running else "half-protected", values={"node": record.node}
+        )
+        if is_running:  # The command itself creates and starts the mirror.
+            verdict = replace(verdict, advice=[Advice(id="wait")])
+        return _without_takeover(verdict, headline, "moving" if is_running else "unknown")
+    if state == INTERRUPTED and (tags := list_withheld(status, hierarchy)):
+        headline = Saying(id="withheld", values={"node": hierarchy.owner or "", "tags": tags})
+        return _without_takeover(verdict, headline, "moving" if is_planned(status, hierarchy) else "down")
     if hierarchy.shared_fault and state == INTERRUPTED and verdict.id in {"in-service", "starting", "failed"}:
         return _with_shared_fault(hierarchy, verdict)
     if verdict.id in _RUNNING and is_down_for_restart(hierarchy) and is_planned(status, hierarchy):
@@ -58,6 +71,12 @@ def with_problem_headline(
             why = [reason for reason in view.verdict.why if reason.id not in TAKEOVER_REASONS]
             return replace(view, verdict=replace(view.verdict, headline=headline, tone=tone, why=why))
     return view
+
+
+def _without_takeover(verdict: Verdict, headline: Saying, tone: str) -> Verdict:
+    """Return the verdict of a service that a guided operation keeps from every standby."""
+    why = [reason for reason in verdict.why if reason.id not in {"stopped", *TAKEOVER_REASONS}]
+    return replace(verdict, headline=headline, tone=tone, why=why)
 
 
 def _with_shared_fault(hierarchy: HierarchyView, verdict: Verdict) -> Verdict:

@@ -13,6 +13,7 @@ from collections.abc import Collection, Sequence
 
 from agent.api.analysis.lookup import RUNNING_STATES, is_left_running, is_restarting, stopped_resources
 from agent.api.reports import HierarchyView, ResourceView, StatusReport, WaitView
+from agent.system.operation_record import PROTECT, OperationRecord
 
 SERVING, INTERRUPTED, UNKNOWN = "serving", "interrupted", "unknown"
 _UNPROBED_KITS = {
@@ -48,6 +49,29 @@ def failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
     return [tag for tag, status in states if status is not None and status.state == "OSF"]
 
 
+def list_withheld(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
+    """Return the tags of the resources that a guided operation keeps from running on a reachable owner."""
+    owner = hierarchy.owner or ""
+    tags = set[str]()
+    for record in status.operations:
+        if record.hierarchy == hierarchy.name:
+            tags.update(record.withheld)
+            tags.update(record.confined if record.is_confining and record.node != owner else ())
+    if not tags or owner not in hierarchy.nodes or hierarchy.nodes[owner].phase in {"unknown", "probing"}:
+        return []
+    return [tag for tag in _not_running(hierarchy, owner) if tag in tags]
+
+
+def find_first_protection(status: StatusReport, hierarchy: HierarchyView) -> OperationRecord | None:
+    """Return the record of a `kage protect` whose service is not among the hierarchy's resources yet."""
+    for record in status.operations:
+        if (record.hierarchy, record.kind) == (hierarchy.name, PROTECT) and all(
+            resource.kit in {"mirror", "filesystem"} for resource in hierarchy.resources
+        ):
+            return record
+    return None
+
+
 def service_state(status: StatusReport, hierarchy: HierarchyView) -> str:
     """Return `SERVING`, `INTERRUPTED`, or `UNKNOWN` if the reporting node has no evidence for either."""
     if status.removed_by or status.may_be_clone:
@@ -60,7 +84,8 @@ def service_state(status: StatusReport, hierarchy: HierarchyView) -> str:
     if owner.phase == "probing" and owner.waits is None:
         return UNKNOWN
     failed = failed_on(hierarchy, hierarchy.owner)
-    if interrupts_service(hierarchy.resources, [*failed, *_tags_of_paths(hierarchy, "failed")]):
+    down = [*failed, *_tags_of_paths(hierarchy, "failed"), *list_withheld(status, hierarchy)]
+    if interrupts_service(hierarchy.resources, down):
         return INTERRUPTED
     if hierarchy.move is not None and hierarchy.move.draining:
         return SERVING
@@ -83,6 +108,9 @@ def is_planned(status: StatusReport, hierarchy: HierarchyView) -> bool:
         return False
     if hierarchy.held or (is_left_running(hierarchy) and _owner_standing(status, hierarchy) == "left"):
         return True
+    states = {record.state for record in status.operations if record.hierarchy == hierarchy.name}
+    if "interrupted" in states and list_withheld(status, hierarchy):
+        return False
     if hierarchy.maintenance is not None:
         return _owner_standing(status, hierarchy) != "lost"
     if hierarchy.move is None or not hierarchy.move.planned:

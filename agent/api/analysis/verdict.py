@@ -25,6 +25,7 @@ from agent.api.analysis.service_state import (
     INTERRUPTED,
     SERVING,
     failed_on,
+    find_first_protection,
     health_during_restart,
     lacks_arbiter,
     service_state,
@@ -83,6 +84,9 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     for record in status.operations:
         if record.hierarchy == hierarchy.name:
             verdict = _with_operation(record, verdict)
+    tags = {resource.tag for resource in hierarchy.resources}
+    if tags == {f"{hierarchy.name}-mirror", f"{hierarchy.name}-filesystem"}:  # `kage protect` names them so.
+        verdict = replace(verdict, why=[Saying(id="only-storage"), *verdict.why])
     return with_headline(status, hierarchy, verdict)
 
 
@@ -141,6 +145,8 @@ def hierarchy_health(status: StatusReport, hierarchy: HierarchyView) -> str:
     """Return the health state of a hierarchy that has a verdict."""
     verdict, state = hierarchy.verdict, service_state(status, hierarchy)
     assert verdict is not None
+    if record := find_first_protection(status, hierarchy):  # The resources say nothing about the service.
+        return "degraded" if record.state == "running" else "unknown"
     if state == SERVING:
         return "healthy" if verdict.tone == "ok" else "degraded"
     if verdict.tone == "off":  # The hierarchy is meant to be stopped.

@@ -162,6 +162,9 @@ def _observe_interruption(status: StatusReport, hierarchy: HierarchyView) -> Obs
         seen = Observation(State.UNEXPLAINED)
     elif owner not in hierarchy.nodes or hierarchy.nodes[owner].phase == "unknown":
         seen = _observe_silent_owner(status, hierarchy, owner)
+    elif service.list_withheld(status, hierarchy):  # systemd may be about to repeat the command.
+        refusals = [record.refusal for record in status.operations if record.hierarchy == hierarchy.name]
+        seen = Observation(State.UNEXPLAINED, message("clauses", clauses=refusals))
     else:
         seen = _observe_owner(hierarchy, owner)
     return seen._replace(state=State.PLANNED) if is_planned else seen

@@ -78,12 +78,11 @@ class RecordEndpoints:
                     ". The directories that it was adding may be empty or missing on every node, so restore "
                     f"them before you run `kage maintenance off {name}` and start the stopped units"
                 )
+            if record.is_confining:
+                text += f". The units can now start without the directories that only {record.node} has"
             if record.is_pinned and (record.kind == PROTECT or record.withheld):
                 text += (
-                    f". Unless {record.node} is lost, repeat the abandoned command there, because that node "
-                    "may have the only current data. Until then, its journal keeps the health unknown and "
-                    "blocks `kage unprotect`"
+                    f". If {record.node} returns, run `{record.abandon_command}` there too, which puts its "
+                    "files back in place"
                 )
-            elif record.is_pinned:
-                text += f". A running agent on {record.node} discards the journal within a minute"
         return command_response(AnswerReport(accepted=True, text=text))

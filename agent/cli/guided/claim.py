@@ -52,6 +52,7 @@ class Claim:
         self._me, self._planned_from = self._read_state()
         self._resumed = next((record for record in self.earlier if record.node == self._me), None)
         self.withheld = self._resumed.withheld if self._resumed else ()
+        self.confined = self._resumed.confined if self._resumed else ()
 
     def require_admission(self, *kinds: str) -> None:
         """Raise StepError unless the earlier operations admit a run of one of these kinds."""
@@ -78,6 +79,7 @@ class Claim:
             pid=holder.pid,
             is_pinned=kind in {PROTECT, ADD_DIRECTORY},
             withheld=self.withheld,
+            confined=self.confined,
             awaited=self._resumed.awaited if self._resumed and self.withheld else (),
         )
         is_first_plan = self._record is None
@@ -104,6 +106,14 @@ class Claim:
             if (refusal := self._put(self._record)) and awaited:
                 raise StepError(refusal)
 
+    def confine(self, tags: Sequence[str]) -> None:
+        """Keep the resources `tags` from starting on any other node."""
+        self.confined = tuple(tags)
+        if self._record is not None:
+            self._record = replace(self._record, confined=self.confined)
+            if (refusal := self._put(self._record)) and tags:
+                raise StepError(refusal)
+
     def set_planning(self, is_planning: bool) -> None:
         """Record whether an interruption would leave nothing to finish."""
         if self._record is not None and self._record.is_planning != is_planning:
@@ -123,7 +133,7 @@ class Claim:
         try:
             yield
         except BaseException:
-            self.end("interrupted" if self.withheld or is_unfinished() else "failed")
+            self.end("interrupted" if self.withheld or self.confined or is_unfinished() else "failed")
             raise
         self.end()
 

@@ -180,18 +180,6 @@ def recover(options: Namespace) -> int:
     if getattr(options, "end_wait", False):
         options.no_wait = True
         return await_result(client, options, client.end_wait(options.name), recovered(options.name))
-    if getattr(options, "abandon", False):
-        status, name = client.status(), options.name
-        if all(record.hierarchy != name for record in status.operations):  # Its hierarchy may be deleted.
-            name = require_hierarchy(status, name).name
-        response = client.abandon_operation(name)
-        if not response.accepted:
-            return refuse(options, response.text, "")
-        if options.json:
-            print_json(MoveReport(accepted=True, reached=True, text=response.text, took_ms=0))
-        else:
-            print_line(response.text)
-        return exits.OK
     return await_result(client, options, client.recover(options.name), recovered(options.name))
 
 

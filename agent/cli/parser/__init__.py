@@ -75,6 +75,7 @@ _NEWER_OPTIONS = {
     "drill": {"--skip-in-maintenance"},
     "events": {"--here", "--severity", "--since"},
     "ready": {"--copy"},
+    "recover": {"--state-dir"},
     "iam-policy": {"--vpc", "--with-snapshots", *_BACKUP_OPTIONS},
     "init": {"--notify", "--second-path"},
     "join": {"--no-start", "--start"},

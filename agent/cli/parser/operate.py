@@ -11,6 +11,7 @@ from agent.cli.parser.builder import (
     add_hierarchy,
     add_hierarchy_or_all,
     add_idle_timeout,
+    add_state_dir,
     add_wait_options,
 )
 from agent.cli.parser.values import duration_ms, long_duration_ms, task_number
@@ -154,7 +155,7 @@ def _add_start_options(parser: ArgumentParser) -> None:
 def _recover(commands: CommandGroup) -> None:
     parser = commands.add(
         "recover",
-        "operate.service:recover",
+        "guided.recover:recover",
         "run local recovery of a resource, and clear the recorded failures of its hierarchy",
     )
     parser.add_argument("name", metavar="TAG", help="the tag of the resource to recover")
@@ -169,8 +170,10 @@ def _recover(commands: CommandGroup) -> None:
         "--abandon",
         action="store_true",
         help="instead, give up the interrupted `protect`, `unprotect` or `mirror restore` of the hierarchy "
-        "that TAG names; the service may then start on incomplete data",
+        "that TAG names. A `protect` is rolled back if its node is reachable; otherwise, the service may "
+        "start on incomplete data",
     )
+    add_state_dir(parser)
     add_wait_options(parser)
 
 

@@ -22,7 +22,7 @@ from agent.cli import exits
 from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
 from agent.core import legacy_text
-from agent.system.data_overrides import DATA_CHECK_SINCE, DATA_OVERRIDES
+from agent.system.data_overrides import DATA_CHECK_SINCE, DATA_OVERRIDES, DETACH_DATA
 from agent.system.text import sanitize
 
 POLL_INTERVAL_S = 0.5
@@ -167,7 +167,25 @@ def rollback(options: Namespace) -> int:
     is_unchecked = not options.use_outdated_mirror and client.status().protocol_version < DATA_CHECK_SINCE
     if is_unchecked and _report_outdated_mirrors(client, version):
         return exits.REFUSED
+    if DETACH_DATA not in read_overrides(options) and _report_deleted_services(client, version):
+        return exits.REFUSED
     return apply_config_text(options, version.text, name=f"version {version.number}")
+
+
+def _report_deleted_services(client: AgentClient, version: VersionView) -> bool:
+    """Print an error if a version dates from the middle of `kage protect`, and return whether it does."""
+    from agent.reconfig.detached_data import find_deleted_services  # noqa: PLC0415 (slow to load)
+
+    if detached := find_deleted_services(client.config().text, version.text):
+        tags = ", ".join(dict.fromkeys(data.tag for data in detached))
+        paths = ", ".join(dict.fromkeys(str(data.path) for data in detached))
+        print_error(
+            f"version {version.number} would stop and delete {tags}, and leave the data of {paths} unused on "
+            "the mirror; nothing was changed",
+            "to undo `kage protect`, run `kage unprotect`, which moves the data back. To delete the "
+            "resources nevertheless, add --detach-data",
+        )
+    return bool(detached)
 
 
 def _report_outdated_mirrors(client: AgentClient, version: VersionView) -> bool:

@@ -3,13 +3,15 @@
 Invariants:
 - While an operation runs, only its own requests move, start, stop or redefine its hierarchy.
 - An interrupted operation excludes only what would separate the service from data that is on its way.
-- A failover or a shutdown never waits for a record. Whatever its cause, no start reaches a withheld resource.
+- A failover or a shutdown never waits for a record. Whatever its cause, no start reaches a withheld resource,
+  or a confined one on another node.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 
 from agent.config.definition import read_definition
 from agent.config.model import Config
@@ -45,13 +47,16 @@ class OperationGate:
         self._cluster = cluster
         self._get_config = get_config
 
-    async def submit(self, command: Command, execute: Callable[[], Awaitable[Answer]]) -> Answer:
-        """Call `execute`, unless `command` conflicts with an operation."""
+    async def submit(self, command: Command, execute: Callable[[Command], Awaitable[Answer]]) -> Answer:
+        """Execute `command`, unless it conflicts with an operation."""
+        if isinstance(command, BringInService) and command.node is None:
+            for pinned in filter(self._is_stopped_with_local_data, self._list_foreign(command.hierarchy)):
+                command = replace(command, node=NodeId(pinned.node))
         if self._find_conflict(command):
             await self.records.synchronize(RECHECK_TIMEOUT_S)  # The operation may just have died.
             if record := self._find_conflict(command):
                 return Answer(RequestId(""), accepted=False, text=record.refusal)
-        answer = await execute()
+        answer = await execute(command)
         if answer.accepted and isinstance(command, BringInService):
             # A start is the way back from an interrupted `kage unprotect`.
             others = self._list_foreign(command.hierarchy)
@@ -84,6 +89,8 @@ class OperationGate:
         for record in self.records.list_open():
             if tag in record.withheld and self.records.lacks_data(record):
                 return record.refusal
+            if tag in record.confined and record.is_confining and record.node != self.records.me:
+                return f"only {record.node} has all of its data, because {record.refusal}"
         return ""
 
     async def check_change(self, config: Config) -> str:
@@ -132,10 +139,14 @@ class OperationGate:
 
     def _is_stopped_with_local_data(self, record: OperationRecord) -> bool:
         """Return whether a start on another node would leave a directory behind on a reachable one."""
+        register = self._cluster.register(HierarchyId(record.hierarchy))
         return (
             record.kind == ADD_DIRECTORY
             and record.is_pinned
-            and self._cluster.owner_of(HierarchyId(record.hierarchy)) is None
+            and register is not None
+            and register.owner is None
+            # An outdated replica can be resynchronized only while another node has the hierarchy.
+            and (record.node in register.in_sync or not register.in_sync)
             and self._cluster.peer_status(NodeId(record.node)) in {None, PeerStanding.ALIVE}
         )
 

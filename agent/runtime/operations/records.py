@@ -50,7 +50,7 @@ class OperationRecords:
         state_dir: Path,
         runtime_dir: Path,
     ) -> None:
-        self._me = me
+        self.me = me
         self._cluster = cluster
         self._get_config = get_config
         self._rpc = rpc
@@ -63,6 +63,8 @@ class OperationRecords:
         self._informed = dict[NodeId, int]()  # The incarnation of each peer that has all records.
         self._changed = asyncio.Event()
         self.interrupted = asyncio.Event()  # Set when a command on this node has died. One reader clears it.
+        # Set when a run on this node has been resumed or has ended. The same reader clears it.
+        self.progressed = asyncio.Event()
         rpc.register(EXCHANGE, self._handle_exchange)
 
     async def load(self) -> None:
@@ -74,7 +76,7 @@ class OperationRecords:
         """Return the open records of all hierarchies, or of one."""
         return [
             record
-            if record.node in {self._me, *self._cluster.alive_peers()}
+            if record.node in {self.me, *self._cluster.alive_peers()}
             else replace(record, state="interrupted")
             for record in self._records.values()
             if record.is_open and hierarchy in {None, record.hierarchy}
@@ -86,7 +88,7 @@ class OperationRecords:
 
     def find_own(self, hierarchy: str) -> OperationRecord | None:
         """Return the record of this node's last run for a hierarchy, even if it has ended."""
-        return self._records.get((hierarchy, self._me))
+        return self._records.get((hierarchy, self.me))
 
     def lock(self, hierarchy: str) -> AbstractContextManager[None]:
         """Return a context that excludes this host's commands. Entering it may raise LockHeldError."""
@@ -104,7 +106,7 @@ class OperationRecords:
         """Begin, update or end a run on this node. Return the reason why it must not continue, or ""."""
         own = self.find_own(record.hierarchy)
         if own is None or own.id != record.id:
-            return await self._begin(replace(record, node=self._me)) if record.state == "running" else ""
+            return await self._begin(replace(record, node=self.me)) if record.state == "running" else ""
         if not own.is_open:
             return "the operation has been abandoned"
         self._merge(
@@ -133,7 +135,7 @@ class OperationRecords:
             await self._exchange(
                 [peer for peer in self._live_peers() if self._informed.get(peer) != incarnation_of(peer)]
             )
-            if not self.list_open() and {self._me, *self._informed} >= set(self._get_config().cluster.nodes):
+            if not self.list_open() and {self.me, *self._informed} >= set(self._get_config().cluster.nodes):
                 self._changed.clear()
 
     async def _begin(self, record: OperationRecord) -> str:
@@ -142,13 +144,13 @@ class OperationRecords:
 
         def find_conflict() -> str:
             return next(
-                (other.refusal for other in list_others() if not other.admits(record.kind, self._me)), ""
+                (other.refusal for other in list_others() if not other.admits(record.kind, self.me)), ""
             )
 
         await self.synchronize()
         if conflict := find_conflict():
             return conflict
-        resumes = any(other.node == self._me for other in list_others())
+        resumes = any(other.node == self.me for other in list_others())
         number = 1 + max((other.number for other in self._records.values()), default=0)
         record = replace(record, number=number, time=time.time())
         self._merge([record])
@@ -162,12 +164,12 @@ class OperationRecords:
 
     async def _detect_interruptions(self) -> None:
         for record in self.list_open():
-            if (record.node, record.state) != (self._me, "running"):
+            if (record.node, record.state) != (self.me, "running"):
                 continue
             if any(holder.id == record.id for holder in find_holders(self._runtime_dir, [record.hierarchy])):
                 continue
             is_pinned = record.is_pinned
-            if is_pinned and not record.withheld:
+            if is_pinned and not (record.withheld or record.confined):
                 with suppress(OSError):  # The record then stays pinned.
                     is_pinned = await self._disk.run(
                         move_journal_path(self._state_dir, record.hierarchy).exists
@@ -205,6 +207,9 @@ class OperationRecords:
         for _, key in ended[:-MAX_ENDED]:
             del merged[key]
         if merged != self._records:
+            news = set(merged.values()).difference(self._records.values())
+            if any(record.node == self.me and record.state != "interrupted" for record in news):
+                self.progressed.set()
             self._records = merged
             self._informed.clear()
             self._changed.set()

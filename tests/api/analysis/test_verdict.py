@@ -110,6 +110,7 @@ SUPPLEMENTARY_REASONS = {
     "answer-no",
     "to-move",
     "shares-node",
+    "only-storage",
 }  # These messages only accompany another reason.
 
 

@@ -14,6 +14,7 @@ from agent.notify.incident import Subject, Topic
 from agent.system.conditions import condition_view
 from tests.api.analysis.test_health import BALANCED, CASES, backends
 from tests.api.example_reports import status
+from tests.api.verdict_cases import with_withheld_unit
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -63,3 +64,10 @@ def test_condition_under_which_a_service_may_be_down_opens_an_incident(kind: Kin
     assert observe(own, Evidence())[subject].state is expected
     on_peer = observe(status(), Evidence(conditions=[replace(view, node="db-02")]))[subject].state
     assert on_peer is (State.OK if expected is State.OK else State.PENDING)
+
+
+@pytest.mark.parametrize(("state", "expected"), [("running", State.OFF), ("interrupted", State.UNEXPLAINED)])
+def test_downtime_of_an_addition_opens_an_incident_only_if_it_is_interrupted(state, expected):
+    assert (
+        observe(with_withheld_unit(state), Evidence())[Subject("groupware", Topic.OUTAGE)].state is expected
+    )

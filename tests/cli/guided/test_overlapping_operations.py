@@ -156,8 +156,6 @@ def test_service_has_all_its_data_or_is_stopped_with_a_reason(app, operation, ph
         if fault == "kill":
             task.cancel()
         elif fault == "power-cut":
-            if phase == COPY[0]:  # A failover still leaves a directory behind that is not replicated yet.
-                app.acknowledged.pop(app.second, None)
             cluster["a"].power_off()
             await asyncio.sleep(20)
             cluster["a"].boot()
@@ -207,6 +205,10 @@ def test_units_stay_withheld_after_the_maintenance_has_expired(app, monkeypatch,
         else:
             monkeypatch.setenv(REPETITION_VARIABLE, "0123")
             assert "finished or abandoned" in (await app.kage("a", app.command("add-directory"))).stderr
+            monkeypatch.delenv(REPETITION_VARIABLE)
+            assert "is not replicated" in await app.must("a", "recover app --abandon")
+            assert (app.second / "log").exists()
+            assert not move_journal_path(cluster["a"].state_dir, "app").exists()
         assert_finished(app)
 
     monkeypatch.setattr(growth, "MAINTENANCE_MS", 20_000)
@@ -313,7 +315,11 @@ def test_repetition_ends_the_downtime_of_an_abandoned_run(app, phase, lacks_data
         await prepare(app, cluster, "add-directory")
         (await app.run_until(app.command("add-directory"), *phase)).cancel()
         await asyncio.sleep(3)
+        cluster["a"].power_off()
+        await asyncio.sleep(5)
         response = await app.must("b", "recover app --abandon")
+        cluster["a"].boot()
+        await asyncio.sleep(8)
         await app.must("a", app.command("add-directory"))
         assert_finished(app)
         assert cluster["a"].status().hierarchies[0].maintenance is None
@@ -391,35 +397,10 @@ def test_killed_restore_is_unfinished_only_if_it_has_left_a_journal_or_a_marker(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("operation", "phase", "keeps_journal"),
-    [("add-directory", COPY[0], False), ("add-directory", LAST_PASS, True), ("protect", COPY[0], True)],
-)
-def test_abandoned_move_leaves_a_way_to_unprotect(app, operation, phase, keeps_journal):
-    async def scenario(cluster):
-        await prepare(app, cluster, operation)
-        journal = move_journal_path(cluster["a"].state_dir, "app")
-        (await app.run_until(app.command(operation), *phase)).cancel()
-        await asyncio.sleep(13)
-        assert journal.exists()
-        response = await app.must("b", "recover app --abandon")
-        await asyncio.sleep(11)
-        assert journal.exists() == keeps_journal
-        assert ("repeat the abandoned command" in response) == keeps_journal
-        conditions = {view.kind for view in cluster["a"].agent.context.local_conditions()}
-        assert ("command-unfinished" in conditions) == keeps_journal
-        if keeps_journal:
-            await app.must("a", app.command(operation))
-        await app.must("a", app.command("unprotect"))
-        assert_finished(app)
-
-    simulate(scenario)
-
-
-@pytest.mark.slow
 def test_stop_and_start_do_not_move_a_service_away_from_an_interrupted_addition(app):
     async def scenario(cluster):
         await prepare(app, cluster, "add-directory")
+        await app.must("a", edit(app, lambda text: text.replace('["a", "b"]', '["b", "a"]')))
         (await app.run_until(app.command("add-directory"), *COPY[0])).cancel()
         await asyncio.sleep(3)
         await app.must("b", "stop app --hierarchy")

@@ -61,6 +61,7 @@ class VirtualApplication:
         self.copies = {}  # The source of each bind mount.
         self.has_backup = False
         self.is_paused = False
+        self.is_mirror_ready = True
         self._delegated = {}
         self._monkeypatch = monkeypatch
         self.mirror.mkdir()
@@ -78,7 +79,7 @@ class VirtualApplication:
 
     async def kage(self, node, words):
         host = self.cluster[node]
-        is_guided = words.startswith(("protect", "unprotect", "cluster", "mirror restore"))
+        is_guided = words.startswith(("protect", "unprotect", "cluster", "mirror restore", "recover"))
         return await host.kage(*words.split(), *[f"--state-dir={host.state_dir}"] * is_guided)
 
     async def must(self, node, words):
@@ -176,6 +177,8 @@ class VirtualApplication:
             kind, summary, Parameters = "filesystem", "a simulated mount", kits()["filesystem"].Parameters
 
             async def restore(self):
+                if not app.is_mirror_ready:
+                    raise Unanswered("app", "restore", "the mirror is being created")
                 # The agent looks for the marker only on a real mirror.
                 if self.parameters.is_bind and (app.mirror / MARKER).exists():
                     raise Unanswered("app", "restore", "a restore of the data is unfinished")

@@ -24,8 +24,10 @@ from agent.cli import exits
 from agent.cli.common.goals import (
     Goal,
     await_hierarchy,
+    in_service_on,
     recovered,
 )
+from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided import host
 from agent.cli.guided.claim import Claim
@@ -41,8 +43,9 @@ from agent.core import legacy_text
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
 from agent.executor.probe import Probe, build_probes
+from agent.reconfig.detached_data import DetachedData, find_detached
 from agent.runtime.comparison.usage import Observer
-from agent.services.hosts import actions
+from agent.services.hosts import actions, mirror_setup
 from agent.services.hosts.messages import HostReport, HostRequest, Inspect
 from agent.system.data_overrides import DATA_OVERRIDES
 from agent.system.operation_record import PROTECT
@@ -130,6 +133,12 @@ class Cluster:
         """Return whether a hierarchy has the mirror of an unfinished `kage protect`, and no service yet."""
         tags = self.tags(name)
         return f"{name}-mirror" in tags and len(self.resources("mirror", "filesystem", of=name)) == len(tags)
+
+    def find_detached(self, name: str) -> dict[DetachedData, int]:
+        """Return the directories that are left on a hierarchy's mirror, with the last version of each."""
+        found = find_detached(name, [(version.number, version.text) for version in self.client.versions()])
+        is_visible = bool(found) and mirror_setup.mount_point(name).is_mount()
+        return {data: number for data, number in found.items() if not is_visible or data.copy.exists()}
 
     @cached_property
     def outdated(self) -> list[str]:
@@ -314,6 +323,17 @@ class Cluster:
                 else ""
             )
             raise StepError(limit + result.text, hint, result.exit_code)
+
+    def bring_here(self, name: str) -> None:
+        """Start a hierarchy on this node or move it here, and wait until it is in service."""
+        view = self.view(name)
+        goal = in_service_on(self.me)
+        if view is not None and view.owner != self.me:
+            goal = MoveWatcher(self.client, self.client.status()).arrival(name, self.me)
+            response = self.client.bring_in_service(name, self.me)
+            if not response.accepted:
+                raise StepError(f"cannot move {name} to {self.me}: {response.text}")
+        self.await_goal(name, goal)
 
     def await_in_service(self, name: str) -> None:
         """Wait until every resource of a hierarchy is in service."""

@@ -4,6 +4,7 @@ The cluster stops and starts the units, and `Migration` moves the directories in
 the configuration change that makes the units depend on the new mounts.
 
 Invariants:
+- While the files are copied, the operation's record keeps the units from starting on another node.
 - From the first change of a directory on any node until the commit or the rollback, the hierarchy is in
   maintenance mode, and the operation's record withholds the units. Neither a failover, a reboot nor an
   operator therefore starts them without their files.
@@ -118,6 +119,7 @@ class Growth:
                 application.paths, is_copied=journal.is_copied, is_sealed=journal.is_sealed
             )
         ]
+        lines.append(f"Until this step ends, no standby starts the units, because only {me} has the files.")
         lines.append(f"During the downtime, {self._name} is in maintenance mode and does not fail over.")
         lines += [
             f"On {node}: {line}"
@@ -135,8 +137,32 @@ class Growth:
             closing_notes=self._closing_notes,
             roll_back=self._roll_back,
             kind=ADD_DIRECTORY,
-            recheck=tuple if self._is_resumed else self._require_in_service,
+            recheck=tuple if self._is_resumed else self._recheck,
         )
+
+    def is_awaited(self) -> bool:
+        """Return whether an interrupted run still keeps the units from starting on some node."""
+        is_in_downtime = self._migration.journal.is_sealed and self._is_suspended()
+        return bool(self._claim.withheld or self._claim.confined or is_in_downtime)
+
+    def abandon(self) -> list[str]:
+        """Roll an interrupted run back unless it has committed, and return sentences about the result."""
+        paths = ", ".join(self._application.paths)
+        if self._is_committed:
+            self._run()
+            return [f"The mirror already had {paths}, so {self._name} runs with that data."]
+        if self._claim.withheld or self._migration.journal.is_sealed:
+            self._take_over()
+            lines = self._undo()
+        elif self._view().owner in {None, self._cluster.me}:  # An operator may have stopped the units.
+            lines = self._migration.undo()
+        else:
+            lines = self._undo()
+        return [
+            f"{self._name} is as it was before, and does not replicate {paths}.",
+            *lines,
+            *self._migration.notes,
+        ]
 
     def _verify(self) -> tuple[list[str], dict[str, HostReport]]:
         """Check all nodes, and return the notes for the plan and the nodes' reports."""
@@ -167,6 +193,10 @@ class Growth:
         notes += ["a second plan adds the NFS export after this move."] if exports.tags else []
         return notes, reports
 
+    def _recheck(self) -> None:
+        self._require_in_service()
+        require_plausible_source(self._cluster, self._name, self._application.paths, self._standbys)
+
     def _require_in_service(self) -> None:
         """Raise StepError if a resource is stopped, because the end of the downtime starts all of them."""
         me = self._cluster.me
@@ -188,19 +218,12 @@ class Growth:
     @host.step_errors()
     def _run(self) -> None:
         cluster, migration = self._cluster, self._migration
-        view = self._view()
-        is_suspended = view.maintenance and not view.maintenance.stops and view.owner in {None, cluster.me}
-        if self._is_resumed and is_suspended and not self._claim.withheld:
-            self._withhold_units()  # The earlier record was abandoned during the downtime.
+        self._take_over()
         if not self._is_committed:
-            if self._claim.withheld and self._view().owner not in {None, cluster.me}:
-                # The maintenance mode has expired, and a standby waits to start the units.
-                _require_accepted(cluster.client.take_out_of_service(self._name))
-                cluster.await_goal(self._name, out_of_service)
-            if migration.journal.is_sealed:  # The earlier record may have been abandoned.
-                self._withhold_units()
             if self._is_resumed and not migration.journal.is_copied:
                 self._closing_notes += self._undo()  # The service runs again while the files are copied.
+            if not migration.journal.is_copied:
+                self._claim.confine(self._tags)
             self._move()
             self._is_committed = True  # Unless it is rejected, a change may take effect despite an error.
             try:
@@ -208,6 +231,7 @@ class Growth:
             except RejectedError:
                 self._is_committed = False
                 raise
+        self._claim.confine(())
         self._end_downtime()
         journal_path(cluster, self._name).unlink()
         self._closing_notes += [
@@ -217,6 +241,26 @@ class Growth:
         cluster.await_in_service(self._name)
         if self._stopped_at_s is not None and not (cluster.options.json or self._is_resumed):
             print_line(f"The service is online again after {time.monotonic() - self._stopped_at_s:.0f} s.")
+
+    def _is_suspended(self) -> bool:
+        view = self._view()
+        return bool(
+            view.maintenance and not view.maintenance.stops and view.owner in {None, self._cluster.me}
+        )
+
+    def _take_over(self) -> None:
+        """Restore the guards of an interrupted run, and take the hierarchy from a standby that waits."""
+        cluster = self._cluster
+        if self._is_resumed and self._is_suspended() and not self._claim.withheld:
+            self._withhold_units()  # The earlier record was abandoned during the downtime.
+        if self._is_committed:
+            return
+        if self._claim.withheld and self._view().owner not in {None, cluster.me}:
+            # The maintenance mode has expired, and a standby waits to start the units.
+            _require_accepted(cluster.client.take_out_of_service(self._name))
+            cluster.await_goal(self._name, out_of_service)
+        if self._migration.journal.is_sealed:  # The earlier record may have been abandoned.
+            self._withhold_units()
 
     def _move(self) -> None:
         is_copied = self._migration.journal.is_copied
@@ -288,6 +332,8 @@ class Growth:
             except (ApiError, StepError) as error:
                 lines.append(f"Cannot restore the directories on {node}, which may be empty there: {error}")
         self._end_downtime()
+        if self._claim.confined and self._view().owner not in {None, cluster.me}:
+            cluster.bring_here(self._name)  # After a failover, a standby waits to start the units.
         cluster.await_in_service(self._name)
         return lines
 
@@ -297,6 +343,7 @@ class Growth:
             return [f"The data is on the mirror, and `kage status` shows the state of {name}.", resume]
         try:
             lines = self._undo()
+            self._claim.confine(())
         except (ApiError, HostError, OSError, StepError) as error:
             return [f"{name} may be stopped and in maintenance mode: {error}", resume]
         return [

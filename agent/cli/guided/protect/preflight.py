@@ -14,7 +14,7 @@ from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.migration import require_room
 from agent.cli.guided.protect.tree_copy import Usage
 from agent.cli.guided.steps import StepError
-from agent.services.hosts import system
+from agent.services.hosts import directories, system
 from agent.services.hosts.messages import HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
 
@@ -72,6 +72,23 @@ def require_working(cluster: Cluster, application: Application, active: str | No
             "this command has a private mount namespace, so systemd would not see its mounts",
             "put `nsenter --target 1 --mount` before the command",
         )
+
+
+def require_attached_data(cluster: Cluster, application: Application) -> list[str]:
+    """Raise StepError if a unit would lack data that its deleted resource had, and return the notes."""
+    notes = list[str]()
+    for data, number in cluster.find_detached(application.name).items():
+        if data.unit not in application.unit_names:
+            continue
+        if not directories.has_entries(data.path):
+            raise StepError(
+                f"{data.unit} would run without the data of {data.path}, which a configuration change has "
+                f"left in {data.copy}",
+                f"`kage config rollback {number}` restores the service with that data. If the service does "
+                f"not need it, rename {data.copy}",
+            )
+        notes.append(f"{data.copy} has the files that {data.path} had in version {number}, and is not used.")
+    return notes
 
 
 def require_movable_data(

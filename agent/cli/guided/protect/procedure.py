@@ -140,13 +140,15 @@ class Procedure:
         )
 
     def _recheck(self) -> None:
-        """Raise StepError if a unit has started or stopped, because another node may now have the data."""
+        """Raise StepError if the units or the directories show that another node may now have the data."""
         for node, planned in self._reports.items():
             for unit, state in preflight.inspect_host(self._cluster, self._application, node).units.items():
                 if state.running != planned.units[unit].running:
                     raise stale_plan_error(
                         f"{unit} has {'started' if state.running else 'stopped'} on {node}"
                     )
+        if self._storage and self._reports:
+            require_plausible_source(self._cluster, self._name, self._data, self._all_nodes)
 
     def _find_journal(self) -> Journal:
         """Return the journal of an interrupted move, or else a new one."""
@@ -179,6 +181,8 @@ class Procedure:
         if application.units and not self._is_copied:
             nodes = [] if cluster.outdated else self._all_nodes
             reports = {node: preflight.inspect_host(cluster, application, node) for node in nodes}
+            if self._existing:
+                self._findings += preflight.require_attached_data(cluster, application)
             preflight.require_working(cluster, application, self._active)
             self._findings += preflight.describe_missing_votes(cluster)
             if self._storage:

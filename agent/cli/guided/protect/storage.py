@@ -20,10 +20,6 @@ from pathlib import Path
 from agent.api.errors import ApiError
 from agent.api.reports.mirrors import DiskDetails, MirrorReport
 from agent.cli import exits
-from agent.cli.common.goals import (
-    in_service_on,
-)
-from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.common.resync_estimate import describe_full_resync
 from agent.cli.guided import host
@@ -223,16 +219,9 @@ class Storage:
 
     def mount_here(self) -> None:
         """Bring the filesystem in service on this node, where it may no longer be after an interruption."""
-        cluster, view = self._cluster, self._cluster.view(self.name)
-        goal = in_service_on(cluster.me)
-        if view is not None and view.owner != cluster.me:
-            goal = MoveWatcher(cluster.client, cluster.client.status()).arrival(self.name, cluster.me)
-            response = cluster.client.bring_in_service(self.name, cluster.me)
-            if not response.accepted:
-                raise StepError(f"cannot move {self.name} to {cluster.me}: {response.text}")
-        cluster.await_goal(self.name, goal)
+        self._cluster.bring_here(self.name)
         if not mount_point(self.name).is_mount():
-            raise StepError(f"{mount_point(self.name)} is not mounted on {cluster.me}")
+            raise StepError(f"{mount_point(self.name)} is not mounted on {self._cluster.me}")
 
     def _render(self) -> str:
         name, others = self.name, self._cluster.resources("mirror")

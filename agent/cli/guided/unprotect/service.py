@@ -137,6 +137,11 @@ class Planner:
             size = data.require_room(handover.directories, points if view.owner else [])
             if view.owner and all(item.unit for item in inventory.applications.values()):
                 self.report.notes += data.require_no_writers(handover.directories, handover.receipt.units)
+            self.report.notes += dict.fromkeys(
+                f"{left.path} does not get its data back, because a configuration change has deleted its "
+                f"mount. Those files will be in {left.copy} on {self.me}."
+                for left in cluster.find_detached(name)
+            )
             amount = f"{size / 1e6:,.0f} MB" if view.owner else "the data"
             detail = (
                 f"Copies {amount} from the mirror to the local disk while the service runs.\n"
