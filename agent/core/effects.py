@@ -288,6 +288,7 @@ class Kind(DeclaredEnum):
     MOVE_BEGUN = "move-begun", 1, MOMENTARY
     MOVE_DRAIN = "move-drain", 4, MOMENTARY
     MOVE_RETURN = "move-return", 5, MOMENTARY
+    OUTAGE_OVERRUN = "outage-overrun", 6, Derived()
     FAILOVER_BEGUN = "failover-begun", 1, MOMENTARY
     ADOPTED = "adopted", 1, MOMENTARY
     ACTION_FINISHED = "action-finished", 1, MOMENTARY

@@ -67,6 +67,7 @@ CLIENT_PATH_VERSION = 4  # the first version that probes virtual addresses (`age
 TRIAL_VERSION = 5  # the first version with the RPC `clear-trial` (`agent.runtime.service_records`)
 SEQUENCE_VERSION = 5  # the first version with the RPC `begin-sequence` (`agent.api.routes.sequences`)
 FAILURE_CHECK_VERSION = 5  # the first version with the RPC `check-failures` (`agent.runtime.move_targets`)
+OUTAGE_CHECK_VERSION = 6  # the first version with the RPC `check-outage` (`agent.runtime.move_targets`)
 RESTART_PROBE_VERSION = 5  # the first version that probes virtual addresses during a restart
 TIMER_VERSION = 5  # the first version with the RPC `timer-stamp` (`agent.runtime.timer_stamps`)
 FOOTPRINT_VERSION = 6  # the first version with the RPC `footprints` (`agent.runtime.footprints`)

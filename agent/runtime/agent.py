@@ -78,6 +78,7 @@ from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.operations.gate import OperationGate
 from agent.runtime.operations.records import OperationRecords
 from agent.runtime.path_monitor import PathMonitor
+from agent.runtime.planned_outages import PlannedOutages
 from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
@@ -280,6 +281,7 @@ class Agent:
             submit=self.command,
             get_config=lambda: self.config,
             check_target=self._move_targets.rejection,
+            host_event_due=self._move_targets.host_event_due,
             awaits_client_path=lambda name: self.client_paths.is_pending(name),  # noqa: PLW0108 (created later)
             waive_return=lambda name, node: self.client_paths.waive_return(name, node),  # noqa: PLW0108
             clear_trials=self.readiness.service.clear_everywhere,
@@ -427,6 +429,9 @@ class Agent:
             restartable("readiness", self.readiness.run),
             restartable("shortfalls", self.readiness.known.run),
             restartable("switchback", self._move_targets.run),
+            restartable(
+                "outages", PlannedOutages(self.node, self.history.notices_by_node, self.notices.add).run
+            ),
             restartable("operations", self.operations.records.run),
             restartable("paths", self.path_monitor.run),
             restartable("client paths", self.client_paths.run),

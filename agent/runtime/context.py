@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Flag, auto
 from pathlib import Path
 from typing import Any, Protocol
@@ -78,6 +78,8 @@ class ServiceContext:
     clear_trials: Callable[[HierarchyId], Awaitable[list[NodeId]]] = lambda _name: asyncio.sleep(0, [])
     # Keeps a forced move to a node from being reversed, and returns the reason why that has failed, or "".
     waive_return: Callable[[HierarchyId, NodeId], Awaitable[str]] = lambda _name, _node: asyncio.sleep(0, "")
+    # Set while a scheduled AWS event leaves no time to wait for the target of a move.
+    host_event_due: asyncio.Event = field(default_factory=asyncio.Event)
     operations: OperationGate | None = None  # Every agent has one.
 
     @property

@@ -3,6 +3,7 @@
 A command is refused if a check fails. A move that the core starts, for maintenance, reach or a switchback,
 waits for these checks and for the owner's search for obstacles (`stop_obstacles`). A switchback is optional,
 so it also waits while the target's kits find any definite problem, or the target has a failed trial.
+A move for maintenance also waits while AWS throttles the target or does not respond to it.
 
 If a move stalls, the check of the access to AWS on both nodes shows whether a rollback would help.
 
@@ -19,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -36,7 +38,12 @@ from agent.core.policy import maintenance, reachability, switchback
 from agent.core.policy.eligibility import best_successor, ranked_nodes
 from agent.core.policy.move_guards import move_obstacle
 from agent.core.policy.move_rules import Cause
-from agent.core.protocol_version import FAILURE_CHECK_VERSION, START_CHECK_VERSION, TARGET_CHECK_VERSION
+from agent.core.protocol_version import (
+    FAILURE_CHECK_VERSION,
+    OUTAGE_CHECK_VERSION,
+    START_CHECK_VERSION,
+    TARGET_CHECK_VERSION,
+)
 from agent.core.state import Activity, PlannedArrival
 from agent.executor.check_runner import CHECK_TIMEOUT_S, MAX_CHECK_S
 from agent.executor.preflight import blocking_findings, may_be_repaired, validation_findings
@@ -53,6 +60,7 @@ ASSESS_INTERVAL_S = 10.0  # the time between two assessments of a stalled move's
 
 # The request is the name of a hierarchy, and the response lists the problems.
 CHECK_ACCESS = Method("check-access", json_of(str), json_of(list[str]), MAX_CHECK_S + 2.0)
+CHECK_OUTAGE = Method("check-outage", json_of(str), json_of(list[str]), MAX_CHECK_S + 2.0)
 CHECK_START = Method("check-start", json_of(str), json_of(list[str]), CHECK_TIMEOUT_S + 2.0)
 # The values of `Finding.code` with which no start succeeds. Most other findings leave a start possible.
 FATAL_CODES = frozenset({"masked", "cannot-start", "denied"})
@@ -92,7 +100,10 @@ class MoveTargets:
         self._node, self._kits, self._rpc, self._feed, self._emit = node, kits, rpc, feed, emit
         self._aws, self._find_obstacles, self._redact = aws, find_obstacles, redact
         self._retry_at = dict[HierarchyId, tuple[tuple[Cause, NodeId], float]]()  # for each checked move
+        self._maintenance_number = 0
+        self.host_event_due = asyncio.Event()  # See `ServiceContext`.
         rpc.register(CHECK_ACCESS, self._find_problems)
+        rpc.register(CHECK_OUTAGE, partial(self._find_problems, only_transient=True))
         rpc.register(CHECK_FAILURES, self._find_failures)
         rpc.register(CHECK_START, self._find_start_problems)
 
@@ -132,6 +143,7 @@ class MoveTargets:
                 clearances = {name: task for name, task in clearances.items() if not task.done()}
                 machines = self._node.context.machines
                 self._clear({name: () for name in machines if machines[name].state.switchback_cleared != ()})
+                self._note_repeated_command()
                 due = dict[Cause, dict[HierarchyId, NodeId]]()
                 for name in list(machines):
                     if name not in assessments and (arrival := self._stalled_move(name)) is not None:
@@ -141,6 +153,13 @@ class MoveTargets:
                 for cause, targets in due.items():
                     clearances |= dict.fromkeys(targets, group.create_task(self._check_moves(cause, targets)))
                 await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _note_repeated_command(self) -> None:
+        """Check and report the postponed moves again if the operator has repeated the maintenance command."""
+        record = maintenance.node_record(self._node.state, self._node.state.me)
+        if record is not None and record.number != self._maintenance_number:
+            self._maintenance_number = record.number
+            self._retry_at.clear()
 
     def _supports(self, node: NodeId, version: int) -> bool:
         state = self._node.state
@@ -268,7 +287,7 @@ class MoveTargets:
         machine = self._node.context.machines.get(name)
         tags = machine.state.resources if machine is not None else {}
         record = maintenance.node_record(self._node.state, self._node.state.me)
-        is_announced = record is not None and record.announced
+        is_announced = record is not None and (record.announced or self.host_event_due.is_set())
         if is_announced or cause is Cause.REACH:  # Like a failover, these moves prevent or end an outage.
             obstacles = [obstacle for obstacle in obstacles if not obstacle.is_operation]
         reason = describe_certain(obstacle for obstacle in obstacles if obstacle.about in {name, *tags})
@@ -276,11 +295,28 @@ class MoveTargets:
             named = target if cause is Cause.REACH else None
             if not is_announced:  # `scheduled_events` has waited as long as it could.
                 reason = reason or await self.rejection(name, named, TargetChecks.FAILURES)
+            if not is_announced and cause is Cause.MAINTENANCE:
+                reason = reason or await self._aws_outage(name, target)
             return message("move-postponed", why=reason) if reason else None
         if reason := reason or await self._start_obstacle(name, target):
             return message("switchback-obstructed", why=reason)
         reason = await self.rejection(name, target, TargetChecks.ACCESS)
         return message("switchback-postponed", why=reason) if reason else None
+
+    async def _aws_outage(self, name: HierarchyId, target: NodeId) -> str:
+        """Describe the throttling or the outage of AWS that would stall a start on `target`, or return ""."""
+        machine = self._node.context.machines.get(name)
+        if (
+            machine is None
+            or not self._aws_tags(machine.spec)
+            or not self._supports(target, OUTAGE_CHECK_VERSION)
+        ):
+            return ""
+        try:
+            problems = await self._rpc.call(target, CHECK_OUTAGE, name)
+        except PeerUnavailableError as error:
+            problems = [str(error)]
+        return _describe(target, name, problems) if problems else ""
 
     async def _start_obstacle(self, name: HierarchyId, target: NodeId) -> str:
         """Return why the peer `target` would fail to start a hierarchy, or "" if it knows of no reason."""
@@ -306,9 +342,13 @@ class MoveTargets:
         tags = (resource.tag for resource in spec.resources)
         return [tag for tag in tags if tag in kits and kits[tag].aws_services]
 
-    async def _find_problems(self, name: str) -> list[str]:
+    async def _find_problems(self, name: str, *, only_transient: bool = False) -> list[str]:
         """Return the problems with this node's access to the AWS objects of the hierarchy `name`."""
         cluster = self._node.state.cluster
         tags = [tag for spec in cluster.hierarchies if spec.name == name for tag in self._aws_tags(spec)]
         found = await validation_findings(cluster, self._kits(), tags, (), aws=self._aws())
-        return [f"{tag}: {finding.problem}" for tag, finding in found if finding.access and not finding.note]
+        return [
+            f"{tag}: {finding.problem}"
+            for tag, finding in found
+            if finding.access and not finding.note and not (only_transient and finding.certain)
+        ]

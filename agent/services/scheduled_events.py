@@ -104,6 +104,10 @@ class ScheduledEventMonitor:
         for event in self._events:
             if event.id not in self._decisions:
                 await self._report(event)
+        if any(now >= event.begins - LAST_CHANCE_S for event in self._due_events(now)):
+            self._context.host_event_due.set()  # An operator's maintenance may be waiting for its target.
+        else:
+            self._context.host_event_due.clear()
         if not await self._postpone_move(now):
             await self._update_maintenance(now)
 

@@ -162,3 +162,28 @@ def test_failure_that_dependency_may_repair_refuses_no_move(monkeypatch, kind, c
         assert (result.code, "web is broken" in result.stdout + result.stderr) == (is_refused, is_refused)
 
     simulate(scenario, seed=1)
+
+
+THROTTLED = Finding("EC2 throttles the requests", "retry", certain=False, access=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["recovery", "scheduled event", "shutdown"])
+def test_maintenance_keeps_service_running_while_aws_throttles_target(findings, monkeypatch, end) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        findings["b"] = [THROTTLED]
+        for _ in range(2):
+            result = await cluster["b"].kage(*EVACUATE, "--timeout", "4s")
+            assert (result.code != 0, THROTTLED.problem in result.stderr) == (True, True), result
+        assert not cluster.happened("stopped")
+        if end == "recovery":  # A denial that no start depends on would never end.
+            findings["b"] = [Finding("DescribeInternetGateways is denied", "grant it", access=True)]
+        elif end == "scheduled event":
+            cluster["a"].agent.context.host_event_due.set()
+        else:
+            await cluster["a"].shut_down()
+        await cluster.until(lambda: cluster.hosts_running("app-db") == ["b"], 25, what="the move")
+
+    monkeypatch.setattr("agent.runtime.move_targets.MoveTargets._aws_tags", lambda *_: ["app-db"])
+    simulate(scenario, seed=1)

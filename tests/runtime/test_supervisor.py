@@ -36,6 +36,7 @@ from agent.runtime.move_targets import MoveTargets
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.operations.records import OperationRecords
 from agent.runtime.path_monitor import PathMonitor
+from agent.runtime.planned_outages import PlannedOutages
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.store_check import StoreCheck
@@ -84,6 +85,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "returns": (MoveReturns, "run"),
     "boot": (agent_module, "report_end_of_boot"),
     "paths": (PathMonitor, "run"),
+    "outages": (PlannedOutages, "run"),
     "shortfalls": (KnownShortfalls, "run"),
     "switchback": (MoveTargets, "run"),
     "aws": (KitFactory, "keep_warm"),

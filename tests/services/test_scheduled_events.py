@@ -13,7 +13,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
 from agent.core.policy import maintenance
 from agent.services.approvals import Approvals
-from agent.services.scheduled_events import LEAD_TIME_S, ScheduledEventMonitor
+from agent.services.scheduled_events import LAST_CHANCE_S, LEAD_TIME_S, ScheduledEventMonitor
 from tests.core.reference import GROUPWARE, A, B, running
 from tests.simulated.world import World
 from tests.support.messages import english, shows
@@ -125,3 +125,15 @@ def test_move_waits_until_target_is_ready_or_event_is_imminent(
     machine.desk.target_problem = problem
     machine.poll(AT - left_s)
     assert machine.world.in_service(GROUPWARE) == [B]
+
+
+def test_imminent_event_ends_wait_for_target_until_aws_drops_it(tmp_path: Path) -> None:
+    machine = NodeHarness(tmp_path, "move")
+    is_due = machine.watch._context.host_event_due.is_set
+    machine.poll(AT - LAST_CHANCE_S - 1)
+    assert not is_due()
+    machine.poll(AT - LAST_CHANCE_S)
+    assert is_due()
+    machine.announced = ()
+    machine.poll(AT)
+    assert not is_due()

@@ -19,7 +19,7 @@ from agent.storage.notice_log import LoggedNotice
 _PLANNED_KINDS = frozenset(
     {Kind.DEPARTING, Kind.PEER_LEFT, Kind.MOVE_BEGUN, Kind.MAINTENANCE, Kind.CONFIG_LOADED, Kind.DRILL}
 )
-_PLANNED_KILL = (Kind.STOP_FORCED, Severity.ALARM)
+_PLANNED_WORK_ALARMS = frozenset({(Kind.STOP_FORCED, Severity.ALARM), (Kind.OUTAGE_OVERRUN, Severity.ALARM)})
 _OWNERSHIP_KINDS = frozenset(
     {Kind.OWNERSHIP_RELEASED, Kind.OWNERSHIP_SOUGHT, Kind.OWNERSHIP_TAKEN, Kind.OWNERSHIP_LOST}
 )
@@ -153,9 +153,10 @@ class RecentEvents:
             # The other nodes may not see the condition, and would resolve the incident at once.
             if node == self._me and was_owner and hierarchy.maintenance is None:
                 return Failure(node, describe_condition(node, notice.kind.value, notice.text), since)
-        if notice.kind is Kind.FAILOVER_BEGUN or (notice.kind, notice.severity) == _PLANNED_KILL:
+        if notice.kind is Kind.FAILOVER_BEGUN or (notice.kind, notice.severity) in _PLANNED_WORK_ALARMS:
             why = dict(notice.phrase or {}).get("why", notice.text)
-            return Failure(node, message("about", what=node, why=why), event.time)
+            down_ms = notice.took_ms if notice.kind is Kind.OUTAGE_OVERRUN else None
+            return Failure(node, message("about", what=node, why=why), event.time - (down_ms or 0) / 1_000)
         if notice.kind is Kind.OUT_OF_SERVICE and last is not None and last.kind is Kind.OWNERSHIP_LOST:
             return Failure(node, message("incident-ownership-lost", node=node), event.time)
         is_unplanned = name in self.inherited and name not in self.moving and not self.has_rebooted

@@ -1,4 +1,4 @@
-"""Detects that an owner has aborted a planned move, which leaves no trace in a status report."""
+"""Detects that an owner has aborted or postponed a planned move, which leaves no trace in a status report."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ QUERY_INTERVAL_S = 0.5  # A move that is faster than this causes no query.
 
 
 class AbortWatcher:
-    """Follows the cluster's alarms for the moves that are aborted after the watcher's creation."""
+    """Follows the cluster's events for the moves that are aborted after the watcher's creation."""
 
     def __init__(self, client: AgentClient) -> None:
         self._client, self._since_time = client, time.time()
         self._query_at, self._cursor = time.monotonic() + QUERY_INTERVAL_S, ""
         self._causes = dict[str | None, str]()
+        self._postponements = dict[str | None, str]()
 
     def cause(self, name: str) -> str:
         """Return the text of the alarm that has aborted the move of a hierarchy, or "" if there is none."""
@@ -30,6 +31,10 @@ class AbortWatcher:
             self._query()
             self._query_at = time.monotonic() + QUERY_INTERVAL_S
         return self._causes.get(name, "")
+
+    def postponement(self, name: str) -> str:
+        """Return the warning that has postponed the move of a hierarchy, or "". `cause` fetches it."""
+        return self._postponements.get(name, "")
 
     def guard(self, goal: Goal) -> Goal:
         """Return a goal that is like `goal`, but fails with the cause once the move is aborted."""
@@ -52,13 +57,15 @@ class AbortWatcher:
 
     def _query(self) -> None:
         try:
-            report = self._client.history(HistoryQuery(severity="alarm", after=self._cursor))
+            report = self._client.history(HistoryQuery(severity="warning", after=self._cursor))
         except ApiError:
             return  # The caller's status requests report an agent that stays unavailable.
         self._cursor = report.after
         for event in events_since(report, self._since_time):
             if (event.phrase or {}).get("id") == "move-aborted":
                 self._causes[event.hierarchy] = event.text
+            elif (event.phrase or {}).get("id") == "move-postponed":
+                self._postponements[event.hierarchy] = event.text
 
 
 def events_since(report: HistoryReport, since_time: float) -> list[EventView]:

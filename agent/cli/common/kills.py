@@ -12,11 +12,11 @@ from agent.cli.ui.terminal import print_error
 
 
 class KillReporter:
-    """The reporter of the kills that happen after its creation."""
+    """The reporter of the kills since `elapsed_s` before its creation."""
 
-    def __init__(self, client: AgentClient) -> None:
+    def __init__(self, client: AgentClient, elapsed_s: float = 0.0) -> None:
         self._client = client
-        self._since_time = time.time()
+        self._since_time = time.time() - elapsed_s
 
     def report(self) -> None:
         """Print a warning for each application that was killed."""

@@ -40,9 +40,10 @@ class MoveWatcher:
                 failed = [node for node, state in hierarchy.nodes.items() if node != origin and state.failed]
                 if failed and before and before.owner == origin and hierarchy.term > before.term:
                     return moved_to(failed[0], before)(hierarchy)
-                return Observation(
-                    blocker=describe_stop_failure(hierarchy), text=_describe_stay(hierarchy, origin)
-                )
+                text = _describe_stay(hierarchy, origin)
+                if not text and hierarchy.move is None and (reason := self._aborts.postponement(name)):
+                    text = f"{name} stays on {origin} until the obstacle is gone. {reason}"
+                return Observation(blocker=describe_stop_failure(hierarchy), text=text)
             observation = in_service_on(None)(hierarchy)
             if not observation.blocker:
                 return observation

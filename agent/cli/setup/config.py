@@ -19,6 +19,7 @@ from agent.api.errors import AgentTimeoutError, ApiError, Unreachable
 from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
+from agent.cli.common.kills import KillReporter
 from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
 from agent.core import legacy_text
@@ -73,8 +74,10 @@ def _finish(options: Namespace, report: ChangeReport, hint: str, elapsed_s: floa
 
     `elapsed_s` is the part of the timeout that the first request has used.
     """
+    kills = KillReporter(AgentClient(options.socket), elapsed_s)
     if report.outcome == "pending":
         report = follow_change(options, report, time.monotonic() - elapsed_s)
+    kills.report()
     code = print_response(report, hint, json=options.json, refusal_prefix="")
     return exits.TIMED_OUT if report.outcome == "pending" else code
 

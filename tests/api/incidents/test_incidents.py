@@ -19,7 +19,9 @@ from agent.notify import notifier
 from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage
 from agent.runtime.service_records import ServiceRecords
-from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
+from recovery_kits.contract import Unanswered
+from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
+from tests.support.virtual_cluster.devices import VirtualKit
 
 pytestmark = pytest.mark.slow
 
@@ -312,6 +314,47 @@ def test_reboots_agent_restarts_and_changes_page_nobody(pager: Pager) -> None:
 
     run(scenario)
     assert pager.lines == []
+
+
+def test_slow_switchover_pages_once_and_not_when_it_is_predicted(pager: Pager) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        for node in "ba":
+            await kage(cluster, "switchover app --no-wait")
+            await cluster.until(lambda node=node: cluster.hosts_running("app-db") == [node])
+            await asyncio.sleep(20)
+            assert pager.states == ["outage/1 open", "outage/1 resolved"]
+        assert [len(cluster[name].notices("outage-overrun")) for name in "ab"] == [1, 0]
+
+    run(scenario, cluster_toml(preset="conservative", start="5s", stop="80s"))
+
+
+@pytest.mark.parametrize("command", ["switchover app", "restart app-db"])
+def test_stalled_planned_start_pages_after_a_minute(pager: Pager, monkeypatch, command: str) -> None:
+    async def throttled(kit: VirtualKit) -> None:
+        raise Unanswered(kit.tools.tag, "restore", "EC2 throttles the requests")
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(VirtualKit, "restore", throttled)
+            await cluster["a"].kage(*command.split(), "--timeout", "1s")
+            await asyncio.sleep(55)
+            assert not pager.messages
+            await cluster.until(lambda: pager.messages, 15)
+            assert "planned work has kept app down" in pager.lines[0]
+
+    run(scenario, cluster_toml(preset="conservative") + resource_toml("app", "other"))
+    assert pager.states == ["outage/1 open", "outage/1 resolved"]
+
+
+def test_kill_in_planned_work_pages(pager: Pager, monkeypatch) -> None:
+    async def remove(kit: VirtualKit) -> None:
+        kit.tools.report_kill("systemd has killed it")
+        await kit.force_remove()
+
+    monkeypatch.setattr(VirtualKit, "remove", remove)
+    run(lambda cluster: kage(cluster, "switchover app"), cluster_toml(preset="conservative"))
+    assert pager.states == ["outage/1 open", "outage/1 resolved"]
+    assert "may be lost" in pager.lines[0]
 
 
 def test_failed_switchover_pages(pager: Pager) -> None:

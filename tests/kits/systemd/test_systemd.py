@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from agent.core.enums import Health
+from agent.core.enums import Action, Health
 from recovery_kits.contract import CommandFailed, KitError, Limits, WorksInPart
 from recovery_kits.systemd import SystemdKit
 from recovery_kits.systemd.kit import SystemdParameters
@@ -244,3 +245,25 @@ def test_hung_systemd_fails_the_check_only_after_the_application_has_exited() ->
         application.kill()
         os.waitid(os.P_PID, application.pid, os.WEXITED | os.WNOWAIT)
         assert check() is Health.FAILED
+
+
+@pytest.mark.parametrize(
+    ("action", "properties", "counts", "has_requested_time"),
+    [
+        (Action.RESTORE, "ActiveState=activating SubState=start TimeoutStartUSec=1min", True, True),
+        (Action.RESTORE, "ActiveState=activating SubState=start TimeoutStartUSec=1h", True, False),
+        (Action.RESTORE, "ActiveState=activating SubState=start TimeoutStartUSec=infinity", True, False),
+        (Action.RESTORE, "ActiveState=active SubState=running TimeoutStartUSec=1min", True, False),
+        (Action.RESTORE, "ActiveState=active NRestarts=2", False, False),
+        (Action.RECOVER, "ActiveState=deactivating", False, False),
+        (Action.REMOVE, "ActiveState=deactivating", True, False),
+    ],
+)
+def test_workload_excludes_failed_runs(monkeypatch, action, properties, counts, has_requested_time) -> None:
+    async def show(*_argv):
+        changed = f"StateChangeTimestampMonotonic={int((time.monotonic() - 100) * 1e6)}"
+        return "\n".join(["LoadState=loaded", changed, *properties.split()])
+
+    monkeypatch.setattr("recovery_kits.systemd.unit.UnitStatus.pids", lambda _unit: [7])
+    workload = asyncio.run(kit(show).find_workload(action))
+    assert (bool(workload.pids), workload.has_requested_time) == (counts, has_requested_time)

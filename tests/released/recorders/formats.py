@@ -126,6 +126,8 @@ FORMATS: dict[str, Any] = {
     "balancer-overrides response": str,
     "check-access request": str,
     "check-access response": list[str],
+    "check-outage request": str,
+    "check-outage response": list[str],
     "check-failures request": move_targets._FailureRequest,
     "check-failures response": list[str],
     "check-start request": str,
