@@ -225,7 +225,9 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload):
         """Return the container's processes."""
         main = self._main_process()
         try:
-            return Workload(await asyncio.to_thread(main.family) if main is not None else ())
+            return Workload(
+                await asyncio.to_thread(main.family, of_all_threads=True) if main is not None else ()
+            )
         except OSError:
             return Workload()
 

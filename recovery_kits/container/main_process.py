@@ -46,11 +46,15 @@ class MainProcess(msgspec.Struct, frozen=True):
         """Return whether the main process is running."""
         return _start_time(self.pid) == self.since
 
-    def family(self) -> list[int]:
-        """Return the PIDs of the main process and its descendants, or [] if the main process has exited."""
+    def family(self, *, of_all_threads: bool = False) -> list[int]:
+        """Return the PIDs of the main process and its descendants, or [] if the main process has exited.
+
+        `of_all_threads` adds the children of secondary threads, which is too slow for the event loop.
+        """
         pids = [self.pid] if self.is_alive() else []
         for pid in pids:
-            pids += map(int, _read(pid, f"task/{pid}/children").split())
+            for thread in _list_threads(pid) if of_all_threads else [pid]:
+                pids += map(int, _read(pid, f"task/{thread}/children").split())
         return pids
 
     def is_container_gone(self) -> bool:
@@ -74,6 +78,13 @@ class MainProcess(msgspec.Struct, frozen=True):
                     syscalls.pidfd_send_signal(pidfd, number)
             finally:
                 os.close(pidfd)
+
+
+def _list_threads(pid: int) -> list[int]:
+    try:
+        return [int(entry.name) for entry in (_PROC / str(pid) / "task").iterdir()]
+    except (FileNotFoundError, ProcessLookupError):
+        return []
 
 
 def _start_time(pid: int) -> int | None:
