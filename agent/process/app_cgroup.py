@@ -63,7 +63,7 @@ class AppCgroupMover:
         """
         try:
             for pid in map(int, self._own.read_text().split()):
-                if pid != os.getpid() and not _is_guardian(pid):
+                if pid != os.getpid() and not _may_be_guardian(pid):
                     self._move(pid)
         except OSError as error:
             if not self._warned:
@@ -95,8 +95,12 @@ def group_of(pid: int) -> Path | None:
     return None
 
 
-def _is_guardian(pid: int) -> bool:
+def _may_be_guardian(pid: int) -> bool:
+    """Return whether a process is the guardian, or a child of the agent whose program is not known yet."""
     try:
-        return os.fsencode(GUARDIAN) in Path(f"/proc/{pid}/cmdline").read_bytes()
+        command = Path(f"/proc/{pid}/cmdline").read_bytes()
+        if command in {b"", Path("/proc/self/cmdline").read_bytes()}:
+            return b"\nPPid:\t%d\n" % os.getpid() in Path(f"/proc/{pid}/status").read_bytes()
+        return os.fsencode(GUARDIAN) in command
     except OSError:
         return False  # The process has exited.

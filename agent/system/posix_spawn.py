@@ -15,6 +15,8 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 
+from agent.system.active_spawns import track_spawn
+
 _VFORK_RELEASES_GIL = (3, 11, 5)
 _SETSIGDEF = 0x04  # The flags are from spawn.h.
 _SETSID = 0x80
@@ -62,9 +64,11 @@ def posix_spawn(path: str, argv: Sequence[str], env: Mapping[str, str], files: S
         _check(_libc.posix_spawnattr_setsigdefault(attributes, _Opaque(_DEFAULT_SIGNALS)))
         _add_files(actions, files)
         _check(_libc.posix_spawn_file_actions_addchdir_np(actions, b"/"))
-        if code := _posix_spawn(
-            ctypes.byref(pid), os.fsencode(path), actions, attributes, arguments, variables
-        ):
+        with track_spawn():
+            code = _posix_spawn(
+                ctypes.byref(pid), os.fsencode(path), actions, attributes, arguments, variables
+            )
+        if code:
             raise OSError(code, os.strerror(code), argv[0])
     finally:
         _libc.posix_spawn_file_actions_destroy(actions)

@@ -8,6 +8,8 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from agent.system.active_spawns import wait_for_active_spawns
+
 
 class RawDisk:
     """Unbuffered (O_DIRECT), durable I/O on an open disk. Offsets and lengths must be multiples of 4096."""
@@ -53,3 +55,5 @@ def open_disk(path: str, flags: int = os.O_RDWR | os.O_EXCL) -> Iterator[RawDisk
         yield RawDisk(path, descriptor)
     finally:
         os.close(descriptor)
+        if flags & os.O_EXCL:  # Otherwise, the next step could find the disk busy.
+            wait_for_active_spawns()
