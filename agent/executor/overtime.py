@@ -146,4 +146,4 @@ async def _has_progressed(action: _WatchedAction, kit: ShowsWorkload) -> bool:
     if action.disk_bytes >= MIN_DISK_BYTES:
         action.disk_bytes = 0
         return True
-    return workload.has_requested_time or (action.is_planned_stop and work.cpu_ns > 0)
+    return workload.has_requested_time or (action.is_planned_stop and (work.cpu_ns > 0 or work.awaits_disk))

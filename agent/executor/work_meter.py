@@ -8,7 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
 from recovery_kits.sdk.workload import Workload
+
+MIN_FLUSHED_PAGES = 256  # Fewer between two samples may be only the host's logs.
 
 
 class Work(NamedTuple):
@@ -16,6 +20,7 @@ class Work(NamedTuple):
 
     cpu_ns: int = 0
     disk_bytes: int = 0
+    awaits_disk: bool = False  # Whether a thread waits for a working disk. A long fsync advances no counter.
 
 
 class WorkMeter:
@@ -23,6 +28,7 @@ class WorkMeter:
 
     def __init__(self) -> None:
         self._previous: dict[int, Work] | None = None
+        self._flushed_pages = 0
 
     def measure(self, workload: Workload) -> Work:
         """Return the work since the previous call, without the CPU time of stop commands. May block."""
@@ -30,6 +36,9 @@ class WorkMeter:
         current = {pid: work for pid in workload.pids if (work := _read_counters(pid)) is not None}
         if not current:  # The kit's query may have failed, so the previous counters remain the baseline.
             return Work()
+        flushed_pages = _read_flushed_pages()
+        is_flushing = bool(self._previous) and flushed_pages - self._flushed_pages >= MIN_FLUSHED_PAGES
+        self._flushed_pages = flushed_pages
         previous = self._previous or current
         self._previous = current
         cpu_ns = disk_bytes = 0
@@ -38,7 +47,7 @@ class WorkMeter:
             disk_bytes += max(0, work.disk_bytes - before.disk_bytes)
             if pid not in commands:
                 cpu_ns += max(0, work.cpu_ns - before.cpu_ns)
-        return Work(cpu_ns, disk_bytes)
+        return Work(cpu_ns, disk_bytes, is_flushing and any(work.awaits_disk for work in current.values()))
 
 
 def _read_counters(pid: int) -> Work | None:
@@ -52,12 +61,29 @@ def _read_counters(pid: int) -> Work | None:
         fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
     except OSError:
         return Work(cpu_ns)
-    return Work(cpu_ns, int(fields["read_bytes"]) + int(fields["write_bytes"]))
+    return Work(cpu_ns, int(fields["read_bytes"]) + int(fields["write_bytes"]), _is_blocked(pid))
+
+
+def _is_blocked(pid: int) -> bool:
+    """Return whether a thread of the process is in an uninterruptible sleep."""
+    with suppress(OSError):  # The process or a thread has exited.
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            if (thread / "stat").read_bytes().rpartition(b") ")[2].startswith(b"D"):
+                return True
+    return False
+
+
+def _read_flushed_pages() -> int:
+    """Return the number of cached pages that the host has finished writing to its disks, or 0 if unknown."""
+    with suppress(OSError):
+        counters = dict(line.split() for line in Path("/proc/vmstat").read_text().splitlines())
+        return int(counters.get("nr_written", 0))
+    return 0
 
 
 def _add_descendants(roots: Collection[int]) -> set[int]:
-    pids = list(roots)
-    for pid in pids:
-        with suppress(OSError):  # The process has exited.
-            pids += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split())
-    return set(pids)
+    pids = set(roots)
+    for root in roots:
+        with suppress(psutil.Error):  # The process has exited.
+            pids.update(child.pid for child in psutil.Process(root).children(recursive=True))
+    return pids

@@ -89,6 +89,17 @@ def test_explicit_timeout_of_command_ends_only_its_wait() -> None:
     simulate(scenario)
 
 
+@pytest.mark.parametrize(("pages_per_s", "is_killed"), [(10_000, False), (0, True)])
+def test_stop_that_waits_in_fsync_continues_while_the_disk_works(monkeypatch, pages_per_s, is_killed):
+    async def scenario(cluster):
+        await cluster.start(cluster_toml(stop="20s"))
+        assert (LOSS in (await cluster["a"].kage("switchover")).stderr) == is_killed
+
+    monkeypatch.setattr(work_meter, "_read_counters", lambda _pid: Work(awaits_disk=True))
+    monkeypatch.setattr(work_meter, "_read_flushed_pages", lambda: int(time.monotonic() * pages_per_s))
+    simulate(scenario)
+
+
 @pytest.mark.long
 def test_configuration_change_waits_for_active_application() -> None:
     async def scenario(cluster):
