@@ -32,6 +32,7 @@ class Mirror:
         self._nodes, self._mount = spec.nodes, spec.resources[0].tag
         self._tags = frozenset(resource.tag for resource in spec.resources)
         self.stale: set[NodeId] = set()  # The nodes whose replica lacks an acknowledged write.
+        self.rolled_back: set[NodeId] = set()  # The restored replicas that no source has detached yet.
         self.keeps_legs_until = 0  # Until this time, the kit waits for stalled legs instead of dropping them.
         self._legs: dict[NodeId, set[NodeId]] = {}  # The attached legs, by source node.
         # The legs that the pending write has reached, by source node.
@@ -43,6 +44,11 @@ class Mirror:
         """
         self._legs.pop(machine.name, None)
         self._pending_write.pop(machine.name, None)
+
+    def roll_back(self, node: NodeId) -> None:
+        """Restore a replica to an earlier state. A source must detach and resync it before the next write."""
+        self.stale.add(node)
+        self.rolled_back.add(node)
 
     def run_cycle(self) -> None:
         """Write once on every host that has the filesystem mounted, and let its agent update the legs.
@@ -81,6 +87,7 @@ class Mirror:
         in_sync = authority.register(self.name).in_sync
         legs = self._legs.setdefault(machine.name, set(in_sync))
         legs -= {leg for leg in legs - set(in_sync) if not self._accepts_write(machine, leg)}
+        self.rolled_back &= legs
         for returned in [
             node for node in self._nodes if node not in legs and self._accepts_write(machine, node)
         ]:
@@ -99,6 +106,8 @@ class Mirror:
         world, me = self._world, machine.name
         if leg == me:
             return True
+        if leg in self.rolled_back:
+            return False
         other, cuts = world.machines[leg], world.network.cuts
         if not other.powered or other.asleep_until > world.now or other.runs(self._tags):
             return False

@@ -18,9 +18,19 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from tests.simulated.world import World
-from tests.simulation import faults, incremental, options, readiness, relations, run, shared_faults, voters
+from tests.simulation import (
+    faults,
+    incremental,
+    options,
+    readiness,
+    relations,
+    restored_disks,
+    run,
+    shared_faults,
+    voters,
+)
 
-WORLDS = ("all", "changing", "voters", "relations", "readiness", "shared", "incremental")
+WORLDS = ("all", "changing", "voters", "relations", "readiness", "restored", "shared", "incremental")
 MAX_FAILURES_SHOWN = 5
 BATCH_SIZE = 10  # The number of seeds that a worker process runs at a time.
 
@@ -46,6 +56,7 @@ def main() -> int:
         "voters: a separate set of clusters in which voters are added, removed and replaced; "
         "relations: a separate set with hierarchies that wait for and avoid each other; "
         "readiness: a separate set in which the readiness of the standbys flaps; "
+        "restored: a separate set in which the disks of mirrors go back in time; "
         "shared: a separate set in which an application fails on some or all nodes; "
         "incremental: a separate set with batches and queued campaigns, compared with full reconciliation",
     )
@@ -66,6 +77,7 @@ def main() -> int:
         "voters": voters.run_seed,
         "relations": relations.run_seed,
         "readiness": readiness.run_seed,
+        "restored": restored_disks.run_seed,
         "shared": shared_faults.run_seed,
         "incremental": incremental.run_seed,
     }.get(args.worlds, _run_seed)

@@ -39,6 +39,7 @@ from tests.simulation import (
     options,
     readiness,
     relations,
+    restored_disks,
     run,
     shared_faults,
 )
@@ -102,6 +103,8 @@ def _find_violation(name: str, seed: int) -> AssertionError | None:
         return shared_faults.find_violation(seed)
     if name in readiness.MUTANT_NAMES:
         return readiness.find_violation(seed, SCALE)
+    if name in restored_disks.MUTANT_NAMES:
+        return restored_disks.find_violation(seed, SCALE)
     if name in mutations_relations.MUTANT_NAMES:
         return relations.find_violation(seed, SCALE)
     chosen = options.generate(seed, scale=SCALE)
