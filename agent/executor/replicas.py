@@ -191,10 +191,22 @@ class ResourceReplicas:
         report = ReplicaReport(tag=self.tag, holds=Holds.WHOLE, as_of_s=as_of_s, behind=behind, copied=copied)
         self.in_sync_sets.report_replica(self.hierarchy, report)
 
-    def original_peers(self) -> tuple[str, ...]:
-        """Return the reachable peers whose replicas are in sync and on their original volumes."""
+    def newer_peers(self) -> tuple[str, ...]:
+        """Return the live in-sync peers that may have writes which a copied volume of this node lacks."""
         context = self.in_sync_sets.find_context(self.hierarchy)
-        return () if context is None else generations.original_peers(context, self.hierarchy)
+        return () if context is None else generations.newer_peers(context, self.hierarchy)
+
+    def unreported_nodes(self) -> tuple[str, ...]:
+        """Return the live nodes that must report their disks before `newer_peers` is conclusive."""
+        context = self.in_sync_sets.find_context(self.hierarchy)
+        return () if context is None else generations.unreported_nodes(context, self.hierarchy, self.tag)
+
+    def stays_stopped(self) -> bool:
+        """Return whether the hierarchy is stopping, and no node is waiting to start it."""
+        if (context := self.in_sync_sets.find_context(self.hierarchy)) is None:
+            return False
+        leaving = context.machines[self.hierarchy].state.leaving
+        return leaving is not None and leaving.successor is None
 
     def is_forced(self) -> bool:
         """Return whether this node is the owner because an operator has forced the use of its replica."""

@@ -6,7 +6,7 @@ Invariants:
 - If the record of unsent writes is older than the note, or the leg is on a copy of its volume, the leg may
   differ from the others anywhere. Whichever becomes the target then gets a full resync.
 - A file is durable before the note refers to it, so a crash never looks like lost state.
-- A copied leg adopts its new volume only as the source.
+- A copied leg adopts its new volume only as the source, and then notes the generation of the copy.
 """
 
 from __future__ import annotations
@@ -42,11 +42,13 @@ class HostState:
         self._checked: tuple[HostNote, bool] | None = None  # A target polls, and skips unchanged input.
         unsent.after_save = self.update_source_note
 
-    async def check_as_source(self, note: HostNote) -> None:
+    async def check_as_source(self, note: HostNote, generation: int) -> None:
         """Repair the loaded state before a target is attached. Raises OSError."""
         self._source_note = None
         volume = volume_serial(self._spec.disk)
         await self._repair(note, volume)
+        if note.is_copied_to(volume):
+            note = replace(note, copied_generation=generation)
         self._source_note = await self._write(note, volume or note.volume)
 
     async def check_as_target(self, note: HostNote, *, is_served: bool) -> str:

@@ -215,6 +215,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     async def remove(self) -> None:
         """Stop the array, and in async mode wait until the queued writes have reached the targets."""
         with self._as_kit_error("remove"):
+            if self._controls.source is not None:
+                await self._controls.source.write_last_generation()
             await self._stop(_STOP_TIMEOUT_S)
             await self._drain()
 
@@ -312,7 +314,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         await self._encryption.refresh()
         leg = await self._local_leg()
         await self._unsent.load(leg.superblock.device_uuid)
-        await self._host_state.check_as_source(leg.host_note)
+        await self._host_state.check_as_source(leg.host_note, leg.generation.number)
         if not self._encryption.required:
             self.tools.log(
                 f"replication is not encrypted; to enable TLS, run kage mirror encrypt {self.tools.tag}"
@@ -442,6 +444,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             raise self.error("restore", f"{reason}; another node must take over with its replica")
         state = await self._array.state()
         found = await self._classify_disk()
+        await self._replica.wait_for_reports()
         if rollback := self._replica.describe_rollback():
             raise self.error(
                 "restore",

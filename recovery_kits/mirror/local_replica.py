@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Callable, Mapping
@@ -41,6 +42,8 @@ from recovery_kits.sdk.generations import RecordedGeneration, find_generations
 
 _SAVE_INTERVAL_S = 60  # between two saves of the record while the replica is in sync
 _TIMEOUT_S = 5.0  # for I/O on the record file
+_REPORT_TIMEOUT_S = 30.0  # for a live node's report on its disk
+_REPORT_POLL_INTERVAL_S = 0.1
 
 _HOLDS_BY_CONTENT = {
     disk.DiskContent.BLANK: Holds.BLANK,
@@ -103,9 +106,23 @@ class LocalReplica:
         """Return the reason why the in-sync set does not apply to the disk that was last read, or ""."""
         if self._is_behind:
             return "was restored to an earlier state, and may lack acknowledged writes"
-        if self._is_copied and self._voters is not None and (peers := self._voters.original_peers()):
-            return f"is a copy of another volume, and may lack writes that are on {' and '.join(peers)}"
+        if self._voters is not None and (peers := self._voters.newer_peers()):
+            relation = "is" if self._is_copied else "shares its hierarchy with"
+            return f"{relation} a copied volume, which may lack writes that are on {' and '.join(peers)}"
         return ""
+
+    async def wait_for_reports(self) -> None:
+        """Wait a limited time for the disk reports on which `describe_rollback` still depends."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _REPORT_TIMEOUT_S
+        while self._voters is not None and not self.describe_rollback():
+            if not (nodes := " and ".join(self._voters.unreported_nodes())):
+                return
+            if loop.time() >= deadline:
+                self._tools.log(f"the start continues without a report on the disks of {nodes}")
+                return
+            self._tools.progress(f"waiting for a report on the disks of {nodes}")
+            await asyncio.sleep(_REPORT_POLL_INTERVAL_S)
 
     async def check_superblock(self) -> None:
         """Update the replica's state by reading only its notes and its md superblock. Raises OSError."""

@@ -51,6 +51,7 @@ from recovery_kits.sdk.generations import find_generations
 _CHECK_INTERVAL_S = 2.0
 _ATTACH_POLL_INTERVAL_S, _GREETING_TIMEOUT_S = 0.02, 1.0
 _MAX_AWAITED_BYTES = 64 * MIB  # The application's start does not wait for a larger resync.
+_LAST_GENERATION_TIMEOUT_S = 2.0
 DISK_HUNG_TIMEOUT_MS = 10_000  # A local disk that completes no request for this long is considered failed.
 
 
@@ -208,6 +209,24 @@ class Source:
                     group.create_task(controller.identify_running_resync())
                 for controller in self._former_controllers:
                     group.create_task(self._detach_former_peer(controller))
+
+    async def write_last_generation(self) -> None:
+        """Make every earlier snapshot recognizable before the mirror stays stopped. A failure is only logged.
+
+        `attend` must have ended. A move skips this step, because the next source starts a generation.
+        """
+        voters = find_generations(self._tools.replicas)
+        if voters is None or not voters.stays_stopped():
+            return
+        async with asyncio.TaskGroup() as group:
+            polling = group.create_task(self._poll_state(_ATTACH_POLL_INTERVAL_S))
+            try:
+                async with asyncio.timeout(_LAST_GENERATION_TIMEOUT_S):
+                    await self.generations.request_if_written()
+                    await self.generations.poll()
+            except OSError as error:
+                self._tools.log(f"cannot write the replicas' last generation: {str(error) or 'timed out'}")
+            polling.cancel()
 
     async def _configure_array(self) -> None:
         """Apply the array's settings before the first leg is added, and retry after a failure.

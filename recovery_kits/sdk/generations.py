@@ -35,8 +35,14 @@ class Generations(Protocol):
     def found_restored(self, as_of_s: int, *, behind: bool, copied: bool) -> None:
         """Report a complete replica that lacks the recorded generation, or is on a copy of its volume."""
 
-    def original_peers(self) -> tuple[str, ...]:
-        """Return the reachable peers whose replicas are in sync and on their original volumes."""
+    def newer_peers(self) -> tuple[str, ...]:
+        """Return the live in-sync peers that may have writes which a copied volume of this node lacks."""
+
+    def unreported_nodes(self) -> tuple[str, ...]:
+        """Return the live nodes that must report their disks before `newer_peers` is conclusive."""
+
+    def stays_stopped(self) -> bool:
+        """Return whether the hierarchy is stopping, and no node is waiting to start it."""
 
     def is_forced(self) -> bool:
         """Return whether this node is the owner because an operator has forced the use of its replica."""

@@ -46,6 +46,7 @@ class FakeVoters:
         self.agreed: tuple[str, ...] = ()
         self.responding: tuple[str, ...] = ()
         self.requests: list[list[str]] = []
+        self.is_copied = False
         self.offered: tuple[str, int, list[str]] | None = None  # the kit's last generation
         self.evidence: dict[str, Any] = {}  # the test's input for the next start
 
@@ -72,6 +73,7 @@ class FakeVoters:
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
         """Log the state of the local disk that the kit reports."""
+        self.is_copied = False
         print(f"{time.monotonic():.2f} this disk: {holds.value} {as_of_s or ''}", flush=True)
 
     def recorded_generation(self) -> Any:
@@ -86,11 +88,20 @@ class FakeVoters:
 
     def found_restored(self, as_of_s: int, *, behind: bool, copied: bool) -> None:
         """Log the evidence of a restored disk that the kit reports."""
+        self.is_copied = copied
         print(f"{time.monotonic():.2f} this disk: {behind=} {copied=}", flush=True)
 
-    def original_peers(self) -> tuple[str, ...]:
-        """Return the peers that the test has declared as in sync on their original volumes."""
-        return tuple(self.evidence.get("originals", ()))
+    def newer_peers(self) -> tuple[str, ...]:
+        """Return the peers that the test has declared as originals, if the local disk is a copy."""
+        return tuple(self.evidence.get("originals", ())) if self.is_copied else ()
+
+    def unreported_nodes(self) -> tuple[str, ...]:
+        """Return no node, because the test declares the evidence before a start."""
+        return ()
+
+    def stays_stopped(self) -> bool:
+        """Return whether the test has declared that no node takes over after the next stop."""
+        return bool(self.evidence.get("stays_stopped"))
 
     def is_forced(self) -> bool:
         """Return whether the test has declared the start as forced."""

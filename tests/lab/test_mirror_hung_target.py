@@ -43,7 +43,8 @@ while large.is_alive():
 @pytest.fixture(scope="module", params=["async", pytest.param("sync", marks=pytest.mark.long)])
 def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
     """Provide a mirror without a filesystem that is in service, with both replicas in sync."""
-    # On Linux 7.2, an async target that hangs just after a resync can get a full resync when it returns.
+    # Later kernels sweep 3 s after a resync, which advances md's event counter. If the relay acknowledges
+    # that superblock for a hung target, `events_cleared` passes the target's counter, and its resync is full.
     with VmLab(NODES, disk_mb=16, kind=STABLE_GUEST) as lab:
         lab.start()
         mirror = MirrorLab(lab, tls=True, mode=request.param, lag_within_ms=1_000, bitmap_chunk_kib=4_096)

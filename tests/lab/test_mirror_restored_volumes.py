@@ -120,13 +120,31 @@ def test_stopped_mirror_starts_on_copies_of_all_volumes(rig):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_snapshot_from_just_before_stop_is_recognized_without_volume_id(rig, mode):
+    start_normally(rig, mode)
+    write_after_snapshot(rig, SOURCE)
+    rig.call(SOURCE, "voters", in_sync=NODES, evidence={"stays_stopped": True})
+    rig.shut_down()
+    generation = rig.wait_generation(SOURCE)
+    rig.replace_volumes(SOURCE, "own", "old")
+    rig.boot()
+    assert "kage mirror force" in rig.try_start(SOURCE, generation=generation)
+    assert rig.try_start(TARGET, generation=generation) == ""
+    assert rig.wait_resync(TARGET) == "full"
+    rig.assert_complete()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("data", ["old", "copy"])
 @pytest.mark.parametrize("forced", [False, True])
-def test_restored_source_overwrites_newer_target_only_on_command(rig, forced):
+def test_restored_source_overwrites_newer_target_only_on_command(rig, forced, data):
     start_normally(rig)
     write_after_snapshot(rig, SOURCE)
-    rig.advance_generation(SOURCE)
+    if data == "old":
+        rig.advance_generation(SOURCE)
     rig.shut_down()
-    rig.replace_volumes(SOURCE, "own", "old")
+    rig.replace_volumes(SOURCE, "own", data)
     rig.boot()
     assert rig.try_start(SOURCE, forced=forced) == ""
     if not forced:

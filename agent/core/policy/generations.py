@@ -6,14 +6,15 @@ records it afterwards. Each node's kit compares its own disk with that record.
 Invariants:
 - A recorded generation is durable on the disk of every node that it names. A node that leaves the in-sync set
   is removed from the record in the same revision. A missing record proves nothing.
-- A replica on a copied volume yields only to a reachable in-sync node that has all of its original volumes.
+- A replica on a copied volume yields only to a reachable in-sync node with complete replicas, which has the
+  original volume or a later copy. Only a start on a copied volume waits for the reports of live peers.
 - An operator's choice of a replica deletes the records.
 - No commit of the in-sync set waits for a record.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from agent.core.authority.contract import AuthorityStatus
@@ -24,6 +25,8 @@ from agent.core.events import GenerationWritten
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Generation, Register, ReplicaReport
 from agent.core.protocol_version import GENERATION_VERSION
+
+_UNREAD = (Holds.UNKNOWN, Holds.UNREADABLE)  # A volume is unreadable until EC2 has attached it.
 
 
 def find_generation(register: Register, tag: Tag, node: NodeId) -> Generation | None:
@@ -102,25 +105,61 @@ def _is_outdated(context: NodeContext, name: HierarchyId, report: ReplicaReport)
     # A report may refer to a record that has been deleted since.
     if report.behind and find_generation(context.authority.register(name), report.tag, context.state.me):
         return True
-    return report.copied and bool(original_peers(context, name))
+    return report.copied and bool(newer_peers(context, name))
 
 
-def original_peers(context: NodeContext, name: HierarchyId) -> tuple[NodeId, ...]:
-    """Return the reachable in-sync peers whose replicas are all complete and on their original volumes."""
+def copied_replicas(context: NodeContext, name: HierarchyId) -> list[ReplicaReport]:
+    """Return the reports on this node's replicas that are on copies of their volumes."""
+    machine = context.machines[name]
+    reports = machine.state.copies.values()
+    return [report for report in reports if report.copied and report.tag in machine.spec.replicated]
 
-    def is_original(node: NodeId) -> bool:
-        if node not in context.state.peers or context.peer_status(node) is not PeerStanding.ALIVE:
-            return False
-        report = context.peer_report(node, name)
-        replicas = report.copies if report is not None else ()
+
+def newer_peers(context: NodeContext, name: HierarchyId) -> tuple[NodeId, ...]:
+    """Return the live in-sync peers that may have writes which one of this node's copied volumes lacks."""
+    copies = copied_replicas(context, name)
+
+    def is_newer(replicas: Mapping[Tag, ReplicaReport]) -> bool:
         intact = {
-            replica.tag
-            for replica in replicas
-            if replica.holds is Holds.WHOLE and not (replica.behind or replica.copied)
+            tag for tag, report in replicas.items() if report.holds is Holds.WHOLE and not report.behind
         }
-        return intact.issuperset(context.machines[name].spec.replicated)
+        # The times of two copies are comparable, because one source wrote both superblocks.
+        return intact.issuperset(context.machines[name].spec.replicated) and any(
+            not replicas[own.tag].copied or replicas[own.tag].as_of_s > own.as_of_s for own in copies
+        )
 
-    return tuple(filter(is_original, context.authority.register(name).in_sync))
+    return tuple(node for node, replicas in _live_peer_replicas(context, name).items() if is_newer(replicas))
+
+
+def unreported_nodes(context: NodeContext, name: HierarchyId, tag: Tag) -> tuple[NodeId, ...]:
+    """Return the nodes whose missing disk reports could still rule out the start of the mirror `tag`.
+
+    The first mirror that starts removes the peers from the in-sync set for all mirrors of the hierarchy, so
+    it also needs this node's reports on the others.
+    """
+    machine = context.machines[name]
+    kit = machine.spec_of(tag).kit
+    mirrors = {spec.tag for spec in machine.spec.resources if spec.kit == kit and spec.replicated}
+    peers = _live_peer_replicas(context, name)
+    if peers and mirrors.difference(machine.state.copies, [tag]):
+        return (context.state.me,)
+    if not copied_replicas(context, name):
+        return ()
+    return tuple(
+        node
+        for node, replicas in peers.items()
+        if any(mirror not in replicas or replicas[mirror].holds in _UNREAD for mirror in mirrors)
+    )
+
+
+def _live_peer_replicas(context: NodeContext, name: HierarchyId) -> dict[NodeId, dict[Tag, ReplicaReport]]:
+    """Return the reports of each live in-sync peer on its replicas."""
+    replicas = dict[NodeId, dict[Tag, ReplicaReport]]()
+    for node in context.authority.register(name).in_sync:
+        if context.peer_status(node) is PeerStanding.ALIVE:
+            report = context.peer_report(node, name)
+            replicas[node] = {} if report is None else {replica.tag: replica for replica in report.copies}
+    return replicas
 
 
 def _has_older_peer(context: NodeContext) -> bool:

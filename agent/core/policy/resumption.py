@@ -9,7 +9,8 @@ Invariants:
 - The last owner ends its wait `dead_after` after it has reached a majority of the voters, provided that every
   live peer has reported its probes.
 - The full wait applies if fencing is required or outstanding, because a silent peer may only be booting, and
-  if this node has self-fenced for one of the hierarchy's resources, because a peer may do better.
+  if this node has self-fenced for one of the hierarchy's resources, because a peer may do better. It
+  also applies if a replica is on a copied volume, because a booting peer may have the original.
 - Only the wait is shortened. Eligibility and the election still reject a stale replica and a missed
   configuration change.
 """
@@ -19,6 +20,7 @@ from __future__ import annotations
 from agent.core.context import NodeContext
 from agent.core.enums import Fencing, PeerStanding, Quorum
 from agent.core.ids import FOREVER, HierarchyId, Instant, later
+from agent.core.policy import generations
 
 
 def resumes_at(context: NodeContext, name: HierarchyId) -> Instant:
@@ -47,5 +49,6 @@ def _needs_full_wait(context: NodeContext, name: HierarchyId) -> bool:
     return (
         state.cluster.fencing is Fencing.REQUIRED
         or bool(context.authority.register(name).suspects)
+        or bool(generations.copied_replicas(context, name))
         or any(record.remedy.hierarchy == name and not record.forgiven for record in state.remedies)
     )

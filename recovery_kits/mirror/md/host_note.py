@@ -10,7 +10,7 @@ from recovery_kits.mirror.md.superblock import SECTOR, SUPERBLOCK_AT
 
 NOTE_AT = SUPERBLOCK_AT - 4 * SECTOR
 _MAGIC = b"KAGEMUSHA-HOST1\n"
-_NOTE = struct.Struct("<16s16s64sQ?")
+_NOTE = struct.Struct("<16s16s64sQ?Q")
 
 
 @dataclass(frozen=True)
@@ -21,6 +21,7 @@ class HostNote:
     volume: str = ""  # see `recovery_kits.linux.disks.volume_serial`
     unsent_serial: int = 0  # the version of the record of unsent writes, while that record lists a target
     requires_tls: bool = False
+    copied_generation: int = 0  # the leg's generation when it last became the source on a copied volume
 
     def is_copied_to(self, volume: str) -> bool:
         """Return whether the note was written to another volume than `volume`, on which it was found."""
@@ -29,13 +30,13 @@ class HostNote:
 
 def parse_host_note(head: bytes, leg: UUID) -> HostNote:
     """Return the note in the first block of the leg with the UUID `leg`."""
-    magic, owner, volume, unsent_serial, requires_tls = _NOTE.unpack_from(head, NOTE_AT)
+    magic, owner, volume, *fields = _NOTE.unpack_from(head, NOTE_AT)
     if (magic, owner) != (_MAGIC, leg.bytes):
         return HostNote(leg)
-    return HostNote(leg, volume.rstrip(b"\0").decode(errors="replace"), unsent_serial, requires_tls)
+    return HostNote(leg, volume.rstrip(b"\0").decode(errors="replace"), *fields)
 
 
 def encode_host_note(note: HostNote) -> bytes:
     """Return the sector that stores `note`."""
     fields = (note.leg.bytes, note.volume.encode(), note.unsent_serial, note.requires_tls)
-    return _NOTE.pack(_MAGIC, *fields).ljust(SECTOR, b"\0")
+    return _NOTE.pack(_MAGIC, *fields, note.copied_generation).ljust(SECTOR, b"\0")

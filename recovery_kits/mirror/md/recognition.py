@@ -59,16 +59,28 @@ def describe_restored_target(running: Leg, found: Leg | NoLeg, description: str)
     return describe_resync_request(found, description)
 
 
-def require_not_newer(running: Leg, found: Leg | NoLeg, tag: str, node: str) -> None:
-    """Raise LegRefusedError if a resync would destroy writes that the source has lost in a rollback."""
+def require_not_newer(running: Leg, found: Leg | NoLeg, description: str, *, tag: str, node: str) -> None:
+    """Raise LegRefusedError if a resync could destroy writes that the source has lost in a rollback."""
     if isinstance(found, NoLeg) or running.generation.is_forced:
         return
     if find_rollback(running.generation, found.generation) is Rollback.SOURCE:
-        raise LegRefusedError(
-            f"the source's disk was restored to an earlier state, and lacks writes that {node} has. To use "
-            f"the data on {node}, stop the hierarchy and run `kage mirror force {tag} {node}`. To overwrite "
-            f"that data, run `kage mirror full-resync {tag} {node}`"
-        )
+        problem = "was restored to an earlier state, and lacks"
+    elif _has_outlasted_copy(running, found) and not describe_resync_request(found, description):
+        problem = "is a copy of another volume, and may lack"
+    else:
+        return
+    raise LegRefusedError(
+        f"the source's disk {problem} writes that {node} has. To use the data on {node}, stop the hierarchy "
+        f"and run `kage mirror force {tag} {node}`. To overwrite that data, run "
+        f"`kage mirror full-resync {tag} {node}`"
+    )
+
+
+def _has_outlasted_copy(running: Leg, found: Leg) -> bool:
+    """Return whether a complete target was in sync when the source's volume was copied, but never since."""
+    confirmed = dict(running.generation.confirmed).get(found.superblock.device_uuid, 0)
+    was_in_sync = 0 < confirmed <= running.host_note.copied_generation <= found.generation.shared
+    return was_in_sync and not found.superblock.is_recovering
 
 
 def require_capacity(running: Leg, size_bytes: int) -> None:

@@ -3,7 +3,7 @@
 Invariants:
 - A write counts only if its leg has stayed in sync until the write is durable on the target. A recorder or an
   async relay acknowledges writes that the target may never receive.
-- Nothing waits for a generation, and a failure only delays the next one.
+- No write and no move waits for a generation, and a failure only delays the next one.
 """
 
 from __future__ import annotations
@@ -55,6 +55,11 @@ class GenerationWriter:
         """Start a new generation at the next poll."""
         self._is_due = True
 
+    async def request_if_written(self) -> None:
+        """Request a generation if data has been written since the last one. Raises OSError."""
+        if await self._count_written_sectors() != self._written_sectors:
+            self.request()
+
     async def run(self) -> None:
         """Poll until cancelled."""
         reported = ""
@@ -71,8 +76,7 @@ class GenerationWriter:
         """Write a generation if one is due, and offer the last one to the voters. Raises OSError."""
         if (now := self._context.clock_ms()) - self._polled_at >= INTERVAL_MS:
             self._polled_at = now
-            if await self._count_written_sectors() != self._written_sectors:
-                self.request()
+            await self.request_if_written()
         if (members := self._find_members()) != self._members:
             self._marks = {
                 node: mark for node, mark in self._marks.items() if members.get(node) == self._members[node]
@@ -85,7 +89,7 @@ class GenerationWriter:
             self._is_due = False
             try:
                 await self._advance()
-            except OSError:
+            except (OSError, asyncio.CancelledError):
                 self.request()
                 raise
         if self._voters is not None:

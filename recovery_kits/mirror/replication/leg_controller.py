@@ -561,7 +561,9 @@ class LegController:
         async with await self.link.open(timeout_s=_CONNECT_TIMEOUT_S) as session:
             local, remote = await self._read_local_leg(), await read_leg(session.read)
             if not (self.full_resync_requested or self._context.is_forced()):
-                require_not_newer(local, remote, self._context.spec.tag, self.node)
+                require_not_newer(
+                    local, remote, session.description, tag=self._context.spec.tag, node=self.node
+                )
             if can_rejoin_without_extra_slot(local, remote):
                 block = await session.read(SUPERBLOCK_AT, SUPERBLOCK_BYTES)
                 await session.write(SUPERBLOCK_AT, with_raid_disks(block, local.superblock.raid_disks))

@@ -41,7 +41,7 @@ class Host:
         note = parse_host_note(self.disk.read_bytes(), LEG)
         if role == "target":
             return await state.check_as_target(note, is_served=False) == str(LEG)
-        await state.check_as_source(note)
+        await state.check_as_source(note, 7)
         return self.unsent.unsent_regions(PEER) is None
 
 
@@ -94,6 +94,9 @@ async def test_only_two_different_volume_ids_cause_full_resync(host, role, befor
     assert not await host.boot(role)
     host.volume = after
     assert await host.boot(role) == ((before, after) == ("vol1", "vol2"))
+    await host.boot(role)
+    generation = parse_host_note(host.disk.read_bytes(), LEG).copied_generation
+    assert generation == (7 if (role, before, after) == ("source", "vol1", "vol2") else 0)
 
 
 @pytest.mark.parametrize("role", ["source", "target"])

@@ -268,7 +268,7 @@ async def test_details_name_holder_that_blocks_remove_until_it_succeeds(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The source role started before the agent knew that the mirror had to stop.
-    monkeypatch.setattr(world.kit._controls, "source", object())
+    monkeypatch.setattr(world.kit._controls, "source", SimpleNamespace(write_last_generation=AsyncMock()))
     world.running, world.users = RUNNING, ["mounted on /run/by-hand"]
     with pytest.raises(KitError, match="in use"):
         await world.kit.remove()

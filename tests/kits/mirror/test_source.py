@@ -96,6 +96,22 @@ async def test_long_stall_of_attached_leg_is_write_stall(status) -> None:
     polling.cancel()
 
 
+@pytest.mark.parametrize("stays_stopped", [False, True])
+@on_loop
+async def test_last_generation_delays_no_move_and_fails_no_stop(monkeypatch, stays_stopped):
+    log = []
+    tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws(), log=log.append)
+    others = dict.fromkeys(("settings", "replica", "read_local", "relays", "unsent"), SimpleNamespace())
+    array = FakeArray()
+    array.hangs = False
+    mirror = Source(SPEC, array, tools, resync_limit=0, **others)
+    mirror.generations = SimpleNamespace(request_if_written=AsyncMock(), poll=asyncio.Event().wait)
+    monkeypatch.setattr(source, "find_generations", lambda _: Mock(stays_stopped=lambda: stays_stopped))
+    monkeypatch.setattr(source, "_LAST_GENERATION_TIMEOUT_S", 0.05)
+    await mirror.write_last_generation()
+    assert log == (["cannot write the replicas' last generation: timed out"] if stays_stopped else [])
+
+
 class Kernel:
     """A fake md array with db-02's leg on nbd0, next to another mirror's nbd1. `actions` lists the
     operations.

@@ -97,6 +97,20 @@ async def test_write_that_target_never_receives_is_neither_confirmed_nor_reporte
 
 
 @on_loop
+async def test_cancelled_generation_is_not_reported_but_replaced(monkeypatch):
+    world = World(monkeypatch)
+    world.is_delivered = False
+    polling = asyncio.create_task(world.writer.poll())
+    await until(lambda: any(world.sectors[REMOTE]))
+    polling.cancel()
+    await asyncio.wait([polling])
+    undelivered = world.read(REMOTE).generation.number
+    world.is_delivered = True
+    assert await world.advances()
+    assert world.offered[0] > undelivered
+
+
+@on_loop
 async def test_long_backlog_delays_only_first_generation_of_target(monkeypatch):
     world = World(monkeypatch)
     for world.has_long_backlog, count in [(True, 1), (False, 2), (True, 2)]:
