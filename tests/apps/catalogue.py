@@ -30,6 +30,7 @@ class Application:
     # A file that rightly differs, but that the product reports. It counts as a false alarm, but fails no run.
     known_alarm: str = ""
     smoke_damages: tuple[str, ...] = ()  # The damages that `--smoke` applies, as KIND:TARGET.
+    smoke_events: tuple[str, ...] = ()  # The events that `--smoke` applies to it and to a twin.
 
 
 CURL = "curl --silent --show-error --fail --max-time 30"
@@ -42,7 +43,7 @@ install -m 644 /mnt/disk/site.crt /etc/ssl/certs; install -m 600 /mnt/disk/site.
 # If the host already has the package ssl-cert, the installation generates no certificate for the node.
 OWN_CERTIFICATE = "make-ssl-cert generate-default-snakeoil --force-overwrite"
 
-_REDIS_CLI = "redis-cli -e -h $HOST -a secret --no-auth-warning"
+REDIS_CLI = "redis-cli -e -h $HOST -a secret --no-auth-warning"
 REDIS = Application(
     packages=("redis-server", "redis-tools"),
     setup="printf '%s\\n' 'bind 0.0.0.0' 'requirepass secret' 'appendonly yes' 'appendfsync always' "
@@ -50,9 +51,10 @@ REDIS = Application(
     units=("redis-server",),
     data=("/var/lib/redis",),
     port=6379,
-    write=f"{_REDIS_CLI} rpush values $VALUE",
-    read=f"{_REDIS_CLI} lrange values 0 -1",
+    write=f"{REDIS_CLI} rpush values $VALUE",
+    read=f"{REDIS_CLI} lrange values 0 -1",
     smoke_damages=("remove:/etc/redis/redis.conf",),
+    smoke_events=("slow-restart", "rotate-logs", "switchover"),
 )
 
 _HTTPS = f"{CURL} --cacert /mnt/disk/site.crt --resolve site.test:443:$HOST https://site.test/"
@@ -214,7 +216,7 @@ podman import /tmp/image.tar localhost/notes:1; podman save --output /mnt/disk/i
     read=f"{CURL} http://$HOST:8080/cgi-bin/notes",
 )
 
-_PSQL = "psql postgresql://app:secret@$HOST/app?connect_timeout=10 -XAtc"
+PSQL = "psql postgresql://app:secret@$HOST/app?connect_timeout=10 -XAtc"
 POSTGRESQL = Application(
     packages=("postgresql", "postgresql-15"),
     # The host may already have the package, with or without a database cluster.
@@ -227,9 +229,9 @@ echo host app app 10.0.0.0/8 scram-sha-256 >>/etc/postgresql/15/main/pg_hba.conf
     check="",
     initialize=f"""runuser -u postgres -- psql -c "CREATE USER app PASSWORD 'secret'" \
     -c 'CREATE DATABASE app OWNER app'
-HOST=127.0.0.1; {_PSQL} 'CREATE TABLE stored (value text)'""",
-    write=f"{_PSQL} \"INSERT INTO stored VALUES ('$VALUE')\"",
-    read=f"{_PSQL} 'SELECT value FROM stored ORDER BY 1'",
+HOST=127.0.0.1; {PSQL} 'CREATE TABLE stored (value text)'""",
+    write=f"{PSQL} \"INSERT INTO stored VALUES ('$VALUE')\"",
+    read=f"{PSQL} 'SELECT value FROM stored ORDER BY 1'",
 )
 
 _MQTT = "-h $HOST -u app -P secret -q 1"

@@ -1,4 +1,4 @@
-"""Two nodes with an application, and a witness on which its client runs.
+"""Two nodes with an application, a witness on which its client runs, and optionally a plain twin.
 
 Each host is a systemd container with its own ext4 root disk. A directory that the nodes share stands in for
 the mirror, and a route that follows the virtual IP address stands in for the VPC's route table.
@@ -14,9 +14,9 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Interface
 from pathlib import Path
@@ -24,6 +24,7 @@ from typing import TextIO
 
 from tests.apps import layers
 from tests.apps.catalogue import Application
+from tests.apps.throttle import throttled
 from tests.machines.machine import POWER_OFF_COMMAND, PROJECT, Machine
 from tests.machines.network import Device, Network
 from tests.support.reset_guard import PROGRAM
@@ -31,6 +32,8 @@ from tests.systemd.systemd_container import SystemdContainer
 
 OWNER, STANDBY, WITNESS = "db-01", "db-02", "client"
 ADDRESSES = {OWNER: "10.0.1.4", STANDBY: "10.0.2.4", WITNESS: "10.0.3.4"}
+TWIN = "twin"
+TWIN_ADDRESS = "10.0.7.4"
 VIP, HIERARCHY = "10.1.0.10", "app"
 ROOT_DISK = "/mnt/DIR1"  # The mount point of a container's disk on its `Machine`.
 COMMAND_TIMEOUT_S = 600
@@ -61,6 +64,19 @@ class Result:
     code: int
     output: str
 
+    def require(self, node: str, script: str) -> str:
+        """Return the output of a script that has run on `node`. Raise StepError if it has failed."""
+        if self.code:
+            raise StepError(f"`{script.strip()}` exited with {self.code} on {node}: {self.output}")
+        return self.output
+
+
+def run_script(run: Callable[..., str], script: str, timeout_s: int) -> Result:
+    """Run a script with the `run` method of a container, a machine or a guest."""
+    wrapper = f'cd /; HOME=/root timeout --kill-after 5 {timeout_s} sh -ec "$0" 2>&1; printf "\\n$?"'
+    output, _, code = run("sh", "-c", wrapper, script, timeout_s=timeout_s + 60).rpartition("\n")
+    return Result(int(code), output.strip())
+
 
 def eventually(condition: Callable[[], object], timeout_s: float, interval_s: float = 1.0) -> bool:
     """Return whether `condition` becomes true within the timeout."""
@@ -75,33 +91,47 @@ def eventually(condition: Callable[[], object], timeout_s: float, interval_s: fl
 class Site:
     """The hosts of one application. `product` is the source tree whose agent and commands they run."""
 
-    def __init__(self, application: Application, product: Path, log: TextIO, cleanup: ExitStack) -> None:
+    def __init__(
+        self,
+        application: Application,
+        product: Path,
+        log: TextIO,
+        cleanup: ExitStack,
+        *,
+        has_twin: bool = False,
+    ) -> None:
         self.application, self._product, self._log, self._cleanup = application, product, log, cleanup
         self.boxes = dict[str, SystemdContainer]()
         self._folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kage-apps-")))
         self._vpc = Machine("vpc", Path(log.name).parent)
         self._key = secrets.token_hex(32)
-        self.layers = layers.install(application.packages, application.debconf, (OWNER, STANDBY))
+        self._log_lock = threading.Lock()
+        self._addresses = ADDRESSES | ({TWIN: TWIN_ADDRESS} if has_twin else {})
+        packages = (*application.packages, "logrotate") if has_twin else application.packages
+        self.layers = layers.install(packages, application.debconf, (OWNER, STANDBY))
 
     def start(self) -> None:
-        """Boot the hosts, and set up the application on both nodes. Nothing runs yet."""
+        """Boot the hosts, and set up the application on all but the witness. Nothing runs yet."""
         self._vpc.boot()
         self._cleanup.callback(self._stop)
         self._network = Network(self._vpc, ())
         for directory in ("shared/mirror", "shared/unused", "images"):
             (self._folder / directory).mkdir(parents=True)
         self._vpc.run("mount", "-t", "tmpfs", "tmpfs", str(self._folder / "images"))
-        for number, (node, address) in enumerate(ADDRESSES.items(), start=1):
+        for number, (node, address) in enumerate(self._addresses.items(), start=1):
             device = Device("eth0", IPv4Interface(f"{address}/24"), f"02:00:00:00:00:{number:02x}")
             self._network.add(node, (device,))
             self._vpc.run("mkfs.ext4", "-q", "-m", "0", str(self._folder / "images" / node), "8G")
             machine = Machine(node, self._vpc.logs, parent=self._vpc, disk=self._folder / "shared")
             self.boxes[node] = SystemdContainer(machine, self.layers.get(node, self.layers[OWNER]), ROOT_DISK)
         with ThreadPoolExecutor() as pool:
-            list(pool.map(self.boot, ADDRESSES))
-        self._write_files(WITNESS, {"/etc/hostname": WITNESS})
-        self.require(WITNESS, f"hostname {WITNESS}")
-        for node in (OWNER, STANDBY):
+            list(pool.map(self.boot, self.boxes))
+        for node in self.boxes:
+            if node not in self.layers:
+                self._write_files(node, {"/etc/hostname": node})
+                self.require(node, f"hostname {node}")
+            if node == WITNESS:
+                continue
             self._write_files(node, self.application.files)
             self.require(node, self.application.setup or "true")
             self.require(node, f"systemctl enable {self.units}")
@@ -111,10 +141,10 @@ class Site:
         """Return the application's units as arguments of a command."""
         return " ".join(f"{unit}.service" for unit in self.application.units)
 
-    def start_agents(self) -> None:
-        """Install the product on every host, and start it."""
+    def start_agents(self, virtual_ips: Sequence[str] = (VIP,)) -> None:
+        """Install the product on the nodes and the witness, and start it."""
         stop = threading.Event()
-        self._cleanup.enter_context(ThreadPoolExecutor()).submit(self._follow_address, stop)
+        self._cleanup.enter_context(ThreadPoolExecutor()).submit(self._follow_addresses, virtual_ips, stop)
         self._cleanup.callback(stop.set)
         environment = f"PYTHONPATH={self._product}"
         files = {
@@ -136,6 +166,14 @@ class Site:
     def guided(self, arguments: str) -> Result:
         """Run `kage protect` or `kage unprotect` on the first node, with the substitute for the mirror."""
         return self.run(OWNER, f"PYTHONPATH={self._product} {sys.executable} {_DRIVER} '' {arguments}")
+
+    def protect(self, application: Application, name: str, virtual_ip: str, *more: str) -> Result:
+        """Run `kage protect` for an application, with further options."""
+        words = [f"{unit}.service" for unit in application.units]
+        words += [f"--data {directory}" for directory in application.data]
+        words += [f"--check {application.check.format(port=application.port)}"] if application.check else []
+        words += [f"--name {name} --mirror /dev/none --vip {virtual_ip} --yes", *more]
+        return self.guided(f"protect {' '.join(words)}")
 
     def boot(self, node: str) -> None:
         """Power on a host."""
@@ -159,40 +197,50 @@ class Site:
         self.boxes[node].machine.power_off()
         self.boot(node)
 
-    def address_holder(self) -> str | None:
+    def address_holder(self, address: str = VIP) -> str | None:
         """Return the node that has the virtual IP address, if exactly one has it."""
         holders = []
-        for node, box in self.boxes.items():
+        for node in (OWNER, STANDBY):
+            box = self.boxes[node]
             with suppress(OSError, IndexError):  # The host is losing power, or has not booted yet.
-                if box.is_running and f" {VIP}\n" in Path(f"/proc/{box.init_pid}/net/fib_trie").read_text():
+                if (
+                    box.is_running
+                    and f" {address}\n" in Path(f"/proc/{box.init_pid}/net/fib_trie").read_text()
+                ):
                     holders.append(node)
         return holders[0] if len(holders) == 1 else None
 
-    def _follow_address(self, stop: threading.Event) -> None:
-        routed = None
+    def _follow_addresses(self, addresses: Sequence[str], stop: threading.Event) -> None:
+        routed = dict[str, str]()
         while not stop.wait(0.1):
-            if (holder := self.address_holder()) and holder != routed:
-                self._vpc.run("ip", "route", "replace", VIP, "via", ADDRESSES[routed := holder])
+            for address in addresses:
+                if (holder := self.address_holder(address)) and holder != routed.get(address):
+                    self._vpc.run("ip", "route", "replace", address, "via", ADDRESSES[holder])
+                    routed[address] = holder
 
     def run(self, node: str, script: str, timeout_s: int = COMMAND_TIMEOUT_S) -> Result:
         """Run a script on a host, and log it with its result."""
-        wrapper = f'cd /; HOME=/root timeout --kill-after 5 {timeout_s} sh -ec "$0" 2>&1; printf "\\n$?"'
+        if not self.boxes[node].is_running:
+            raise StepError(f"{node} is powered off")
         started = time.monotonic()
-        text = self.boxes[node].run("sh", "-c", wrapper, script, timeout_s=timeout_s + 60)
-        output, _, code = text.rpartition("\n")
-        self.note(f"{node}$ {script}\n{output}[exit code {code} after {time.monotonic() - started:.1f} s]")
-        return Result(int(code), output.strip())
+        result = run_script(self.boxes[node].run, script, timeout_s)
+        ending = f"[exit code {result.code} after {time.monotonic() - started:.1f} s]"
+        self.note(f"{node}$ {script}\n{result.output}\n{ending}")
+        return result
 
     def require(self, node: str, script: str) -> str:
         """Run a script on a host, and return its output. Raise StepError if it fails."""
-        result = self.run(node, script)
-        if result.code:
-            raise StepError(f"`{script.strip()}` exited with {result.code} on {node}: {result.output}")
-        return result.output
+        return self.run(node, script).require(node, script)
+
+    def confined(self, node: str) -> AbstractContextManager[None]:
+        """Limit a host's processor time and the writes to its root disk during the block."""
+        box = self.boxes[node]
+        return throttled(box, box.machine.path(ROOT_DISK))
 
     def note(self, text: str) -> None:
         """Append to the log."""
-        print(time.strftime("%H:%M:%S"), text, file=self._log, flush=True)
+        with self._log_lock:
+            print(time.strftime("%H:%M:%S"), text, file=self._log, flush=True)
 
     def _write_files(self, node: str, files: Mapping[str, str]) -> None:
         for path, text in files.items():

@@ -20,7 +20,8 @@ from tests.apps.client import Client
 from tests.apps.damages import Damage
 from tests.apps.observer import opened_files
 from tests.apps.outsider import Outsider
-from tests.apps.site import HIERARCHY, OWNER, STANDBY, VIP, Result, Site, StepError, eventually
+from tests.apps.site import HIERARCHY, OWNER, STANDBY, TWIN, VIP, Result, Site, StepError, eventually
+from tests.apps.twin.containers import run_smoke_story
 
 SERVICE_TIMEOUT_S = 180  # For an undamaged node to serve the client.
 TAKEOVER_TIMEOUT_S = 60  # For a damaged node to serve the client, or for `kage switchover` to end.
@@ -79,6 +80,10 @@ class Trial:
         if self._site.application.host_named:
             self._expect_refused_test()
             return
+        if TWIN in self._site.boxes:
+            self._report.failures += run_smoke_story(self._site, self._announce)
+            self._move(OWNER)
+            self._expect_ready("the story")
         if not damages_only:
             self._switch_over()
             self._cut_power()
@@ -143,11 +148,7 @@ class Trial:
         )
 
     def _run_protect(self, *more: str) -> Result:
-        application = self._site.application
-        options = [f"--data {directory}" for directory in application.data]
-        options += [f"--check {application.check.format(port=application.port)}"] if application.check else []
-        options += [f"--name {HIERARCHY} --mirror /dev/none --vip {VIP} --yes", *more]
-        return self._site.guided(f"protect {self._site.units} {' '.join(options)}")
+        return self._site.protect(self._site.application, HIERARCHY, VIP, *more)
 
     def _expect_refused_test(self) -> None:
         result = self._run_protect("--test")

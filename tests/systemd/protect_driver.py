@@ -22,16 +22,18 @@ from agent.cli.main import main
 
 def render(self: storage.Storage) -> str:
     name = self.name
+    # A test with several mirrors creates the directories of each.
+    suffix = f"-{name}" if Path(f"/mnt/disk/mirror-{name}").exists() else ""
     mirror = {
         "kit": "filesystem",
-        "device": "/mnt/disk/mirror",
-        "mount_point": "/srv/mirror",
+        "device": f"/mnt/disk/mirror{suffix}",
+        "mount_point": f"/srv/mirror{suffix}",
         "options": "bind",
     }
     filesystem = mirror | {"mount_point": Path("/mnt", name), "depends_on": [f"{name}-mirror"]}
     return (
         tables.hierarchy_table(name, self._cluster.nodes, **self._cluster.new_hierarchy_keys)
-        + tables.resource_table(name, f"{name}-mirror", "", mirror | {"device": "/mnt/disk/unused"})
+        + tables.resource_table(name, f"{name}-mirror", "", mirror | {"device": f"/mnt/disk/unused{suffix}"})
         + tables.resource_table(name, self.filesystem_tag, "", filesystem)
     )
 
