@@ -13,5 +13,6 @@ class RunsUnit(ABC):
         """Describe a restart or stop of the unit that was requested outside the cluster, or return "".
 
         A finished restart counts if it is recent and later than the monotonic time `since_s`, because the
-        application may still be initializing. The method raises no exception.
+        application may still be initializing. So does a reload at about that time.
+        The method raises no exception.
         """

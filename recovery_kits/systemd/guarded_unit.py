@@ -24,6 +24,10 @@ from recovery_kits.systemd.packages import package_manager_start, replaced_progr
 from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, query_unit
 
 STOP_GRACE_S = 10.0  # How long a stopped unit is left alone, because a script may be about to start it.
+# A reload explains failed checks that begin within the first period after it, while the old workers finish.
+# It does so for the second period after the last passing check, however often the unit is reloaded.
+RELOAD_ONSET_S = 10.0
+RELOAD_GRACE_S = 60.0
 POLL_INTERVAL_S = 1.0
 # The interval at which the guard and the unit's programs are inspected, and that while a restart is due.
 INSPECTION_INTERVAL_S, RESTART_DUE_INTERVAL_S = 60.0, 10.0
@@ -142,6 +146,8 @@ class GuardedUnit:
 
     def _describe_interruption(self, unit: UnitStatus, since_s: float) -> str:
         now_s = time.monotonic()
+        if unit.reloaded_at_s and now_s - RELOAD_GRACE_S < since_s < unit.reloaded_at_s + RELOAD_ONSET_S:
+            return f"{unit.name} has just been reloaded"
         if unit.has_crashed or unit.active == "reloading":
             return ""
         if unit.has_job:

@@ -67,6 +67,7 @@ class UnitStatus:
     max_delay_s: float = 0.0  # The time by which the timer may run after its scheduled time.
     control_pid: int = 0  # The process of a running command such as ExecStop, or 0.
     has_extended_start: bool = False  # The running start has used EXTEND_TIMEOUT_USEC.
+    reloaded_at_s: float = 0.0  # The monotonic time at which a reload of this run last began or ended, or 0.
 
     @property
     def stopped(self) -> bool:
@@ -124,6 +125,7 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         activates=() if values["Accept"] == "yes" else split_list(values["Triggers"]),
         connections=split_list(values["Triggers"]) if values["Accept"] == "yes" else (),
         stopped_at_s=int(values["InactiveEnterTimestampMonotonic"] or 0) / 1e6,
+        reloaded_at_s=_find_reload(values),
         has_crashed=_has_crashed(values),
         on_calendar=bool(values["TimersCalendar"]),
         on_interval=bool(values["TimersMonotonic"]),
@@ -144,6 +146,14 @@ async def describe_output(run: Run, unit: UnitStatus) -> str:
                 lines = await run("journalctl", *options, f"_SYSTEMD_INVOCATION_ID={unit.invocation}")
     output = f": {last_lines(lines)}" if lines.strip() else ""
     return f"{output}; for details, run `journalctl -u {shell_word(unit.name)}`"
+
+
+def _find_reload(values: Mapping[str, str]) -> float:
+    """Return the time of the latest reload, or 0. Only a reload changes the state of a running service."""
+    changed_us = int(values["StateChangeTimestampMonotonic"] or 0)
+    is_running = values["ActiveState"] == "reloading" or values["SubState"] == "running"
+    is_later = changed_us > int(values["ActiveEnterTimestampMonotonic"] or 0)
+    return changed_us / 1e6 if values["Type"] and is_running and is_later else 0.0
 
 
 def _has_crashed(values: Mapping[str, str]) -> bool:

@@ -172,3 +172,27 @@ def test_package_manager_is_detected_while_it_holds_its_lock() -> None:
 def test_mount_unit_cannot_be_guarded() -> None:
     with pytest.raises(BadParameter, match="can be guarded"):
         SystemdParameters(unit="srv.mount", guard=True)
+
+
+@pytest.mark.parametrize(
+    ("state", "changed_s", "passed_s", "is_excused"),
+    [
+        pytest.param("SubState=running", 980, 979, True, id="new workers load"),
+        pytest.param("SubState=running", 980, 983, True, id="old workers answered first"),
+        pytest.param("SubState=running NRestarts=1", 980, 979, True, id="earlier crash"),
+        pytest.param("ActiveState=reloading Job=7", 980, 979, True, id="still reloading"),
+        pytest.param("SubState=running", 980, 995, False, id="later failure"),
+        pytest.param("SubState=running", 999, 939, False, id="repeated reloads of a hung server"),
+        pytest.param("SubState=running ActiveEnterTimestampMonotonic=980000000", 980, 983, False, id="start"),
+        pytest.param("SubState=exited", 980, 979, False, id="exit"),
+        pytest.param("ActiveState=failed Result=signal", 980, 979, False, id="crash"),
+    ],
+)
+def test_reload_excuses_failed_checks_for_a_minute(host, monkeypatch, state, changed_s, passed_s, is_excused):
+    for module in ("guarded_unit", "unit"):
+        monkeypatch.setattr(f"recovery_kits.systemd.{module}.time", Mock(monotonic=lambda: 1_000.0))
+    guard.allow_start(UNIT)
+    host.state |= {"Type": "notify", "StateChangeTimestampMonotonic": str(changed_s * 1_000_000)}
+    host.state |= dict(item.split("=") for item in state.split())
+    kit = host.kit(limits=Limits(check_ms=600_000))
+    assert asyncio.run(kit.interruption(passed_s)) == (f"{UNIT} has just been reloaded" if is_excused else "")
