@@ -89,7 +89,7 @@ else
 	KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) $(FEWER_WORKERS) -m lab $(GUESTS) --ignore $(ALONE) && exit $$status
 endif
 
-test-apps: setup-test+slow ## Damage the standbys of real applications, and check `kage ready` (as root; ARGS="redis --seed 2")
+test-apps: setup-test+slow ## Damage the standbys of real applications, or compare them with a plain host (as root; ARGS=redis, ARGS=--twin)
 	$(PYTHON) -m tests.apps $(ARGS)
 
 test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.4

@@ -129,7 +129,7 @@ class Site:
         for node in self.boxes:
             if node not in self.layers:
                 self._write_files(node, {"/etc/hostname": node})
-                self.require(node, f"hostname {node}")
+                self.require(node, f"hostname {node}; echo 127.0.1.1 {node} >>/etc/hosts")
             if node == WITNESS:
                 continue
             self._write_files(node, self.application.files)

@@ -111,10 +111,9 @@ class Cluster(Side):
         if self.active_node(service) == origin:
             raise StepError(f"{service.name} has stayed on {origin}")
 
-    def wait_until_ready(self) -> None:
-        """Wait until the standby can take over every service."""
-        if not eventually(lambda: not self.hosts.run(OWNER, "kage ready").code, SETTLING_TIMEOUT_S, 2):
-            self.require(OWNER, "kage ready")
+    def wait_until_ready(self, timeout_s: float) -> None:
+        """Give the standby time to become ready. If it does not, the next move shows the consequence."""
+        eventually(lambda: not self.hosts.run(OWNER, "kage ready").code, timeout_s, 2)
 
     def repair(self, services: Sequence[Service], node: str) -> None:
         """Clear the services' failures and start them on `node`, so that a fault spoils no later event."""

@@ -103,7 +103,7 @@ class Story:
         event = EVENTS[name]
         self._run_everywhere(event.prepare, seconds)
         if event.moves:
-            self._cluster.wait_until_ready()
+            self._cluster.wait_until_ready(self._allowance_s)
         for traffic in self._traffic.values():
             traffic.save()
             traffic.write()  # Even an immediate stop then has something to lose.
