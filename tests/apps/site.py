@@ -126,12 +126,14 @@ class Site:
             self.boxes[node] = SystemdContainer(machine, self.layers.get(node, self.layers[OWNER]), ROOT_DISK)
         with ThreadPoolExecutor() as pool:
             list(pool.map(self.boot, self.boxes))
-        for node in self.boxes:
-            if node not in self.layers:
-                self._write_files(node, {"/etc/hostname": node})
-                self.require(node, f"hostname {node}; echo 127.0.1.1 {node} >>/etc/hosts")
-            if node == WITNESS:
-                continue
+            self._set_up(OWNER)  # The other hosts copy the keys that this one generates.
+            list(pool.map(self._set_up, self.boxes.keys() - {OWNER}))
+
+    def _set_up(self, node: str) -> None:
+        if node not in self.layers:
+            self._write_files(node, {"/etc/hostname": node})
+            self.require(node, f"hostname {node}; echo 127.0.1.1 {node} >>/etc/hosts")
+        if node != WITNESS:
             self._write_files(node, self.application.files)
             self.require(node, self.application.setup or "true")
             self.require(node, f"systemctl enable {self.units}")

@@ -31,8 +31,9 @@ def render(self: storage.Storage) -> str:
         "options": "bind",
     }
     filesystem = mirror | {"mount_point": Path("/mnt", name), "depends_on": [f"{name}-mirror"]}
+    keys = getattr(self._cluster, "new_hierarchy_keys", {})  # Releases before 0.6.0 have none.
     return (
-        tables.hierarchy_table(name, self._cluster.nodes, **self._cluster.new_hierarchy_keys)
+        tables.hierarchy_table(name, self._cluster.nodes, **keys)
         + tables.resource_table(name, f"{name}-mirror", "", mirror | {"device": f"/mnt/disk/unused{suffix}"})
         + tables.resource_table(name, self.filesystem_tag, "", filesystem)
     )
