@@ -13,7 +13,8 @@ from contextlib import suppress
 from agent.system.memory import load_interpreter, lock_memory
 
 WORKER_NICENESS = -20
-_RESET_ON_FORK = os.SCHED_RESET_ON_FORK  # Child processes and new threads start at normal priority.
+# Child processes and new threads start at normal priority. Only Linux has the flag.
+_RESET_ON_FORK: int = getattr(os, "SCHED_RESET_ON_FORK", 0)
 
 _log = logging.getLogger(__name__)
 
@@ -65,4 +66,4 @@ def set_worker_priority() -> None:
 
 def _is_loop_realtime() -> bool:
     main_thread = os.getpid()  # The thread whose ID equals the PID runs the event loop.
-    return os.sched_getscheduler(main_thread) == os.SCHED_RR | _RESET_ON_FORK
+    return bool(_RESET_ON_FORK) and os.sched_getscheduler(main_thread) == os.SCHED_RR | _RESET_ON_FORK

@@ -45,7 +45,8 @@ PUBLIC = """
 failed ranking readiness takeover_ranking
 about action address addresses after all asked at avoid awaited backends before candidate cause
 code subject
-closing_rules cluster comm command compared_with config_digest confirms depends_on drain event failed file
+closing_rules cluster comm command compared_with config_digest confined confirms depends_on drain event
+failed file
 filesystem hierarchies hierarchy holds id in_sync instance keys kind kit lack lacks_quorum least local lost
 may_lack_writes_of member mode name names node nodes notes number outcome owner parameters path paths peer
 phase picture planned_by policy pool pools preferred_address quorum reached read_by reason remote removed_by
