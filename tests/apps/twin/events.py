@@ -102,9 +102,10 @@ rm /var/filler""")
 _WRITE = """for place in /var $DATA; do
     dd if=/dev/zero of=$place/pressure-$WORKER bs=64k count=16 oflag=direct,dsync status=none
 done"""
-# This leaves 30 MB available, so the kernel evicts most cached programs and kills nothing.
+# This leaves 80 MB available. If that is too little, the kernel kills only this unit, and the action fails.
 _FILL_MEMORY = on_active_node("""free_kb=$(awk '/MemAvailable/ { print $2 }' /proc/meminfo)
-python3 -c "import time; held = b'x' * 1024 * ($free_kb - 30000); time.sleep($DURATION)" """)
+systemd-run --wait --collect -p OOMScoreAdjust=1000 -p RuntimeMaxSec=120 \
+    python3 -c "import time; held = b'x' * 1024 * ($free_kb - 80000); time.sleep($DURATION)" """)
 
 EVENTS = {
     "peak": Event(_wait, (16, 24), is_peak=True),
