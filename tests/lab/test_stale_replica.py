@@ -111,8 +111,10 @@ def test_owner_that_is_restored_from_image_yields_unless_forced(cluster: Mirrore
 
     write_records()
     restore_owner()
-    sacrifice = {"node": owner, "lose_writes_of": [other]}
-    wait(lambda: cluster.api(owner).ask_mirror(TAG, "force", sacrifice).accepted, "it is forced")
+    wait(lambda: f"kage mirror force {TAG} {owner}" in status_advice(cluster, owner), "it names the command")
+    cluster.kage_text(
+        owner, "mirror", "force", TAG, owner, "--lose-writes-of", other, timeout_s=WAIT_TIMEOUT_S
+    )
     cluster.wait_in_service(owner, WAIT_TIMEOUT_S)
     assert cluster.last_resync(owner, other).kind == "full"
     cluster.wait_in_sync(owner)

@@ -186,6 +186,14 @@ def _staleness_warnings(mirror: MirrorReport) -> Iterator[str]:
                 f"{others} may have newer writes than {node}. Start {others}, or wait until a majority of "
                 "the voters is available."
             )
+    replicas = replica_set(mirror).replicas
+    current = next(replica.node for replica in replicas if replica.is_current)
+    for replica in replicas:
+        if mirror.owner is None and replica.node in mirror.in_sync and replica.state == "older":
+            yield (
+                f"to keep every write, run: kage start {mirror.hierarchy} --node {current}. To return to the "
+                f"older data on {replica.node} instead, run: kage mirror force {mirror.tag} {replica.node}"
+            )
 
 
 def _target_warnings(mirror: MirrorReport, node: str, node_status: MirrorOnNode) -> Iterator[str]:

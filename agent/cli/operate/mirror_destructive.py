@@ -184,6 +184,8 @@ def force(options: Namespace) -> int:
         *(name for group in (replicas, *others) for name in group.nodes_at_risk(node)),
     }
     losers = [name for name in (*mirror.nodes, *replicas.removed_in_sync) if name in at_stake]
+    if given and node in losers and node not in given:  # The in-sync set may still list a restored disk.
+        given.append(node)
     if code := _confirm_data_loss(
         warning, expected=mirror.hierarchy, nodes=losers, given=given, option="--lose-writes-of"
     ):
