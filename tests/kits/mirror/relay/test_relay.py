@@ -101,7 +101,8 @@ async def test_relay_encrypts_reads_and_writes_on_wire(
     assert len(heard) > 2 << 20
     assert heard.startswith(GREETING)  # This proves that the proxy captured the session.
     assert SECRET[:28] not in heard
-    assert b"dir1" not in heard
+    # The name precedes the data, whose ciphertext contains any four bytes in one of 2,048 runs.
+    assert b"dir1" not in heard[: -(2 << 20)]
 
 
 def _write(sock: socket.socket, offset: int, data: bytes) -> None:
