@@ -43,7 +43,7 @@ One file describes the whole cluster and is identical on every node. `kage check
 it, with the line and the key.
 
 - A duration is a string with a number and a unit (`ms`, `s`, `min` or `h`), such as `"30s"`.
-- A name has at most 63 characters: letters, digits, `-`, `_` and `.`.
+- A name has at most 63 characters: letters, digits, `-`, `_` and `.`. It starts with a letter or a digit.
 - Paths must be absolute.
 - Some keys have two spellings with the same meaning. A table may contain only one of them. Releases before
   0.3.0 read only the one after "Also spelled", so the other is rejected until every node has been upgraded.

@@ -16,6 +16,7 @@ from agent.config.toml.values import Problems
 from agent.core.ids import NodeId
 from recovery_kits.contract import Permission
 from recovery_kits.registry import BUILT_IN, kits
+from tests.docs.value_column import shorten_values
 
 ROOT = Path(__file__).parents[2]
 NODES = [NodeId("db-01"), NodeId("db-02")]
@@ -29,14 +30,14 @@ Set a kit's parameters in the table of the resource, together with
 node, prefix the key with the node: `node.db-02.device = "ens6"`. Each kit's own page describes what its
 actions do and when its checks fail.
 
-The IAM permissions listed below are those that the kit's `example.toml` needs. Run `kage iam-policy` to print
-the exact permissions for your own configuration.
+A kit's section lists the IAM permissions that its `example.toml` needs, if there are any. Run
+`kage iam-policy` to print the exact permissions for your own configuration.
 """
 
 
 def page() -> str:
     """Return the Markdown page, with one section per built-in kit in alphabetical order."""
-    return "\n".join([INTRODUCTION, *map(_section, sorted(BUILT_IN))])
+    return shorten_values("\n".join([INTRODUCTION, *map(_section, sorted(BUILT_IN))]))
 
 
 def _section(kind: str) -> str:
@@ -47,10 +48,17 @@ def _section(kind: str) -> str:
         f"{kit.summary[:1].upper()}{kit.summary[1:]}. The default `check_interval` is {interval}.",
         f"See the [kit's documentation](../../recovery_kits/{folder}/README.md) and its",
         f"[example](../../recovery_kits/{folder}/example.toml).\n",
-        markdown_table(kit.Parameters),
+        _parameters(kind),
         "",
     ]
     return "\n".join([*lines, *_permissions_table(kind, folder)])
+
+
+def _parameters(kind: str) -> str:
+    """Return the table of the kit's parameters, or a link to the first kit that has the same table."""
+    table = markdown_table(kits()[kind].Parameters)
+    first = next(other for other in sorted(BUILT_IN) if markdown_table(kits()[other].Parameters) == table)
+    return table if first == kind else f"The parameters are the same as those of [`{first}`](#{first})."
 
 
 def _permissions_table(kind: str, folder: str) -> Iterator[str]:
@@ -60,7 +68,6 @@ def _permissions_table(kind: str, folder: str) -> Iterator[str]:
         for permission in _example_permissions(kind, ROOT / "recovery_kits" / folder / "example.toml")
     }
     if not rows:
-        yield "The example needs no IAM permissions.\n"
         return
     yield "| IAM actions | resources | conditions |"
     yield "|---|---|---|"

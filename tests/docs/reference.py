@@ -8,13 +8,14 @@ from types import MappingProxyType
 
 from agent.config.reference import reference
 from tests.docs import cli_page, events_page, kits_page, readiness_page, replicas_page, settings_by_release
+from tests.docs.value_column import shorten_values
 
 FOLDER = Path(__file__).parents[2] / "docs" / "reference"
 
 PAGES: Mapping[str, Callable[[], str]] = MappingProxyType(
     {
         "copies.md": replicas_page.page,
-        "toml.md": lambda: reference() + settings_by_release.section(),
+        "toml.md": lambda: shorten_values(reference()) + settings_by_release.section(),
         "kits.md": kits_page.page,
         "cli.md": cli_page.page,
         "readiness-checks.md": readiness_page.page,

@@ -12,10 +12,11 @@ INTRODUCTION = """# Mirror replica states and allowed commands
 
 This page is generated from the code by `make reference`. A test checks that it is up to date.
 
-For each state of a two-node mirror, the second table shows how to recover, on which node `kage mirror force`,
-`wipe` and `create` are allowed, and which data each one discards. `-` means that the subcommand is rejected
-on both nodes. [Operate a mirror](../how-to/operate-a-mirror.md#recover-when-no-replica-is-in-sync) describes
-the subcommands.
+For each state of a two-node mirror, the second table shows how to recover, and on which node
+`kage mirror force`, `wipe` and `create` are allowed. Each one discards the contents of that node's disk,
+unless the table names another loss. `-` means that the subcommand is rejected on both nodes.
+[Operate a mirror](../how-to/operate-a-mirror.md#recover-when-no-replica-is-in-sync) describes the
+subcommands.
 
 | replica state | meaning |
 |---|---|
@@ -32,6 +33,7 @@ hierarchy is moving to another node.
 
 """
 NODES = ("db-01", "db-02")
+OWN_DISK = "the contents of its disk"
 # For each replica state: whether the replica is in the in-sync set, what its disk holds, and whether its node
 # responds. A partially synchronized disk represents all unusable disks, including blank and foreign ones.
 REPLICA_STATES = {
@@ -82,7 +84,8 @@ def _subcommand_cell(copies: ReplicaSet, verb: str) -> str:
     """Return the table cell that shows where a subcommand is allowed and which data it discards."""
     reachable = [replica.node for replica in copies.replicas if replica.reachable]
     allowed = [node for node in reachable if not copies.rejection(verb, node, lose=NODES)]
-    return (
-        "; ".join(f"on {node}: discards {copies.describe_loss(verb, node) or 'nothing'}" for node in allowed)
-        or "-"
-    )
+    losses = {node: copies.describe_loss(verb, node) or "nothing" for node in allowed}
+    cells = [
+        f"on {node}" + ("" if loss == OWN_DISK else f": discards {loss}") for node, loss in losses.items()
+    ]
+    return "; ".join(cells) or "-"
