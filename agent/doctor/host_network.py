@@ -18,6 +18,7 @@ from agent.config.model import Address, Config
 from agent.core.ids import NodeId
 from agent.doctor.contract import FactUnavailableError
 from agent.system.environment_file import environment_path, parse_variables
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 
 ENVIRONMENT_FILE = environment_path()
@@ -183,6 +184,6 @@ def look_up_route(target: Address, *selectors: str) -> Mapping[str, str]:
         route: dict[str, str] = json.loads(result.stdout)[0]
     except (OSError, subprocess.TimeoutExpired, ValueError, IndexError) as error:
         raise FactUnavailableError(
-            f"cannot read this host's routes with `ip -json route get`: {error}", "install iproute2"
+            f"cannot read this host's routes with `ip -json route get`: {error}", install_hint("ip")
         ) from error
     return route

@@ -26,6 +26,7 @@ from agent.core.ids import NodeId
 from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
 from agent.fencing.secretfiles import find_exposed_secrets
 from agent.system.command import CommandResult, run
+from agent.system.package_hints import install_hint
 from agent.system.text import UNREADABLE, first_line
 from recovery_kits.contract import Finding
 
@@ -166,9 +167,7 @@ async def _run_agent(loaded: _LoadedTarget, action: str, timeout_s: float) -> Co
     except OSError as error:
         raise FenceUnconfirmedError(f"cannot start the fence agent {agent}: {error}") from error
     if result.missing:
-        raise FenceFailedError(
-            f"the fence agent {agent} is not installed", "run `apt-get install fence-agents`"
-        )
+        raise FenceFailedError(f"the fence agent {agent} is not installed", install_hint(agent))
     return result
 
 

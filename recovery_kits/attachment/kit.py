@@ -19,6 +19,7 @@ from typing import Annotated, Any, ClassVar, Generic, TypeVar
 from msgspec import Meta
 
 from agent.aws import AwsError, AwsFault
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.attachment.attachable import Attachable
 from recovery_kits.attachment.move import CannotMoveError, Move
@@ -47,7 +48,7 @@ class AttachedKit(Kit[P], Generic[P, Device]):
     looks_at = ()
     aws_services = ("ec2",)
     default_check_interval_ms = 30_000  # This limits the quick checks to two Describe calls per minute.
-    program: ClassVar[tuple[str, str]]  # The program that `remove` runs, and the package that provides it.
+    program: ClassVar[str]  # The program that `remove` runs.
     where_else: ClassVar[str] = ""  # A hint appended to the error if the device does not appear.
 
     def __init__(self, parameters: P, tools: Tools, attachable: Attachable, timeout_ms: int) -> None:
@@ -118,11 +119,10 @@ class AttachedKit(Kit[P], Generic[P, Device]):
 
         Also report an object that EC2 would delete when its instance is terminated.
         """
-        program, package = self.program
         missing = (
             []
-            if await asyncio.to_thread(find_program, program)
-            else [Finding(f"{program}(8) is not installed", f"install {package}")]
+            if await asyncio.to_thread(find_program, self.program)
+            else [Finding(f"{self.program}(8) is not installed", install_hint(self.program))]
         )
         try:
             return missing + await self._attachable.findings()

@@ -26,6 +26,7 @@ from agent.config.errors import BadParameter
 from agent.core.enums import Action
 from agent.core.model import MAX_PROLONGED_STOP_MS, Thing
 from agent.decoding import decode_json
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.container.engine import ENGINE_ERROR_CODE, ContainerState, inspect_container
 from recovery_kits.container.images import running_image, stored_image
@@ -244,12 +245,7 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload):
         """Check that the container engine is installed and responds, and that the image is on this node."""
         engine, image = self.parameters.engine, self.parameters.image
         if await asyncio.to_thread(find_program, engine) is None:
-            return [
-                Finding(
-                    f"{engine} is not installed",
-                    "install the container engine (Debian package: podman or docker.io), or correct `engine`",
-                )
-            ]
+            return [Finding(f"{engine} is not installed", f"{install_hint(engine)}, or correct `engine`")]
         try:
             await self.tools.run(engine, "ps", "--quiet")
         except (CommandFailed, OSError) as error:

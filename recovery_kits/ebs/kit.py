@@ -81,7 +81,7 @@ class EbsKit(AttachedKit[EbsParameters, Path]):
     brings = ("disks",)
     summary = "an EBS volume that is attached to the active node, within one availability zone"
     Parameters: ClassVar[type[Any]] = EbsParameters
-    program = "blockdev", "util-linux"
+    program = "blockdev"
     where_else = "find the device with `lsblk -o +SERIAL` and set device_link to its path"
 
     def __init__(self, parameters: EbsParameters, tools: Tools, *, root: Path = Path("/")) -> None:

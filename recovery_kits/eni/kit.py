@@ -64,7 +64,7 @@ class EniKit(AttachedKit[EniParameters, EniDevice], DynamicAddresses):
     brings = ("network devices",)
     summary = "a network interface that is attached to the active node, within one availability zone"
     Parameters: ClassVar[type[Any]] = EniParameters
-    program = "ip", "iproute2"
+    program = "ip"
 
     def __init__(self, parameters: EniParameters, tools: Tools, *, root: Path = Path("/")) -> None:
         interface = EniInterface(parameters.interface, parameters.device_index, parameters.mac, tools)

@@ -8,6 +8,7 @@ from pathlib import Path
 from posixpath import normpath
 
 from agent.system.blocking import BlockingRunner
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
@@ -32,7 +33,7 @@ async def findings(parameters: FilesystemParameters, run: Run, fstab: Path = _FS
     ]
     if missing:
         problem = f"required programs are not installed: {', '.join(missing)}"
-        return [Finding(problem, "install util-linux, mount and coreutils")]
+        return [Finding(problem, install_hint(*missing))]
     file_findings = [*await _path_findings(parameters), *_mount_point_findings(parameters.mount_point)]
     return [
         *(replace(finding, of="disks") for finding in await _device_findings(parameters, run)),
@@ -55,7 +56,7 @@ async def _device_findings(parameters: FilesystemParameters, run: Run) -> list[F
     # The finding is uncertain, because mounting works without blkid.
     if await asyncio.to_thread(find_program, "blkid") is None:
         problem = "required programs are not installed: blkid"
-        return [Finding(problem, "install util-linux", certain=False)]
+        return [Finding(problem, install_hint("blkid"), certain=False)]
     try:
         type_ = (await run("blkid", "-o", "value", "-s", "TYPE", "--", device.path)).strip()
     except CommandFailed:

@@ -21,6 +21,7 @@ from ipaddress import ip_address
 from typing import Any
 
 from agent.core.model import Thing
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.contract import (
     Check,
@@ -321,7 +322,7 @@ class HaproxyKit(Kit[HaproxyParameters], ServesClients, DrainsClients):
     async def validate(self) -> list[Finding]:
         """Check the HAProxy installation, configuration, certificates, lifecycle hook and discovery."""
         if await asyncio.to_thread(find_program, PROGRAM) is None:
-            return [Finding("HAProxy is not installed", "apt-get install haproxy")]
+            return [Finding("HAProxy is not installed", install_hint("haproxy"))]
         if (rejection := await self._check_config(self.parameters)) is not None:
             if self.parameters.raw and not rejection.key:  # Some of HAProxy's errors have no line number.
                 other = await self._check_config(replace(self.parameters, raw=()))

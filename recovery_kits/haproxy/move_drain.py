@@ -20,6 +20,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.haproxy.forwarding import nftables
@@ -67,7 +68,7 @@ class MoveDrain:
         if not self.pause_timeout_s or find_program(nftables.PROGRAM) is not None:
             return []
         problem = "nft is not installed, so a planned move cannot pause new connections and may cut some"
-        return [Finding(problem, 'install the package nftables, or set move_pause_timeout = "0s"', note=True)]
+        return [Finding(problem, f'{install_hint("nft")}, or set move_pause_timeout = "0s"', note=True)]
 
     async def drain(self) -> None:
         """Run the first stage."""

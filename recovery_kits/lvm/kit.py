@@ -20,6 +20,7 @@ from msgspec import Meta
 
 from agent.core.model import Thing
 from agent.decoding import decode_json
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from agent.system.text import shell_word
 from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, WorksInPart
@@ -129,7 +130,7 @@ class LvmKit(Kit[LvmParameters]):
         """Check that LVM is installed, that the volume group exists, and that it is not activated at boot."""
         group = self.parameters.group
         if await asyncio.to_thread(find_program, "vgs") is None:
-            return [Finding("LVM is not installed", "apt install lvm2")]
+            return [Finding("LVM is not installed", install_hint("lvm"))]
         try:
             (row,) = await self._report("vgs", "vg_autoactivation")
         except (CommandFailed, OSError, ValueError) as error:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.system.package_hints import install_hint
 from recovery_kits.contract import Run, Same
 from recovery_kits.databases.kit import (
     DatabaseParameters,
@@ -99,7 +100,7 @@ def find_installation(parameters: DatabaseParameters, product: Product = MARIADB
     if not server or not client:
         raise MissingPrerequisiteError(
             f"cannot find the {product.name} server and client in {' or '.join(map(str, directories))}",
-            f"install {product.name.lower()}-server, or set `programs`",
+            f"{install_hint(product.servers[0])}, or set `programs`",
         )
     data_config = data / "my.cnf"
     file = parameters.config or (data_config if not parameters.unit and data_config.exists() else None)

@@ -7,6 +7,7 @@ Invariants:
 
 from __future__ import annotations
 
+from agent.system.package_hints import install_hint
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.filesystem.features import make_filesystem
 from recovery_kits.linux import selinux
@@ -15,8 +16,7 @@ from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.spec import MirrorSpec
 
-_PACKAGES = {"xfs": "xfsprogs", "ext4": "e2fsprogs"}
-FILESYSTEMS = tuple(_PACKAGES)
+FILESYSTEMS = ("xfs", "ext4")
 
 
 class DiskOccupiedError(Exception):
@@ -104,8 +104,6 @@ async def _mkfs(filesystem: str, device: str, run: Run) -> None:
     try:
         await make_filesystem(filesystem, device, run)
     except FileNotFoundError as error:
-        missing = (
-            f"mkfs.{filesystem} is not installed: install the package {_PACKAGES[filesystem]} and "
-            "repeat the command"
-        )
+        program = f"mkfs.{filesystem}"
+        missing = f"{program} is not installed: {install_hint(program)}, and repeat the command"
         raise FileNotFoundError(missing) from error

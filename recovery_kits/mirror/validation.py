@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from agent.system.addresses import require_local
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.linux import selinux
@@ -18,7 +19,6 @@ from recovery_kits.linux.disks import INSTANCE_STORE_RISK, is_instance_store
 from recovery_kits.linux.kernel import lacks_option
 from recovery_kits.mirror.chunk_check import chunk_findings
 from recovery_kits.mirror.convert.filesystems import Filesystem
-from recovery_kits.mirror.convert.mapping import DMSETUP_PACKAGE
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.fine import wrappers
 from recovery_kits.mirror.holders import users
@@ -26,7 +26,7 @@ from recovery_kits.mirror.md.sysfs import WRAPPER_PREFIX, device_size_bytes
 from recovery_kits.mirror.server.processes import listening_addresses
 from recovery_kits.mirror.spec import MirrorSpec
 
-_PROGRAMS = {"mdadm": "mdadm", "wipefs": "util-linux", "dd": "coreutils"}
+_PROGRAMS = ("mdadm", "wipefs", "dd")
 _MODULES = {"md-mod": "CONFIG_BLK_DEV_MD", "raid1": "CONFIG_MD_RAID1", "nbd": "CONFIG_BLK_DEV_NBD"}
 _CONFIGURATIONS = (Path("/etc/mdadm/mdadm.conf"), Path("/etc/mdadm.conf"))
 # Matches the AUTO line of mdadm.conf, including its indented continuation lines.
@@ -59,8 +59,8 @@ async def findings(
 
 def _program_findings() -> list[Finding]:
     return [
-        Finding(f"{program} is not installed", f"install the package {package}")
-        for program, package in _PROGRAMS.items()
+        Finding(f"{program} is not installed", install_hint(program))
+        for program in _PROGRAMS
         if find_program(program) is None
     ]
 
@@ -114,7 +114,7 @@ async def _disk_findings(
             *await chunk_findings(path, chunk_kib),
         ]
     if disk.layout is not None and await asyncio.to_thread(find_program, "dmsetup") is None:
-        return [Finding(f"the converted disk {path} needs dmsetup", f"install the package {DMSETUP_PACKAGE}")]
+        return [Finding(f"the converted disk {path} needs dmsetup", install_hint("dmsetup"))]
     if disk.content is DiskContent.FOREIGN:
         remedy = (
             f"configure another disk, or if the data is not needed, run kage mirror wipe {spec.tag} "

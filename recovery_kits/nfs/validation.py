@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.nfs.server import INSPECT_ERRORS, NfsServer
@@ -22,7 +23,7 @@ async def validate_host(server: NfsServer, run: Run) -> list[Finding]:
         return [
             Finding(
                 f"required programs are not installed: {', '.join(missing)}",
-                f"install nfs-kernel-server (Debian, Ubuntu) or nfs-utils, and run `{DISABLE_COMMAND}`",
+                f"{install_hint(*missing)}, and then `{DISABLE_COMMAND}`",
             )
         ]
     results = []

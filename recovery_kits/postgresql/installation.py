@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.system.package_hints import install_hint
 from recovery_kits.contract import Same
 from recovery_kits.databases.kit import Installation, MissingPrerequisiteError, server_user
 
@@ -56,7 +57,7 @@ def find_installation(
     if bin_dir is None:
         raise MissingPrerequisiteError(
             f"cannot find PostgreSQL {version} in {' or '.join(map(str, candidates))}",
-            f"install that version (Debian package: postgresql-{version}), or set `programs`",
+            f"{install_hint('postgres', version=version)}, or set `programs`",
         )
     config = config or _config(data, version)
     return PostgresqlInstallation(account.pw_name, account.pw_dir, version, bin_dir, config)

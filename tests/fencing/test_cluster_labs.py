@@ -266,7 +266,7 @@ def test_missing_privileges_are_permanent_failure(
 
 
 def test_missing_fence_agent_is_permanent_failure(fence: Callable[..., str]) -> None:
-    with pytest.raises(FenceFailedError, match=r"fence_nothing is not installed.*fence-agents"):
+    with pytest.raises(FenceFailedError, match=r"fence_nothing is not installed.*install "):
         fence(agent="fence_nothing")
 
 

@@ -25,6 +25,7 @@ from agent.config.model import Address
 from agent.doctor.contract import FactUnavailableError
 from agent.doctor.host_network import look_up_route
 from agent.system.addresses import is_local
+from agent.system.package_hints import install_hint
 
 
 def describe_cluster(options: Namespace) -> NewCluster:
@@ -92,7 +93,8 @@ def _own_address(options: Namespace, peer: Address) -> Address:
     try:
         source = look_up_route(peer).get("prefsrc")
     except FactUnavailableError as error:
-        raise StepError(str(error), "install iproute2, or give this host's address with --address") from error
+        hint = f"{install_hint('ip')}, or give this host's address with --address"
+        raise StepError(str(error), hint) from error
     if source is None:
         raise StepError(f"this host has no route to {peer}", "check the address and this host's network")
     return ip_address(source)

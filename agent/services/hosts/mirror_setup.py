@@ -12,6 +12,7 @@ from pathlib import Path
 from agent.services.hosts import system
 from agent.services.hosts.messages import DiskState, HostError
 from agent.system.atomic_file import replace_file
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.linux.disks import EBS_MODEL, disk_models, is_instance_store, is_unstable_name
 from recovery_kits.mirror.disk import DiskContent, inspect_disk
@@ -70,7 +71,9 @@ def list_free_disks(sys: Path = Path("/sys")) -> list[DiskState]:
 def needs_mdadm_change() -> bool:
     """Return whether `configure_mdadm` must run. Raise HostError if it cannot, or would be unsafe."""
     if find_program("mdadm") is None:
-        raise HostError("mdadm is not installed, and a mirror needs it", "install mdadm on every node")
+        raise HostError(
+            "mdadm is not installed, and a mirror needs it", f"{install_hint('mdadm')} on every node"
+        )
     configs = [path for path in _MDADM_CONFIGS if path.exists()]
     is_pending = any(_INITRAMFS_PENDING in path.read_text() for path in configs)
     if findings := assembly_findings():

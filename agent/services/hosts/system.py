@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.services.hosts.messages import HostError, UnitState
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.sdk.results import last_lines
 from recovery_kits.systemd import guard
@@ -44,7 +45,7 @@ _PROPERTIES = (
 def run(program: str, *arguments: str) -> str:
     """Run a program and return its output. Raise HostError if it is missing, fails or times out."""
     if (path := find_program(program)) is None:
-        raise HostError(f"{program} is not installed", f"install {program}, and run the same command again")
+        raise HostError(f"{program} is not installed", f"{install_hint(program)}, and repeat the command")
     command = " ".join((program, *arguments))
     try:
         done = subprocess.run(

@@ -23,6 +23,7 @@ import msgspec
 
 from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.haproxy.forwarding import conntrack
@@ -154,9 +155,7 @@ class Forwarder:
     async def findings(self) -> list[Finding]:
         """Report a missing program or kernel feature. Only root can query the kernel."""
         if await asyncio.to_thread(find_program, PROGRAM) is None:
-            return [
-                Finding("nft is not installed, but packet forwarding needs it", "apt-get install nftables")
-            ]
+            return [Finding("nft is not installed, but packet forwarding needs it", install_hint("nft"))]
         try:
             if os.geteuid() == 0:
                 await self._table.check(self._mechanism.render(_TRIAL_TARGETS))

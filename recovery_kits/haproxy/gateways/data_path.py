@@ -11,6 +11,7 @@ from ipaddress import ip_address
 
 from agent.config.toml.host_port import HostPort
 from agent.pools.gateways import DOWN, SERVING, GatewayView
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.haproxy.forwarding.buckets import Target
@@ -92,7 +93,7 @@ class DataPath:
             program for program in ("ip", "bridge") if await asyncio.to_thread(find_program, program) is None
         ]:
             problem = f"self_balancing needs programs that are not installed: {', '.join(missing)}"
-            return [Finding(problem, "apt-get install iproute2")]
+            return [Finding(problem, install_hint(*missing))]
         # The kernel would reject rules for a tunnel device that does not exist yet.
         findings = await Forwarder(DirectRouting(self._listen), self._tools, _FORWARDING).findings()
         if findings or os.geteuid() != 0:

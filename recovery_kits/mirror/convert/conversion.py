@@ -22,12 +22,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.system.blocking import BlockingRunner
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.mirror.convert import disk_writes
 from recovery_kits.mirror.convert.filesystems import Filesystem, UnsupportedFilesystemError, parse_filesystem
 from recovery_kits.mirror.convert.layout import BLOCK, MIB, MOVED_BYTES, Layout
-from recovery_kits.mirror.convert.mapping import DMSETUP_PACKAGE, LegMapping
+from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.creation import DiskOccupiedError
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.md.array import Array
@@ -222,7 +223,7 @@ class Conversion:
     async def _require_clean(self, filesystem: Filesystem) -> None:
         clean = filesystem.clean
         if clean is None:
-            await asyncio.to_thread(_require_program, "xfs_logprint", "xfsprogs")
+            await asyncio.to_thread(_require_program, "xfs_logprint")
             # A dirty log can list many transactions. The sed filter avoids reading them into memory.
             script = 'xfs_logprint -t "$0" | sed -n "/state: </{p;q}"'
             clean = "state: <CLEAN>" in await self._tools.run("sh", "-c", script, self._spec.disk)
@@ -234,8 +235,8 @@ class Conversion:
             )
 
     async def _require_tools(self) -> None:
-        await asyncio.to_thread(_require_program, "mdadm", "mdadm")
-        await asyncio.to_thread(_require_program, "dmsetup", DMSETUP_PACKAGE)
+        await asyncio.to_thread(_require_program, "mdadm")
+        await asyncio.to_thread(_require_program, "dmsetup")
         try:
             await self._tools.run("modprobe", "--dry-run", "--quiet", "dm-zero")
         except CommandFailed as error:
@@ -258,6 +259,6 @@ class Conversion:
             )
 
 
-def _require_program(program: str, package: str) -> None:
+def _require_program(program: str) -> None:
     if find_program(program) is None:
-        raise ConversionError(f"{program} is not installed: install the package {package}")
+        raise ConversionError(f"{program} is not installed: {install_hint(program)}")

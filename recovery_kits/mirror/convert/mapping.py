@@ -13,6 +13,7 @@ from pathlib import Path
 
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import BlockingRunner
+from agent.system.package_hints import install_hint
 from recovery_kits.contract import Run
 from recovery_kits.mirror.convert import disk_writes
 from recovery_kits.mirror.convert.layout import BLOCK, MOVED_BYTES, Layout, parse_label
@@ -23,7 +24,6 @@ from recovery_kits.mirror.md.superblock import SECTOR
 from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.spec import MirrorSpec
 
-DMSETUP_PACKAGE = "dmsetup (Red Hat and Amazon: device-mapper)"
 # This keeps udev rules from assembling or mounting the mapping's content.
 _NO_UDEV = {"DM_DISABLE_UDEV": "1"}
 _TIMEOUT_S = 10.0
@@ -138,7 +138,5 @@ class LegMapping:
         try:
             await self._run("dmsetup", *arguments, env=_NO_UDEV)
         except FileNotFoundError as error:
-            reason = (
-                f"the converted disk {self._spec.disk} needs dmsetup: install the package {DMSETUP_PACKAGE}"
-            )
+            reason = f"the converted disk {self._spec.disk} needs dmsetup: {install_hint('dmsetup')}"
             raise FileNotFoundError(reason) from error

@@ -16,6 +16,7 @@ from msgspec import structs
 
 from agent.config.errors import BadParameter
 from agent.core.enums import Health
+from agent.system.package_hints import install_hint
 from recovery_kits.container import ContainerKit
 from recovery_kits.container.kit import ContainerParameters
 from recovery_kits.container.main_process import MainProcess
@@ -245,9 +246,7 @@ def test_validate_suggests_remedy_for_each_problem(
         return [each.remedy for each in asyncio.run(kit(table, engine="docker").validate())]
 
     monkeypatch.setattr("shutil.which", lambda _name, path: None)
-    assert remedies() == [
-        "install the container engine (Debian package: podman or docker.io), or correct `engine`"
-    ]
+    assert remedies() == [f"{install_hint('docker')}, or correct `engine`"]
     monkeypatch.setattr("shutil.which", lambda name, path: name)
     table.respond("docker", response=command_failure("docker"))
     assert remedies() == ["systemctl enable --now docker"]

@@ -185,7 +185,7 @@ async def test_missing_nft_is_a_note(
     monkeypatch.setattr(move_drain, "find_program", lambda _: None)
     pool = Pool("shop", PoolTable(members=("127.0.7.2:80",), check="tcp"))
     kit = HaproxyKit(HaproxyParameters(listen=(AT,), pool=pool, move_pause_timeout_ms=pause_ms), tools)
-    assert [finding.note for finding in await kit.validate() if "nftables" in finding.remedy] == notes
+    assert [finding.note for finding in await kit.validate() if "nft " in finding.problem] == notes
 
 
 def test_send_queues_include_undelivered_response_of_closed_socket() -> None:

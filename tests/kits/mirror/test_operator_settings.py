@@ -17,6 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.core.enums import Health, Holds
+from agent.system.package_hints import install_hint
 from recovery_kits.contract import CommandFailed, KitError
 from recovery_kits.linux.disks import DiskIdentityRecord
 from recovery_kits.mirror.creation import DiskOccupiedError, create, require_blank
@@ -378,7 +379,7 @@ async def test_create_erases_new_leg_when_mkfs_fails(
         refuse_discards=AsyncMock(),
         note_blank_space=AsyncMock(),
     )
-    why = "install the package xfsprogs" if isinstance(mkfs, FileNotFoundError) else "exited with code 1"
+    why = install_hint("mkfs.xfs") if isinstance(mkfs, FileNotFoundError) else "exited with code 1"
     with pytest.raises((CommandFailed, FileNotFoundError), match=why) if mkfs else nullcontext():
         await create(array, SPEC, chunk_kib=64, filesystem="xfs", run=run)
     assert list(dict.fromkeys(argv[0] for argv in run.calls)) == ran

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.enums import Health
+from agent.system.package_hints import install_hint
 from recovery_kits.contract import KitError, Limits, Run, Site
 from recovery_kits.linux.processes import Process
 from recovery_kits.nfs import NfsKit, NfsParameters
@@ -289,4 +290,4 @@ def test_validate_suggests_remedy_for_each_problem(
     monkeypatch.setattr("shutil.which", lambda name, path: None if name == "nfsdcld" else path)
     (finding,) = asyncio.run(kit(machine).validate())
     assert finding.problem == "required programs are not installed: nfsdcld"
-    assert "nfs-kernel-server" in finding.remedy
+    assert install_hint("nfsdcld") in finding.remedy

@@ -18,6 +18,7 @@ from typing import Any
 from agent.cli.guided import host
 from agent.cli.guided.protect.tree_copy import Usage
 from agent.cli.guided.steps import StepError
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.filesystem.features import make_filesystem
 
@@ -28,8 +29,9 @@ EXT4_BYTES_PER_INODE = 16_384  # The default of mkfs.
 
 def require_mkfs(filesystem: str) -> None:
     """Raise StepError unless this host can create a filesystem of this type."""
-    if find_program(f"mkfs.{filesystem}") is None:
-        raise StepError(f"mkfs.{filesystem} is not installed", "install it, and run the same command again")
+    program = f"mkfs.{filesystem}"
+    if find_program(program) is None:
+        raise StepError(f"{program} is not installed", f"{install_hint(program)}, and repeat the command")
 
 
 def device_size(device: str) -> int:

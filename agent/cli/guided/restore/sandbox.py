@@ -22,6 +22,7 @@ from agent.cli.guided.restore.exchange import MIXED
 from agent.cli.guided.restore.layout import Layout
 from agent.cli.guided.steps import StepError
 from agent.cli.operate.snapshot_manifest import MANIFEST
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.sdk.results import last_lines
 
@@ -47,7 +48,7 @@ def run_test(
     """Test the copies, and return the result with its reason. Raise StepError if the host cannot test."""
     for checker in {_CHECKERS[copy.type][0] for copy in copies.values()}:
         if find_program(checker) is None:
-            raise StepError(f"{checker} is not installed", "install it, and run the same command again")
+            raise StepError(f"{checker} is not installed", f"{install_hint(checker)}, and repeat the command")
 
     def observe(has_taken_over: bool) -> Observation:
         text = f"{layout.me} is taking over {layout.name}" if has_taken_over else "testing the backup"

@@ -31,6 +31,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.services.hosts import removal
 from agent.services.hosts.messages import Delegate, HostError, HostReport, Inspect, Retire
 from agent.system.operation_record import FIRST_VERSION, UNPROTECT
+from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.registry import kits
 
@@ -223,7 +224,9 @@ class Planner:
             if (state := host.show_unit(unit)["LoadState"]) != "loaded":
                 raise StepError(f"systemd cannot start {unit} ({state})", "repair it; nothing was changed")
         if handover.addresses and not find_program("ip"):
-            raise StepError("--keep-address needs the program ip", "install iproute2; nothing was changed")
+            raise StepError(
+                "--keep-address needs the program ip", f"{install_hint('ip')}; nothing was changed"
+            )
         try:
             text = records.without_hierarchy(self.config.text, receipt)
             parse(text, Path("the remaining configuration"), kits(), None)
