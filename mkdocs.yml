@@ -58,9 +58,11 @@ nav:
       - Protect a service: docs/how-to/protect-a-service.md
       - Monitor a cluster: docs/how-to/monitor.md
       - Move, stop or restart a service: docs/how-to/switch-over.md
+      - Deploy a change: docs/how-to/deploy-a-change.md
       - Patch a cluster: docs/how-to/patch-a-cluster.md
-      - Upgrade PostgreSQL: docs/how-to/upgrade-postgresql.md
       - Upgrade a cluster: docs/how-to/upgrade.md
+      - Grow a disk: docs/how-to/grow-a-disk.md
+      - Replace a host: docs/how-to/replace-a-host.md
       - Back up and restore data: docs/how-to/back-up-data.md
       - Troubleshooting: docs/how-to/troubleshooting.md
       - Unprotect a service or remove the cluster: docs/how-to/unprotect.md
@@ -103,7 +105,8 @@ nav:
       - Check readiness: docs/how-to/check-readiness.md
       - Test a failover: docs/how-to/test-failover.md
       - Change the configuration: docs/how-to/change-configuration.md
-      - Add, remove or replace a node: docs/how-to/manage-nodes.md
+      - Upgrade PostgreSQL: docs/how-to/upgrade-postgresql.md
+      - Add or remove a node: docs/how-to/manage-nodes.md
       - Recover from the loss of a majority: docs/how-to/force-quorum.md
       - Order hierarchies and keep them apart: docs/how-to/relate-hierarchies.md
       - Use maintenance mode: docs/how-to/maintenance-mode.md
