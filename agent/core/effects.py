@@ -306,6 +306,7 @@ class Kind(DeclaredEnum):
     RESOURCE_SLOW = "resource-slow", 6, Lasting()
     WRITES_STALLED = "writes-stalled", 5, Lasting(health="down", ends_with="writes-resumed", on_owner=True)
     WRITES_RESUMED = "writes-resumed", 5, MOMENTARY
+    REPLICAS_DIFFER = "replicas-differ", 6, Lasting(on_owner=True)
     ROUTE_UNUSED = "route-unused", 4, MOMENTARY
     STOP_FORCED = "stop-forced", 3, MOMENTARY
     ACTION_PROLONGED = "action-prolonged", 6, Lasting(Severity.WARNING)

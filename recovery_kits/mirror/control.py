@@ -18,6 +18,8 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from agent.core import enums
+from agent.core.phrases import Text, message
+from agent.i18n import in_english
 from recovery_kits.contract import KitError, Tools
 from recovery_kits.linux.disks import DiskIdentityRecord
 from recovery_kits.mirror import creation
@@ -321,7 +323,9 @@ class Controls:
         controller.request_resync(full=full)
         if full:
             # Assume that this fixes the mismatch. With three nodes, only another `verify` can confirm that.
-            source.mismatch_warning = ""
+            self._clear_mismatch(
+                source, message("replica-overwritten", tag=self._tools.tag, node=controller.node)
+            )
         scope = "a full resync" if full else "a resync of the chunks that may differ"
         return (
             f"the replica on {controller.node} is being reattached to the mirror, "
@@ -360,9 +364,10 @@ class Controls:
                     "a replica stopped responding during the comparison; repeat the command when all "
                     "replicas are in sync",
                 )
-            source.mismatch_warning = self._mismatch_message(state.mismatch_bytes, compared)
-            if source.mismatch_warning:
+            if state.mismatch_bytes:
+                self._report_mismatch(source, state.mismatch_bytes, compared)
                 raise self._refusal("verify", source.mismatch_warning)
+            self._clear_mismatch(source, message("replicas-identical", tag=self._tools.tag))
             return "the replicas are identical"
 
         if source.equalizer.percent is not None:
@@ -391,22 +396,26 @@ class Controls:
         finally:
             source.equalizer.is_awaited = False
 
-    def _mismatch_message(self, mismatch_bytes: int, others: Sequence[str]) -> str:
-        """Return the message for a mismatch that `verify` found, or "" if the replicas are identical.
+    def _report_mismatch(self, source: Source, mismatch_bytes: int, others: Sequence[str]) -> None:
+        """Raise the alarm `replicas-differ`, and make the quick check inconclusive.
 
         The message offers two fixes, because md cannot determine which replica is correct. The operator must
         check the application's data, which is read from the source's replica.
         """
-        if not mismatch_bytes:
-            return ""
-        tag, source_node = self._tools.tag, self._tools.node
-        resync = ", ".join(f"kage mirror full-resync {tag} {node}" for node in others)
-        switchover = f"kage switchover {tag} --node {others[0]}"
-        return (
-            f"about {mismatch_bytes} bytes differ between the replicas. The service reads the replica on "
-            f"{source_node}. If that data is correct, run {resync}. If it is damaged, do not overwrite the "
-            f"other replica, but switch over to it: {switchover}"
+        tag = self._tools.tag
+        text = message(
+            "replicas-differ",
+            size=mismatch_bytes,
+            node=self._tools.node,
+            resync=", ".join(f"kage mirror full-resync {tag} {node}" for node in others),
+            switchover=f"kage switchover {tag} --node {others[0]}",
         )
+        source.mismatch_warning = in_english(text)
+        self._tools.conditions.set("replicas-differ", "replicas", text)
+
+    def _clear_mismatch(self, source: Source, why: Text) -> None:
+        source.mismatch_warning = ""
+        self._tools.conditions.clear("replicas-differ", "replicas", why)
 
     async def _grow(self, _arguments: Arguments) -> str:
         source = self._require_source("grow")

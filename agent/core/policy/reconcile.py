@@ -414,9 +414,11 @@ def _apply_on_shutdown(context: NodeContext, machine: HierarchyMachine, at: Inst
     name, stays = machine.spec.name, _waits_for_reboot(context, machine)
     if not machine.is_down:
         to = None if stays else _automatic_successor(context, name, Cause.SHUTDOWN, at)
-        return start_move(
-            context, name, at, message("machine-stops-and-returns" if stays else "machine-stops"), to=to
-        )
+        if context.state.leave is None:
+            why = message("machine-stops-and-returns" if stays else "machine-stops")
+        else:
+            why = message("node-leaves-and-returns" if stays else "node-leaves")
+        return start_move(context, name, at, why, to=to)
     if stays:
         return []
     return context.authority.release(

@@ -36,7 +36,8 @@ def handle_host_shutdown(context: NodeContext, at: Instant, *, revocable: bool =
         return []
     served = tuple(name for name, hierarchy in state.hierarchies.items() if hierarchy.goal is Goal.UP)
     state.departing, state.leave = True, PlannedLeave(served) if revocable else None
-    return [notify(at, Kind.DEPARTING, Severity.WARNING, message("departing"))]
+    text = message("leave-begun") if revocable else message("departing")
+    return [notify(at, Kind.DEPARTING, Severity.WARNING, text)]
 
 
 def handle_agent_stop(context: NodeContext, at: Instant) -> list[Effect]:

@@ -58,6 +58,18 @@ def test_shutdown_with_stop_policy_announces_a_stop_and_no_move() -> None:
     assert notice.phrase == message("move-out", why=message("machine-stops-and-returns"))
 
 
+@pytest.mark.parametrize(
+    ("build", "why"), [(running, "node-leaves"), (running_with_stop_policy, "node-leaves-and-returns")]
+)
+def test_leave_is_not_announced_as_a_shutdown(build, why) -> None:
+    world = build()
+    world.depart(A, revocable=True)
+    (departure,) = notices_of_kind(world, Kind.DEPARTING)
+    (move,) = notices_of_kind(world, Kind.MOVE_BEGUN)
+    assert departure.phrase == message("leave-begun")
+    assert move.phrase["why"] == message(why)
+
+
 def test_shutdown_without_peer_stops_in_order_and_restarts_after_boot() -> None:
     world = running()
     world.power_off(B)

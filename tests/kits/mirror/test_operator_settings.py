@@ -9,15 +9,17 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from agent.core.effects import Kind
 from agent.core.enums import Health, Holds
 from agent.system.package_hints import install_hint
+from agent.i18n import in_english
 from recovery_kits.contract import CommandFailed, KitError
 from recovery_kits.linux.disks import DiskIdentityRecord
 from recovery_kits.mirror.creation import DiskOccupiedError, create, require_blank
@@ -299,6 +301,23 @@ async def test_mismatch_warning_persists_until_full_resync_or_clean_verify(
     await run_verify(world, monkeypatch, mismatch_bytes=65_536)
     assert await run_verify(world, monkeypatch) == "the replicas are identical"
     assert (await world.kit.quick_check()).health is Health.OK
+
+
+@pytest.mark.parametrize("remedy", ["full-resync", "verify"])
+@on_loop
+async def test_mismatch_is_a_condition_until_full_resync_or_clean_verify(world, monkeypatch, remedy):
+    conditions = Mock()
+    monkeypatch.setattr(world.kit._controls, "_tools", replace(world.kit.tools, conditions=conditions))
+    said = await run_verify(world, monkeypatch, mismatch_bytes=65_536)
+    kind, subject, text = conditions.set.call_args.args
+    assert Kind(kind).lasting.health == "degraded"
+    assert (kind, in_english(text)) == ("replicas-differ", said)
+    assert not conditions.clear.called
+    if remedy == "verify":
+        await run_verify(world, monkeypatch)
+    else:
+        await world.kit.control("full-resync", {"node": "db-02"})
+    assert conditions.clear.call_args.args[:2] == (kind, subject)
 
 
 @pytest.mark.parametrize(("verb", "arguments"), [("wipe", {}), ("create", {"overwrite": "yes"})])
