@@ -265,8 +265,8 @@ def test_imports_respect_layers_even_under_type_checking() -> None:
     assert layer_violations(imports(ROOT, for_types=True)) == []
 
 
-def test_product_has_no_import_cycles(project_imports: list[Import]) -> None:
-    assert find_import_cycle(project_imports) == []
+def test_product_has_no_import_cycles_even_under_type_checking() -> None:
+    assert find_import_cycle(imports(ROOT, for_types=True)) == []
 
 
 def test_core_config_and_comm_import_no_specific_kit(project_imports: list[Import]) -> None:

@@ -12,7 +12,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal, Protocol
 
 import msgspec
 from starlette.requests import Request
@@ -21,11 +21,13 @@ from starlette.responses import Response
 from agent.api.analysis.sequence import Sequence, StatusView
 from agent.api.reports import AnswerReport, HierarchyView
 from agent.api.reports.commands import SequenceReport
-from agent.api.routes.core_commands import answer_report
+from agent.api.routes.core_commands import CoreCommands, answer_report
 from agent.api.routes.instances import start_order
 from agent.api.routes.openapi import Operation, TimeoutWrapper, post
 from agent.api.transport.caller import current_caller, set_caller
 from agent.api.transport.responses import HttpError, decode, read_body, to_json
+from agent.api.views.facade import Facade
+from agent.api.views.services import Services
 from agent.core.effects import Severity
 from agent.core.ids import HierarchyId
 from agent.core.messages import BringInService, TakeOutOfService
@@ -33,13 +35,26 @@ from agent.core.phrases import message
 from agent.pools.reports import Order, PoolShown
 from agent.storage.notice_log import LoggedNotice
 
-if TYPE_CHECKING:
-    from agent.api.routes.backend import Backend
-
 POLL_INTERVAL_S = 0.1
 SETTLE_S = 1.0  # The time in which the last command of a cancelled sequence shows in every node's status.
 MAX_SEQUENCES = 16  # The number of recent sequences whose reports stay available.
 _PHRASES = {"sequence-begun", "sequence-done", "sequence-failed", "sequence-lost"}
+
+
+class SequenceBackend(Protocol):
+    """The parts of the API's backend that a sequence uses."""
+
+    @property
+    def reports(self) -> Facade:
+        """Return the source of the cluster's status."""
+
+    @property
+    def core(self) -> CoreCommands:
+        """Return the interface for commands to the core."""
+
+    @property
+    def services(self) -> Services:
+        """Return the agent's services."""
 
 
 class SequenceBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -52,7 +67,7 @@ class SequenceBody(msgspec.Struct, forbid_unknown_fields=True):
 class Sequences:
     """The request handlers for sequences, and the task that runs the latest one."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: SequenceBackend) -> None:
         self._backend, self._core, self._pools = backend, backend.core, backend.services.pools
         self._recent, self._user = deque[Sequence](maxlen=MAX_SEQUENCES), ""
         self._requested, self._polling = asyncio.Event(), asyncio.Lock()
@@ -160,7 +175,9 @@ class Sequences:
             return True
 
 
-async def take_out_of_service(backend: Backend, hierarchy: HierarchyView, *, with_all: bool) -> AnswerReport:
+async def take_out_of_service(
+    backend: SequenceBackend, hierarchy: HierarchyView, *, with_all: bool
+) -> AnswerReport:
     """Stop a hierarchy. With `with_all`, first record that `kage start --all` is to start it again."""
     if with_all and not hierarchy.held:
         # Without quorum there is no election, so the stop itself starts a new term.
