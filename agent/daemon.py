@@ -393,11 +393,11 @@ async def run_agent(
             group,
             *jobs,
             critical("systemd", partial(_notify_systemd, agent)),
-            restartable("services", partial(_serve, agent, reloader, socket_path, staging)),
             restartable("reload", partial(_reload_on_change, agent, reloader, changes)),
             restartable("rolling restart", reloader.rolling_restart.run),
         )
-        await agent.run()
+        services = restartable("services", partial(_serve, agent, reloader, socket_path, staging))
+        await agent.run(agent.supervisor.start(group, services))
         sd_notify.notify("STOPPING=1")
         for task in tasks:
             task.cancel()

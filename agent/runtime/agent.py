@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -361,9 +361,10 @@ class Agent:
             has_new_defaults=lambda name: name in self.config.with_new_defaults,
         )
 
-    async def run(self) -> None:
+    async def run(self, dependents: Iterable[asyncio.Task[None]] = ()) -> None:
         """Run the agent until `stop` is called.
 
+        `dependents` use the agent's AWS sessions or its store, so they are cancelled before those are closed.
         Raise an ExceptionGroup that contains an OSError if the port of a comm path is in use.
         """
         try:
@@ -405,7 +406,7 @@ class Agent:
                     raise self._driver.defect
                 await self._shut_down()
                 executor.abandon()
-                for task in (*tasks, self._fencing):
+                for task in (*dependents, *tasks, self._fencing):
                     if task is not None:
                         task.cancel()
         finally:

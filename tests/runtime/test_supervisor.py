@@ -278,3 +278,34 @@ async def test_task_that_fails_while_cancelled_is_not_restarted() -> None:
         task.cancel()
     assert task.cancelled()
     assert len(starts) == 1
+
+
+@on_loop
+async def test_services_end_before_aws_sessions_are_closed(tmp_path, monkeypatch):
+    agent = await make_agent(tmp_path, read_config(write_config(tmp_path, dead_after=DEAD_AFTER)))
+    has_started = asyncio.Event()
+    is_closed = asyncio.Event()
+    calls_after_close = []
+    close = agent.external.close
+
+    async def close_and_linger():
+        await close()
+        is_closed.set()
+        await asyncio.sleep(0.05)  # The store is closed next, and that waits for the disk.
+
+    async def call_when_closed(_monitor):
+        has_started.set()
+        await is_closed.wait()
+        calls_after_close.append("a call would fail with NoThread")
+
+    monkeypatch.setattr(AccountMonitor, "run", call_when_closed)
+    monkeypatch.setattr(agent.external, "close", close_and_linger)
+    socket_path = tmp_path / "run" / "agent.sock"
+    socket_path.parent.mkdir(exist_ok=True)
+    reloader = daemon.build_reloader(agent)
+    process = asyncio.create_task(daemon.run_agent(agent, reloader, asyncio.Queue(1), socket_path))
+    await has_started.wait()
+    agent.stop()
+    await process
+    assert is_closed.is_set()
+    assert calls_after_close == []
