@@ -22,6 +22,7 @@ from agent.executor.data_placement import is_on_system_disk
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope
 from agent.system.blocking import BlockingRunner
+from agent.system.pem import parse_certificates
 from recovery_kits.contract import CommandFailed, Run, Same
 
 if TYPE_CHECKING:
@@ -176,10 +177,8 @@ def read_certificates(path: Path) -> list[Certificate]:
         text = opened.read(_MAX_PEM_BYTES)
     if b"-----BEGIN CERTIFICATE-----" not in text:
         return []
-    from cryptography import x509  # noqa: PLC0415 (few clusters compare certificates)
-
     try:
-        return x509.load_pem_x509_certificates(text)
+        return parse_certificates(text)
     except ValueError:
         return []
 

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from agent.system import syscalls
 from agent.system.text import decode_text
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
 
 _MAX_CONVERTED_BYTES = 4 << 20  # The bundle of all public CAs needs about a tenth of this size in UTF-16.
 
@@ -20,6 +25,16 @@ def normalize_pem(content: bytes) -> bytes:
     """
     text = decode_text(content).replace("\N{BYTE ORDER MARK}", "")
     return text.replace("\r\n", "\n").replace("\r", "\n").encode()
+
+
+def parse_certificates(content: bytes) -> list[Certificate]:
+    """Return the certificates in PEM data. Raise ValueError if one is malformed, or if there is none."""
+    from cryptography import x509  # noqa: PLC0415 (few clusters compare certificates)
+
+    # Several public root certificates have the serial number 0, which the user cannot change. The filter is
+    # permanent, because `catch_warnings` is not thread-safe.
+    warnings.filterwarnings("ignore", "Parsed a (negative )?serial number", module=__name__)
+    return x509.load_pem_x509_certificates(content)
 
 
 def converted_pem(path: Path | str) -> bytes | None:

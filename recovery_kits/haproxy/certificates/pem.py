@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from agent.system import syscalls
-from agent.system.pem import normalize_pem
+from agent.system.pem import normalize_pem, parse_certificates
 
 EXTRA_SUFFIXES = (".issuer", ".ocsp", ".sctl")  # Files that HAProxy loads together with a certificate.
 KEY_SUFFIX = ".key"
@@ -103,7 +103,7 @@ def parse_certificate(
     )
     _check_with_openssl(pem)
     try:
-        leaf, *chain = x509.load_pem_x509_certificates(pem)
+        leaf, *chain = parse_certificates(pem)
         _check_extras(dict(extras), has_issuer=any(other.subject == leaf.issuer for other in chain))
         key_type = leaf.public_key_algorithm_oid.dotted_string
         not_before, not_after = leaf.not_valid_before_utc, leaf.not_valid_after_utc
