@@ -19,7 +19,6 @@ from typing import Any, TypeVar
 
 from agent.core import enums
 from agent.core.phrases import Text, message
-from agent.i18n import in_english
 from recovery_kits.contract import KitError, Tools
 from recovery_kits.linux.disks import DiskIdentityRecord
 from recovery_kits.mirror import creation
@@ -403,15 +402,14 @@ class Controls:
         check the application's data, which is read from the source's replica.
         """
         tag = self._tools.tag
-        text = message(
-            "replicas-differ",
-            size=mismatch_bytes,
-            node=self._tools.node,
-            resync=", ".join(f"kage mirror full-resync {tag} {node}" for node in others),
-            switchover=f"kage switchover {tag} --node {others[0]}",
+        resync = ", ".join(f"kage mirror full-resync {tag} {node}" for node in others)
+        switchover = f"kage switchover {tag} --node {others[0]}"
+        source.mismatch_warning = (
+            f"about {mismatch_bytes} bytes differ between the replicas. The service reads the replica on "
+            f"{self._tools.node}. If that data is correct, run {resync}. If it is damaged, do not overwrite "
+            f"the other replica, but switch over to it: {switchover}"
         )
-        source.mismatch_warning = in_english(text)
-        self._tools.conditions.set("replicas-differ", "replicas", text)
+        self._tools.conditions.set("replicas-differ", "replicas", source.mismatch_warning)
 
     def _clear_mismatch(self, source: Source, why: Text) -> None:
         source.mismatch_warning = ""

@@ -311,7 +311,7 @@ async def test_mismatch_is_a_condition_until_full_resync_or_clean_verify(world, 
     said = await run_verify(world, monkeypatch, mismatch_bytes=65_536)
     kind, subject, text = conditions.set.call_args.args
     assert Kind(kind).lasting.health == "degraded"
-    assert (kind, in_english(text)) == ("replicas-differ", said)
+    assert (kind, text) == ("replicas-differ", said)
     assert not conditions.clear.called
     if remedy == "verify":
         await run_verify(world, monkeypatch)
