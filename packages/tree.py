@@ -156,6 +156,11 @@ def _copy_documents(destination: Path) -> None:
     for name in ("README.md", "CHANGELOG.md"):
         shutil.copyfile(ROOT / name, destination / name)
     shutil.copyfile(ROOT / "LICENSE", destination / "copyright")
+    shutil.copytree(ROOT / "docs", destination / "docs")
+    for readme in ROOT.glob("recovery_kits/*/README.md"):
+        copy = destination / readme.relative_to(ROOT)
+        copy.parent.mkdir(parents=True)
+        shutil.copyfile(readme, copy)
     shutil.copytree(ROOT / "examples", destination / "examples", ignore=shutil.ignore_patterns("__pycache__"))
 
 

@@ -21,7 +21,7 @@ from tests.released.checkout import require_commit
 
 CACHE_DIR = ROOT / "build/packages"
 SOURCES = (
-    *("agent", "examples", "packages", "recovery_kits", "requirements/runtime.lock", "systemd"),
+    *("agent", "docs", "examples", "packages", "recovery_kits", "requirements/runtime.lock", "systemd"),
     *("CHANGELOG.md", "LICENSE", "README.md", "pyproject.toml", "tests/packaging/build.py"),
 )
 BUILD_TIMEOUT_S = 500.0

@@ -22,6 +22,7 @@ from packages.rpm import build_rpm
 from packages.wheel import wheel_version
 from tests.api.example_reports import peer, status
 from tests.packaging.conftest import BuildArtifacts, PackageBuilder
+from tests.packaging.pages import build_check
 from tests.packaging.scratch import ScratchRoot
 
 AS_UNPRIVILEGED_USER = "setpriv --reuid 65534 --regid 65534 --clear-groups"
@@ -72,6 +73,8 @@ def test_installed_package_is_self_contained(
     modes = root.run("stat --format '%a %U %G' /etc/kagemusha /var/lib/kagemusha")
     assert modes == "700 root root\n" * 2
     assert "ExecStart=/usr/bin/kage agent" in root.run("cat /usr/lib/systemd/system/kagemusha.service")
+    pages = root.run(build_check("/opt/kagemusha/bin/python")).split()
+    assert "/usr/share/doc/kagemusha/docs/how-to/upgrade.md" in pages
     assert "ec2:ReplaceRoute" in root.run(f"PYTHONHOME=/nowhere kage --config {CLUSTER} iam-policy")
     root.run("echo 'nam = 1' >/tmp/cluster.toml")
     told = root.run(f"{AS_UNPRIVILEGED_USER} kage --config /tmp/cluster.toml check || test $? = 2")

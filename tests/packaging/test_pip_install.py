@@ -18,6 +18,7 @@ from packages.target import ROOT
 from packages.tree import VENV_PATH
 from packages.wheel import build_sdist, source_date_epoch, wheel_version
 from tests.packaging.conftest import BuildArtifacts
+from tests.packaging.pages import build_check
 from tests.packaging.scratch import ScratchRoot
 from tests.packaging.smoke import run_smoke_test
 from tests.packaging.wheel_versions import git, version_in
@@ -69,6 +70,7 @@ def assert_installation_works(root: ScratchRoot, environment: Environment, versi
     example = f"{environment.home}/share/doc/kagemusha/examples/garoon"
     assert "valid; cluster garoon" in root.run(f"{kage} --config {example}/cluster.toml check || test $? = 1")
     assert root.run(f"test -x {example}/scripts/cyde/restore && echo yes") == "yes\n"
+    assert f"{environment.home}/share/doc/" in root.run(build_check(f"{environment.home}/bin/python"))
     units = "from agent.cli.guided.units import *; print(*render_units(['/here/kage']).values())"
     assert "\nExecStart=/here/kage agent\n" in root.run(f'cd /; {environment.home}/bin/python -c "{units}"')
 

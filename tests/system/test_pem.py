@@ -5,10 +5,10 @@ from __future__ import annotations
 import subprocess
 
 from agent.runtime.fingerprint import read_certificates
-from tests.support.capabilities import needs
+from tests.support.capabilities import needs, program
 
 
-@needs("openssl")
+@needs(program("openssl"))
 def test_root_certificate_with_serial_number_zero_is_read_without_a_warning(tmp_path):
     bundle = tmp_path / "bundle.pem"
     request = "openssl req -x509 -newkey ed25519 -nodes -keyout /dev/null -subj /CN=root -set_serial 0"

@@ -8,6 +8,7 @@ from agent.api.analysis.replicas import LONG_STALL_MS, REACHABLE, describe_data_
 from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport
 from agent.core.enums import Holds
 from agent.core.policy.replica_rules import REPLICA_DEFECTS, RecoveryPlan, Replica
+from agent.system.manual import page
 
 SMALL_CHUNK_RATIO = 16  # Recommend a bitmap rebuild if the chunks are this many times smaller than preferred.
 LARGE_RESYNC_BYTES = 8 << 30  # A default EBS volume needs over a minute for this much.
@@ -85,16 +86,17 @@ def _resync_warnings(tag: str, source: MirrorOnNode) -> Iterator[str]:
     if details.bitmap is not None and details.bitmap.fine is False:
         yield (
             "a replica that returns can need a long resync. To shorten it, convert the bitmap: "
-            f"kage mirror rebuild-bitmap {tag} --kind fine; see docs/how-to/operate-a-mirror.md"
+            f"kage mirror rebuild-bitmap {tag} --kind fine; see {page('docs/how-to/operate-a-mirror.md')}"
         )
     elif details.can_record and not details.fast_resync:
         yield (
             "a target that reboots can need a long resync. To send it only the blocks that it missed, set "
-            "fast_resync = true; see docs/how-to/operate-a-mirror.md"
+            f"fast_resync = true; see {page('docs/how-to/operate-a-mirror.md')}"
         )
     elif details.can_record is False and details.fast_resync:
         yield (
-            "fast_resync cannot record missed blocks on this source; docs/explanation/replication.md lists "
+            f"fast_resync cannot record missed blocks on this source; "
+            f"{page('docs/explanation/replication.md')} lists "
             "the conditions, such as the kernel version"
         )
 

@@ -26,8 +26,9 @@ from agent.api.transport.caller import current_caller
 from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
 from agent.api.views.drills import Drills
 from agent.api.views.facade import Facade
+from agent.system.manual import page
 
-BODY_HINT = 'send {"event": "node-lost", "name": "NODE"}; docs/reference/api.md lists the events'
+BODY_HINT = f'send {{"event": "node-lost", "name": "NODE"}}; {page("docs/reference/api.md")} lists the events'
 
 MAX_REPORT_BYTES = 1 << 20
 

@@ -11,6 +11,7 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.aws import AwsError, AwsSession
 from agent.cli.ui.units import format_bytes, format_seconds
+from agent.system.manual import page
 from recovery_kits.linux.disks import ebs_volume_id
 
 GP3_BYTES_PER_S = 125 << 20  # The default throughput of a gp3 volume.
@@ -44,7 +45,7 @@ def describe_coarse_bitmaps(socket: Path) -> list[str]:
     return [
         f"{mirror.tag} has a coarse bitmap, so a replica that returns can need a long resync. To shorten it, "
         f"remove any bitmap_chunk_kib, run `kage mirror rebuild-bitmap {mirror.tag} --kind fine`, and then "
-        "switch over; see docs/how-to/operate-a-mirror.md"
+        f"switch over; see {page('docs/how-to/operate-a-mirror.md')}"
         for mirror in mirrors
         for node in mirror.nodes.values()
         if node.details and (bitmap := node.details.bitmap) and bitmap.chunk_bytes and bitmap.fine is False

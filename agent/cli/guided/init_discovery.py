@@ -25,6 +25,7 @@ from agent.config.model import Address
 from agent.doctor.contract import FactUnavailableError
 from agent.doctor.host_network import look_up_route
 from agent.system.addresses import is_local
+from agent.system.manual import page
 from agent.system.package_hints import install_hint
 
 
@@ -76,7 +77,7 @@ def _find_topic(cluster: str) -> str:
     except AwsError as error:
         raise StepError(
             f"--notify uses Amazon SNS, but this host does not appear to be an EC2 instance ({error.text})",
-            "omit --notify, and add a destination afterwards; see docs/how-to/notifications.md",
+            f"omit --notify, and add a destination afterwards; see {page('docs/how-to/notifications.md')}",
             exits.USAGE,
         ) from error
 

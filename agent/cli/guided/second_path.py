@@ -9,8 +9,9 @@ from agent.doctor.contract import DoctorOutcome, FactUnavailableError
 from agent.doctor.host_network import read_host_network
 from agent.doctor.zone_outages import check_source_routing
 from agent.system.addresses import is_local
+from agent.system.manual import page
 
-_REPEAT = "Then run the same command again; see docs/tutorials/aws.md"
+_REPEAT = f"Then run the same command again; see {page('docs/tutorials/aws.md')}"
 
 
 def require_routing(config: Config) -> None:

@@ -12,6 +12,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from agent.aws.errors import error_from_response
 from agent.cli.lab.errors import LabError, retry
 from agent.cli.lab.outputs import Lab
+from agent.system.manual import page
 
 DELIVERY_TIMEOUT_S = 30  # The minimum that SSM accepts. A command that is not delivered by then never runs.
 COMMAND_TIMEOUT_S = 60.0
@@ -20,7 +21,7 @@ _HINTS = {
     "InvalidInstanceId": "check that the instance is running, and that `aws ssm start-session` reaches it",
     "InvalidInstanceID.NotFound": "check that your credentials belong to the lab's account",
 }
-_DEFAULT_HINT = "check your AWS credentials, and the permissions in docs/how-to/check-the-lab.md"
+_DEFAULT_HINT = f"check your AWS credentials, and the permissions in {page('docs/how-to/check-the-lab.md')}"
 
 
 class Account:

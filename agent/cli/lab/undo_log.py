@@ -20,6 +20,7 @@ from agent.cli.lab.errors import LabError
 from agent.cli.lab.outputs import Lab
 from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
+from agent.system.manual import page
 
 FILE_NAME = "lab-check.undo.json"
 
@@ -42,7 +43,10 @@ class UndoLog:
         self.changes: Changes | None = None
         if not self.path.exists():
             return
-        hint = "undo its changes manually, as docs/how-to/check-the-lab.md describes, and delete the file"
+        hint = (
+            f"undo its changes manually, "
+            f"as {page('docs/how-to/check-the-lab.md')} describes, and delete the file"
+        )
         try:
             changes = decode_json(self.path.read_bytes(), type=Changes)
         except msgspec.DecodeError as error:

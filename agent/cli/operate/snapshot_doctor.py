@@ -25,6 +25,7 @@ from agent.core.ids import HierarchyId
 from agent.doctor.checks import COLLECT_TIMEOUT_S
 from agent.doctor.contract import DoctorVerdict, ok, warning
 from agent.services.backups import tested_backups
+from agent.system.manual import page
 from recovery_kits.contract import ALWAYS
 
 GROUP = "backups"
@@ -87,7 +88,7 @@ class _HierarchyCheck:
         if not self._schedule and not (catalogue and catalogue.backups):
             self._report.notes.append(
                 f"{self._name} has no backup schedule, and a mirror also replicates mistakes. "
-                "docs/how-to/back-up-data.md describes backups."
+                f"{page('docs/how-to/back-up-data.md')} describes backups."
             )
         elif catalogue:
             await self._check_permissions(catalogue)

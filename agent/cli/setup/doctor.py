@@ -26,6 +26,7 @@ from agent.config.tables import RECOMMENDED_DEFAULTS
 from agent.core.ids import NodeId
 from agent.doctor.checks import ACCOUNT, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
+from agent.system.manual import page
 from agent.system.text import one_line
 from recovery_kits.contract import Finding
 from recovery_kits.mirror.md.sysfs import device_size_bytes
@@ -108,7 +109,7 @@ def _recommend_defaults(config: Config) -> Iterator[str]:
         yield (
             f"these hierarchies keep the defaults of release 0.5.0: {', '.join(names)}. Once no node is "
             f'older than 0.6.0, add defaults = "{RECOMMENDED_DEFAULTS}" to their tables, which restarts '
-            "nothing. docs/reference/compatibility.md lists what that changes."
+            f"nothing. {page('docs/reference/compatibility.md')} lists what that changes."
         )
 
 

@@ -19,6 +19,7 @@ from agent.cli.ui.terminal import print_error, print_json
 from agent.config.additions import RELEASED_VERSIONS, find_additions
 from agent.config.errors import ConfigError
 from agent.config.load import parse
+from agent.system.manual import page
 from agent.system.text import sanitize
 from recovery_kits.contract import Finding
 from recovery_kits.registry import kits
@@ -55,7 +56,7 @@ def _downgrade_warnings(active: ConfigReport, package: str) -> list[str]:
         for setting, since in additions.items()
         if since > protocol_version
     ]
-    advice = "These settings can stop the agent or the service. See docs/how-to/upgrade.md."
+    advice = f"These settings can stop the agent or the service. See {page('docs/how-to/upgrade.md')}."
     return [*warnings, advice] if warnings else []
 
 
@@ -86,7 +87,8 @@ def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str, 
     if target[:2] > parse_release(version())[:2]:
         lines.append(
             f"This command is from version {version()}, and does not know the required actions of the "
-            "package's release. Run the package's own command, as docs/how-to/upgrade.md describes."
+            f"package's release. Run the package's own command, "
+            f"as {page('docs/how-to/upgrade.md')} describes."
         )
     actions = crossed_actions(status, target)
     kinds = {resource.kit for view in status.hierarchies for resource in view.resources}

@@ -19,6 +19,7 @@ from pathlib import Path
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
 from agent.system import leftovers
+from agent.system.manual import page
 from agent.system.text import shell_word
 from recovery_kits.filesystem.mounts import is_below, read_mounts
 
@@ -50,7 +51,7 @@ def require_replaceable(path: Path, state_dir: Path) -> None:
     if mounts := mounts_in(path):
         raise HostError(
             f"a filesystem is mounted on {mounts[0]}, so the mirror cannot be mounted on {path}",
-            "name directories inside that filesystem, or see docs/how-to/convert-to-mirror.md",
+            f"name directories inside that filesystem, or see {page('docs/how-to/convert-to-mirror.md')}",
         )
 
 

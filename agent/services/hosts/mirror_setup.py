@@ -12,6 +12,7 @@ from pathlib import Path
 from agent.services.hosts import system
 from agent.services.hosts.messages import DiskState, HostError
 from agent.system.atomic_file import replace_file
+from agent.system.manual import page
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.linux.disks import EBS_MODEL, disk_models, is_instance_store, is_unstable_name
@@ -22,7 +23,9 @@ from recovery_kits.mirror.validation import assembly_findings
 _MDADM_CONFIGS = (Path("/etc/mdadm/mdadm.conf"), Path("/etc/mdadm.conf"))
 _MDADM_DEFAULTS = Path("/etc/default/mdadm")
 _INITRAMFS_PENDING = "# kage protect has yet to run update-initramfs.\n"
-BLANK_DISK_HINT = "choose a blank disk; docs/how-to/convert-to-mirror.md shows how to keep a disk's files"
+BLANK_DISK_HINT = (
+    f"choose a blank disk; {page('docs/how-to/convert-to-mirror.md')} shows how to keep a disk's files"
+)
 
 
 def mount_point(name: str) -> Path:

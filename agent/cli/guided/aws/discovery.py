@@ -14,6 +14,7 @@ from agent.config.model import Address
 from agent.doctor.cloud import PathInterface, SecurityGroup, VpcRouteTable
 from agent.doctor.collect import parse_blocks, parse_groups, parse_interfaces, parse_tables
 from agent.doctor.topology import Network
+from agent.system.manual import page
 from agent.system.text import shell_word
 
 _ADDRESS_FILTERS = {4: "addresses.private-ip-address", 6: "ipv6-addresses.ipv6-address"}
@@ -67,7 +68,8 @@ def discover(
     if vpc_item.get("OwnerId", account_id) != account_id:
         raise StepError(
             f"{vpc} is shared by the account {vpc_item['OwnerId']}, which alone can change its route tables",
-            "set up the account manually; see docs/tutorials/aws.md and `role_arn` of the route kit",
+            f"set up the account manually; "
+            f"see {page('docs/tutorials/aws.md')} and `role_arn` of the route kit",
         )
     hosts = _describe_hosts(account, interfaces, nodes, new_role)
     group_ids = sorted({group for interface in interfaces.values() for group in interface.groups})

@@ -12,11 +12,13 @@ from agent.cli.guided.entry_points.lookup import find_entry_points, required_api
 from agent.cli.guided.entry_points.model import Nodes
 from agent.cli.ui.terminal import print_error
 from agent.config.model import Address
+from agent.system.manual import page
 from recovery_kits.contract import Permission
 
 _GATEWAYS = {"pcx": "VPC peering", "vgw": "a virtual private gateway", "igw": "the internet"}
 _HINT = (
-    "if clients are there, add --target-group, --dns-name or --elastic-ip; see docs/how-to/outside-clients.md"
+    f"if clients are there, add --target-group, --dns-name or --elastic-ip; "
+    f"see {page('docs/how-to/outside-clients.md')}"
 )
 
 

@@ -19,6 +19,7 @@ from agent.cli.guided.steps import Outcome, StepError, run_plan
 from agent.cli.ui.terminal import print_error, print_line, print_text
 from agent.config.errors import ConfigError
 from agent.config.model import Address
+from agent.system.manual import page
 
 
 def set_up(options: Namespace) -> int:
@@ -168,7 +169,7 @@ def _warnings(site: Site, vip: Address | None) -> Iterator[tuple[str, str]]:
         others = site.role_sharers[0] + (f" and {count - 1} more" if count > 1 else "")
         yield (
             f"the nodes share their IAM role with other instances ({others}), which could vote and route too",
-            "give the nodes a role of their own first; see docs/tutorials/aws.md",
+            f"give the nodes a role of their own first; see {page('docs/tutorials/aws.md')}",
         )
     if vip and (routes := network.shadowed_routes(site, vip)):
         yield (

@@ -25,6 +25,7 @@ from agent.cli.ui.terminal import ProgressLine, print_error, print_line
 from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import pending_settings_path
 from agent.system.atomic_file import replace_file
+from agent.system.manual import page
 from recovery_kits.contract import CommandFailed, Health, KitError, VerifiesTakeover
 from recovery_kits.systemd.unit import split_list
 
@@ -154,7 +155,8 @@ def require_movable(
         findings = [item for item in await kit.validate() if not item.note and item.code != "starts-at-boot"]
         problems = [f"{finding.problem} ({finding.remedy})" for finding in findings]
         if is_running and (check := await kit.quick_check()).health is not Health.OK:
-            problems.append(f"{check.why} (see recovery_kits/{kit.kind}/README.md)")
+            readme = page(f"recovery_kits/{kit.kind}/README.md")
+            problems.append(f"{check.why} (see {readme})")
         paths = await kit.data_paths() if isinstance(kit, VerifiesTakeover) and not problems else ()
         return problems + [
             f"{item.what} {item.path.resolve()} would stay behind ({remedy})"

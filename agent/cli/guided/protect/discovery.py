@@ -23,6 +23,7 @@ from agent.cli.guided.steps import StepError
 from agent.services.hosts import system
 from agent.services.hosts.directories import mounts_in
 from agent.services.hosts.mirror_setup import mount_point
+from agent.system.manual import page
 from agent.system.text import shell_word
 from recovery_kits.systemd.guard import GUARDABLE, MAX_UNIT_LENGTH
 
@@ -189,7 +190,7 @@ class Discovery:
                 f"the data in {paths[0]} is not replicated, so a failover would serve the other node's stale "
                 "or empty copy",
                 "attach a blank disk to every node, and add --mirror DISK; for shared storage, see "
-                "docs/how-to/choose-kits.md" + storage.describe_free_disks(cluster),
+                f"{page('docs/how-to/choose-kits.md')}" + storage.describe_free_disks(cluster),
             )
         if options.mirror and has_units and not paths and not has_mirror:
             hint = "add --data DIRECTORY, or name the application's database too"
@@ -204,7 +205,10 @@ class Discovery:
         if paths and cluster.outdated:
             reason, hint = f"{', '.join(cluster.outdated)} runs an older agent", "upgrade every node first"
         elif mounted := [item.data for item in servers.values() if mounts_in(Path(item.data))]:
-            reason, hint = f"{mounted[0]} has a filesystem of its own", "see docs/how-to/convert-to-mirror.md"
+            reason, hint = (
+                f"{mounted[0]} has a filesystem of its own",
+                f"see {page('docs/how-to/convert-to-mirror.md')}",
+            )
         elif servers and database.is_move_committed(cluster, self.name):
             reason, hint = "an earlier run has already moved the database", "name only the database first"
         else:

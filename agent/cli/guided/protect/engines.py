@@ -16,6 +16,7 @@ from agent.cli import exits
 from agent.cli.guided import host
 from agent.cli.guided.steps import StepError
 from agent.services.hosts import system
+from agent.system.manual import page
 from agent.system.text import shell_word
 from recovery_kits.databases.kit import MissingPrerequisiteError
 from recovery_kits.databases.listeners import tcp_listeners
@@ -227,7 +228,7 @@ def _postgresql_config(unit: str, data: Path) -> Path:
     try:
         return find_installation(data, None, start and start.with_name("postgresql.conf"), None).config
     except MissingPrerequisiteError as error:
-        raise StepError(error.problem, "see examples/postgresql/by-hand.md") from error
+        raise StepError(error.problem, f"see {page('examples/postgresql/by-hand.md')}") from error
 
 
 def _unit_name(service: str) -> str:

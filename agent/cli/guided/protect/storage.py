@@ -34,6 +34,7 @@ from agent.services.hosts import mirror_setup
 from agent.services.hosts.directories import make_mount_point
 from agent.services.hosts.messages import HostReport, Inspect, ListDisks, PrepareMirror
 from agent.services.hosts.mirror_setup import BLANK_DISK_HINT, mount_point
+from agent.system.manual import page
 from agent.system.programs import find_program
 from recovery_kits.linux.disks import INSTANCE_STORE_MODEL, INSTANCE_STORE_RISK, is_unstable_name
 from recovery_kits.mirror.parameters import MirrorParameters
@@ -72,7 +73,7 @@ def require_comm_path(cluster: Cluster, name: str, *, adds_mirror: bool) -> None
     if (path := cluster.options.mirror_path) is None:
         return
     if path not in (paths := cluster.values["comm_path"]):
-        hint = f"the comm paths are: {', '.join(paths)}. To add one, see docs/tutorials/aws.md"
+        hint = f"the comm paths are: {', '.join(paths)}. To add one, see {page('docs/tutorials/aws.md')}"
         raise StepError(f"there is no comm path named {path}", hint, exits.USAGE)
     used = [table.get("comm_path") for _, _, table in cluster.resources("mirror", of=name)]
     if path not in used and (used or not adds_mirror):

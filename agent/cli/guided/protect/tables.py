@@ -21,6 +21,7 @@ from agent.config.deletion import without_comments
 from agent.config.toml.durations import format_duration
 from agent.config.toml.editor import TomlEditor
 from agent.config.toml.positions import quoted, show_key
+from agent.system.manual import page
 
 MAX_TAG_LENGTH = 63
 _MAX_MIRROR_NAME_LENGTH = 31
@@ -119,7 +120,8 @@ def parse_check(url: str) -> dict[str, object]:
     if address is not None and not address.is_loopback:
         raise StepError(
             f"--check {url} names one host, but every node must check its own instance of the service",
-            f"omit the host, as in {parts.scheme}://:{port}/; docs/how-to/health-checks.md shows how to set "
+            f"omit the host, as in {parts.scheme}://:{port}/; "
+            f"{page('docs/how-to/health-checks.md')} shows how to set "
             "an address for each node",
             exits.USAGE,
         )

@@ -12,6 +12,7 @@ from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.executor.preflight import dependencies_of
 from agent.executor.restore_gate import WORK_DIRECTORY, mirrored_filesystems
+from agent.system.manual import page
 from recovery_kits.filesystem.device import FilesystemParameters
 from recovery_kits.filesystem.kit import PROBE_FILE
 
@@ -63,7 +64,7 @@ def read_layout(config: Config, name: str, me: str) -> Layout:
         raise StepError(
             f"cannot restore {name}: each mirror must be mounted by exactly one filesystem resource, which "
             "depends on no resource that uses another mirror",
-            "docs/how-to/restore-data.md lists the supported layouts",
+            f"{page('docs/how-to/restore-data.md')} lists the supported layouts",
         )
     for tag, mirror in filesystems.items():
         if own[tag].device.startswith(_NAMES_OF_CONTENT):

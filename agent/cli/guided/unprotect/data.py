@@ -40,6 +40,7 @@ from agent.services.hosts.directories import (
 )
 from agent.services.hosts.removal import show
 from agent.system import leftovers
+from agent.system.manual import page
 from recovery_kits.filesystem.mounts import read_mounts
 
 RESERVE_BYTES = 100_000_000  # The copy must not fill a disk on which the agent stores its votes.
@@ -71,7 +72,9 @@ def require_room(directories: Sequence[Directory], managed: Sequence[str]) -> in
     for inner, outer in permutations(directories, 2):
         if Path(inner.target).is_relative_to(outer.target):
             problem = f"{inner.target} is mounted inside {outer.target}; nothing was changed"
-            raise StepError(problem, "copy the data by hand, as docs/how-to/unprotect.md describes")
+            raise StepError(
+                problem, f"copy the data by hand, as {page('docs/how-to/unprotect.md')} describes"
+            )
     foreign = Counter(mount.mount_point for mount in read_mounts()) - Counter(
         [*managed, *(item.target for item in directories if item.is_volume)]
     )

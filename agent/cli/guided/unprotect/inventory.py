@@ -17,6 +17,7 @@ from agent.config.local_node import local_device
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.executor.restore_gate import WORK_DIRECTORY
+from agent.system.manual import page
 from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.systemd.guard import GUARDABLE
 
@@ -84,7 +85,8 @@ class Inventory:
             raise StepError(
                 "\n  ".join([f"systemd cannot run {self.name} as it is; nothing was changed", *obstacles]),
                 f"prepare the replacements, run `kage stop {self.name} --hierarchy`, delete the hierarchy "
-                "with `kage config edit`, and start them on one node; see docs/how-to/unprotect.md",
+                f"with `kage config edit`, and start them on one node; "
+                f"see {page('docs/how-to/unprotect.md')}",
             )
         directories += list(self._remainders(directories))
         exports = tuple(line for server in self.select("nfs").values() for line in server.exports)

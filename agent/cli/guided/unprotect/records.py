@@ -25,6 +25,7 @@ from agent.config.toml.editor import TomlEditor
 from agent.decoding import decode_json
 from agent.services.hosts.removal import DIRECTORY
 from agent.system.atomic_file import replace_file
+from agent.system.manual import page
 from recovery_kits.systemd.guard import GUARDABLE
 
 _RECEIPT_KEY = f"{records.RECEIPTS}."
@@ -78,7 +79,10 @@ def load_handover(state_dir: Path, name: str) -> Handover | None:
     except FileNotFoundError:
         return None
     except msgspec.DecodeError as error:
-        hint = f"if `kage status` still lists {name}, delete the file; otherwise see docs/how-to/unprotect.md"
+        hint = (
+            f"if `kage status` still lists {name}, delete the file; "
+            f"otherwise see {page('docs/how-to/unprotect.md')}"
+        )
         raise StepError(f"cannot read {path}: {error}", hint) from error
 
 

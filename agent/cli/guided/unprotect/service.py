@@ -30,6 +30,7 @@ from agent.config.load import parse
 from agent.core.ids import HierarchyId, NodeId
 from agent.services.hosts import removal
 from agent.services.hosts.messages import Delegate, HostError, HostReport, Inspect, Retire
+from agent.system.manual import page
 from agent.system.operation_record import FIRST_VERSION, UNPROTECT
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
@@ -132,7 +133,7 @@ class Planner:
                 raise StepError(
                     f"the data of {name} cannot be copied while the cluster retries its start: {failure}",
                     "repair that resource, or delete it and its dependents with `kage config edit` to get "
-                    "only the data back; see docs/how-to/unprotect.md",
+                    f"only the data back; see {page('docs/how-to/unprotect.md')}",
                 )
             points = [str(parameters.mount_point) for parameters in inventory.select("filesystem").values()]
             size = data.require_room(handover.directories, points if view.owner else [])
@@ -197,7 +198,8 @@ class Planner:
             raise StepError(
                 f"{name} is not in service, so the node with its current data is unknown",
                 f"run `kage start {name} --hierarchy` first. If `kage unprotect` was interrupted, repeat it "
-                f"on the node that ran {name}. If the service cannot start, see docs/how-to/unprotect.md",
+                f"on the node that ran {name}. If the service cannot start, "
+                f"see {page('docs/how-to/unprotect.md')}",
             )
         if is_replicated and self.me not in view.in_sync:
             raise StepError(
