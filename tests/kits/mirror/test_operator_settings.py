@@ -19,7 +19,6 @@ from hypothesis import strategies as st
 from agent.core.effects import Kind
 from agent.core.enums import Health, Holds
 from agent.system.package_hints import install_hint
-from agent.i18n import in_english
 from recovery_kits.contract import CommandFailed, KitError
 from recovery_kits.linux.disks import DiskIdentityRecord
 from recovery_kits.mirror.creation import DiskOccupiedError, create, require_blank
