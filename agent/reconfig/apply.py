@@ -236,15 +236,19 @@ class ConfigCoordinator:
             context.cluster.has_majority(context.clock.boottime_ms()) or context.config.cluster.voters <= 2
         )
         missing = [node for node in self._remaining_nodes() if node not in {context.me, *alive}]
+        restarting = [
+            node for node in self._reloader.rolling_restart.find_restarting_peers(change) if node in missing
+        ]
+        missing = [node for node in missing if node not in restarting]
         responses = await self._send([context.me, *alive], ConfigRequest("version", change=change))
+        responses |= dict.fromkeys(restarting, ConfigResponse(state=State.AWAITING_RESTART))
         states = [response.state or State.UNKNOWN for response in responses.values()]
         status = protocol.outcome(states, has_quorum=has_quorum, is_complete=not missing)
         notes = join_lines(*map(self._catch_up_message, missing))
         result = summarize(status, change, responses, context.config, notes=notes)
         if has_quorum or any(state is not State.ACTIVE for state in states):
             return result
-        # The change may have ended long ago. Only a caller that follows this very change waits for quorum,
-        # which a rolling restart interrupts briefly.
+        # The change may have ended long ago. Only a caller that follows this very change waits for quorum.
         text = message("apply-unconfirmed", number=protocol.number_of(change), nodes=list(responses))
         return replace(result, message=text, timeout_s=result.timeout_s if is_named else 0.0)
 

@@ -17,10 +17,8 @@ from agent.i18n import in_english
 from agent.reconfig.participant import ConfigRequest, ConfigResponse
 from agent.reconfig.protocol import State, number_of
 from agent.reconfig.reload import change_timeout_s
-from agent.reconfig.rolling_restart import SETTLE_FACTOR
+from agent.reconfig.rolling_restart import AGENT_RESTART_S, SETTLE_FACTOR
 from agent.runtime.result import Result, Status, join_lines
-
-AGENT_RESTART_S = 30.0  # a generous estimate of the time that systemd needs to stop and start an agent
 
 _STATE_MESSAGES = {
     State.IDLE: message("apply-idle"),

@@ -256,7 +256,9 @@ class Reloader:
             await self._wait_until_settled(SETTLE_TIMEOUT_S)
             try:
                 config = await self.validator.read(text, name)
+                address_warnings: Text = ""
                 if not committed:
+                    address_warnings = await self.validator.check_addresses(config)
                     await self.validator.check_readable_everywhere(config)
                     check = self._check_file_keeps_data if text is None else self.validator.check_data_stays
                     await check(config, allow)
@@ -275,7 +277,8 @@ class Reloader:
             except ConfigRejectedError as error:
                 return Result(Status.REJECTED, error.message, problems=error.problems)
         warnings = _new_warnings(self._context.config, config)
-        return Result.done(self.validator.describe_effects(plan, config), warnings=warnings)
+        effects = join_lines(self.validator.describe_effects(plan, config), address_warnings)
+        return Result.done(effects, warnings=warnings)
 
     async def _check_file_keeps_data(self, config: Config, allow: Collection[str]) -> None:
         """Reject a file that endangers a service's data or a guided operation, unless it is committed."""

@@ -42,6 +42,7 @@ from agent.runtime.result import Rejection, Result, join_lines, rejection_of
 
 POLL_INTERVAL_S = 0.2
 WARN_AFTER_S = 60.0  # A restart that has waited this long emits a warning with the reason.
+AGENT_RESTART_S = 30.0  # a generous estimate of the time that systemd needs to stop and start an agent
 SETTLE_FACTOR = 2  # A restarted peer gets this multiple of `dead_after` to reach its arbiter and its peers.
 
 _log = logging.getLogger(__name__)
@@ -64,6 +65,33 @@ class RollingRestart:
     def is_restarting(self) -> bool:
         """Return whether the agent stops in order to restart, for its own pending change or with a peer."""
         return self.pending_config is not None or self._joint_restart.follows is not None
+
+    def find_restarting_peers(self, change: str) -> list[NodeId]:
+        """Return the unreachable peers that are expected back at once, because they restart for `change`.
+
+        Such a peer had the previous configuration, and stopped after this node had committed the change.
+        Directly after its own restart, this node also expects the peers that it has not seen yet.
+        """
+        context = self._context
+        pending = self._history.pending
+        version = self._history.versions.newest if pending is None else pending.version
+        if version is None or version.id != change:
+            return []
+        digest = (self.pending_config or context.config).digest
+        version_age_s = context.clock.time() - version.time
+        dead_after_s = context.config.cluster.heartbeat.dead_after_ms / 1_000
+        restarting = list[NodeId]()
+        for name, peer in self._node.state.peers.items():
+            absent_s = (context.clock.boottime_ms() - peer.since) / 1_000
+            info = context.cluster.peer_info().get(name)
+            if peer.standing is PeerStanding.LEFT and info is not None and info.config_digest != digest:
+                is_expected = absent_s < AGENT_RESTART_S and absent_s <= version_age_s
+            else:
+                is_unseen = peer.standing is PeerStanding.NEVER_HEARD and absent_s < dead_after_s
+                is_expected = is_unseen and version_age_s < AGENT_RESTART_S
+            if is_expected:
+                restarting.append(name)
+        return restarting
 
     def _check_rolling(self, change: RestartRequiredError) -> Rejection | None:
         """Return the reason why a rolling restart cannot activate a change while services run, or None."""

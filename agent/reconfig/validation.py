@@ -30,6 +30,7 @@ from agent.fencing.secretfiles import newly_exposed_secrets
 from agent.i18n import in_english
 from agent.plan.incidents import ConfigReplaced
 from agent.reconfig.arbiter_admission import check_change
+from agent.reconfig.host_addresses import find_missing_path_addresses, find_missing_service_addresses
 from agent.reconfig.impact import (
     altered_resources,
     describe_lost_replicas,
@@ -38,6 +39,7 @@ from agent.reconfig.impact import (
     exposed_to_change,
     find_disruptions,
 )
+from agent.reconfig.interruptions import ClientImpact
 from agent.reconfig.separation import find_separations
 from agent.reconfig.startup import StartupConfig, connectivity_errors
 from agent.runtime.context import ServiceContext
@@ -174,6 +176,18 @@ class ChangeValidator:
         if reasons:
             raise ConfigRejectedError(join_lines(*reasons))
 
+    async def check_addresses(self, config: Config) -> Text:
+        """Reject a new comm path address that this host lacks, and return warnings about other addresses."""
+        change = (self._context.config, config, self._context.me)
+        try:
+            errors = await self._disk.run(partial(find_missing_path_addresses, *change))
+            warnings = await self._disk.run(partial(find_missing_service_addresses, *change))
+        except OSError as error:
+            raise ConfigRejectedError(message("about", what="comm_path", why=str(error.strerror))) from error
+        if errors:
+            raise ConfigRejectedError(join_lines(*errors))
+        return join_lines(*warnings)
+
     async def validate(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
         """Validate `config`, and return the plan for activating it and the kits built from it.
 
@@ -253,8 +267,8 @@ class ChangeValidator:
         title = message("would-activate", source=str(config.source), digest=config.digest)
         return join_lines(title, effects or message("would-change-nothing-running"))
 
-    async def build_incident(self, text: str, name: str) -> ConfigReplaced:
-        """Build the incident with which `kage plan` simulates activating `text` on every node.
+    async def assess(self, text: str | None, name: str) -> tuple[ConfigReplaced, ClientImpact]:
+        """Return the incident that simulates activating `text` on every node, and the impact on clients.
 
         Raise LookupError if the configuration is invalid.
         """
@@ -263,13 +277,14 @@ class ChangeValidator:
         except ConfigRejectedError as error:
             raise LookupError(str(error)) from None
         change_plan = self.plan(config)
-        return ConfigReplaced(
+        incident = ConfigReplaced(
             cluster=config.cluster,
             replaced=change_plan.replaced,
             removed=change_plan.removed,
             grown=change_plan.grown,
             altered=altered_resources(self._context.config, config),
         )
+        return incident, ClientImpact(self._context.config, config, in_service(self._node))
 
     async def wait_for_peers(
         self, config: Config, tags: Collection[Tag], stop_timeout_s: float = 0.0

@@ -226,6 +226,9 @@ class FakeAgent:
         report = move_plan(PlanWanted(event="in-service", name=name))
         return replace(report, event="config-apply", remarks=[f"would: {text}"])
 
+    async def forecast_interruptions(self, text: str | None, name: str = "") -> list[Any]:
+        return []
+
     def watched(self) -> MonitoringStatus:
         return self.watched_state
 

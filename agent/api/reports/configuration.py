@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from agent.api.reports.commands import AnswerReport
+from agent.api.reports.plans import InterruptionView
 
 # Request timeout for a cluster-wide change. A slower change continues in the background.
 APPLIED_WITHIN_S = 65.0
@@ -47,6 +48,8 @@ class ChangeReport(AnswerReport, frozen=True, kw_only=True):
     notes: list[str] | None = None
     # The reasons of the nodes whose validation has failed. None from an agent up to 0.4.0.
     refusals: list[RefusalView] | None = None
+    # The effects on clients. None except in an accepted dry run, and from an agent up to 0.5.0.
+    interruptions: list[InterruptionView] | None = None
 
 
 class VersionView(msgspec.Struct, frozen=True, kw_only=True):

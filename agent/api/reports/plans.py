@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
 from agent.api.reports.history import TimelineStep
 
 EventName = Literal["node-lost", "path-lost", "resource-failed", "in-service", "leave", "upgrade"]
+ENDLESS_MS = (
+    2**31 - 1
+)  # The downtime of clients that lose a hierarchy permanently, although it keeps running.
 
 
 class PlanWanted(msgspec.Struct, forbid_unknown_fields=True):
@@ -33,9 +36,19 @@ class PlannedHierarchy(msgspec.Struct, frozen=True, kw_only=True):
     hierarchy: str
     before: str | None  # The node on which the hierarchy is in service, or None if there is none.
     after: str | None
-    out_ms: int  # Predicted downtime. If `after` is None, the downtime does not end.
+    out_ms: int  # Predicted downtime. It does not end if `after` is None, or if it is `ENDLESS_MS`.
     why_not: str = ""  # The reason why the hierarchy would not be in service on any node afterwards.
     steps: list[PlanStep] = []
+
+
+class InterruptionView(msgspec.Struct, frozen=True, kw_only=True):
+    """One way in which a configuration change affects clients."""
+
+    name: str  # The hierarchy or the managed pool.
+    # "lost" does not end, "outage" ends by itself, and "reset" breaks only the open connections.
+    kind: Literal["lost", "outage", "reset"]
+    text: str
+    phrase: dict[str, Any]  # The translatable form of `text`.
 
 
 class PlanReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,3 +63,5 @@ class PlanReport(msgspec.Struct, frozen=True, kw_only=True):
     # The reason why a node that would take over fails its checks. A command then needs `--force`.
     unready_target: str = ""
     obstacles: str = ""  # The reason why the stop on the owner would fail. A command then needs `--force`.
+    # The effects of a configuration change on clients. None for other events, and from an agent up to 0.5.0.
+    interruptions: list[InterruptionView] | None = None

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from starlette.requests import Request
@@ -13,6 +14,7 @@ from starlette.responses import Response
 
 from agent.api.reports import ChangeReport, ConfigReport, ConfigText, PlanReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S, RefusalView
+from agent.api.reports.plans import InterruptionView
 from agent.api.routes.core_commands import answer_report
 from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post, post
 from agent.api.transport.caller import current_caller
@@ -38,6 +40,7 @@ BODY_TIMEOUT_S = 10.0  # the time that a client gets to send a configuration
 RELOAD = "reload"  # the id of this node's latest reload
 LATEST = "latest"  # stands for the id of the latest cluster-wide change
 
+_Result = TypeVar("_Result", bound=Result)
 _QUERY = ("allow",)
 _VERSION_ID = re.compile(r"[0-9]{1,9}-[0-9a-f]{12}")
 _OUTCOMES: dict[Status, Literal["applied", "rejected", "pending"]] = {
@@ -140,6 +143,7 @@ class ConfigEndpoints:
         """Respond with the changes that reloading this node's configuration file would make."""
         async with asyncio.timeout(APPLIED_WITHIN_S):
             result = await self._reloader.preview(allow=_read_overrides(request))
+            result = _with_interruptions(result, await self._forecast_interruptions(result, None) or [])
         return command_response(answer_report(result))
 
     async def apply(self, request: Request) -> Response:
@@ -165,10 +169,25 @@ class ConfigEndpoints:
                 allow=_read_overrides(request),
                 timeout_s=None if params.timeout_ms is None else params.timeout_ms / 1_000,
             )
+            interruptions = None
+            if params.dry_run:
+                interruptions = await self._forecast_interruptions(result, params.text, params.name)
         if result.accepted:
             warnings = (*result.warnings, *forecast.remarks, *filter(None, [forecast.quorum_loss]))
             result = replace(result, warnings=warnings)
-        return command_response(_change_report(result, dry_run=params.dry_run))
+        report = _change_report(_with_interruptions(result, interruptions or []), dry_run=params.dry_run)
+        return command_response(msgspec.structs.replace(report, interruptions=interruptions))
+
+    async def _forecast_interruptions(
+        self, dry_run: Result, text: str | None, name: str = ""
+    ) -> list[InterruptionView] | None:
+        """Return the effects on clients of a change, or None if its dry run has rejected it."""
+        if not dry_run.accepted:
+            return None
+        try:
+            return await self._reports.forecast_interruptions(text, name)
+        except LookupError as error:
+            raise HttpError(409, str(error), "repeat the dry run") from None
 
     async def change(self, request: Request) -> Response:
         """Respond with the current result of the change named in the request path."""
@@ -236,6 +255,11 @@ def _read_overrides(request: Request) -> list[str]:
         error = f'invalid query parameter allow: "{unknown[0][:40]}" is not an override'
         raise HttpError(400, error, f"use {' or '.join(DATA_OVERRIDES)}, or repeat the parameter for both")
     return overrides
+
+
+def _with_interruptions(result: _Result, interruptions: Sequence[InterruptionView]) -> _Result:
+    """Add the effects on clients to the warnings of a dry run."""
+    return replace(result, warnings=(*result.warnings, *(view.text for view in interruptions)))
 
 
 def _change_report(result: ChangeResult, *, dry_run: bool = False) -> ChangeReport:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,11 +27,19 @@ from agent.api.reports import (
     TimelinesReport,
 )
 from agent.api.reports.balancers import BALANCERS
+from agent.api.reports.plans import InterruptionView
 from agent.api.reports.topology import TopologyReport
 from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
-from agent.api.views.plan import plan_report, to_incident, with_obstacles, with_readiness
+from agent.api.views.plan import (
+    interruption_views,
+    plan_report,
+    to_incident,
+    with_client_impact,
+    with_obstacles,
+    with_readiness,
+)
 from agent.api.views.quorum import VoteForecast, arbiter_view, forecast_change, forecast_departure
 from agent.api.views.readiness import ready_view
 from agent.api.views.readiness_notes import with_searched_notes
@@ -47,6 +56,7 @@ from agent.config.schema.rules import RuleTable
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.policy.conditions import may_be_clone
 from agent.executor.check_runner import MAX_CHECK_S
+from agent.plan.outcome import HierarchyOutcome
 from agent.pools.reports import MonitoringStatus
 from agent.reconfig.rejected_file import FileRejection
 from agent.reconfig.validation import ConfigRejectedError
@@ -277,12 +287,24 @@ class Facade:
         checked = await self._services.config_coordinator.apply(text, dry_run=True, name=name, allow=allow)
         if not checked.accepted:
             return PlanReport(event="config-apply", name=name, refused=checked.text, hierarchies=[])
-        simulation = await self._services.planner.simulate(
-            await self._services.reloader.validator.build_incident(text, name)
-        )
+        incident, impact = await self._services.reloader.validator.assess(text, name)
+        simulation = await self._services.planner.simulate(incident)
         forecast = await self.forecast_votes(text, name)
         remarks = [*checked.all_text.splitlines(), *forecast.remarks]
-        return plan_report("config-apply", name, simulation, remarks, quorum_loss=forecast.quorum_loss)
+        report = plan_report("config-apply", name, simulation, remarks, quorum_loss=forecast.quorum_loss)
+        return with_client_impact(report, impact, simulation.courses)
+
+    async def forecast_interruptions(self, text: str | None, name: str = "") -> list[InterruptionView]:
+        """Return the effects on clients of the accepted configuration `text`, by default of this node's file.
+
+        Raise `LookupError` if the configuration has become invalid.
+        """
+        incident, impact = await self._services.reloader.validator.assess(text, name)
+        outcomes = list[HierarchyOutcome]()
+        if impact.needs_simulation:
+            with suppress(LookupError):  # A dry run also works if a peer's state is unavailable.
+                outcomes = (await self._services.planner.simulate(incident)).courses
+        return interruption_views(impact, outcomes)
 
     def watched(self) -> MonitoringStatus:
         """Return the status of the managed pools and the health policies that this node supervises."""

@@ -9,13 +9,16 @@ from msgspec import structs
 
 from agent.api.analysis.timeline import TimedStep, action_steps, steps_until_owned
 from agent.api.reports import EventView, PlannedHierarchy, PlanReport, PlanStep, PlanWanted, StatusReport
+from agent.api.reports.plans import ENDLESS_MS, InterruptionView
 from agent.api.views.events import event_view
 from agent.core.effects import Notice
 from agent.core.enums import Action
 from agent.core.ids import HierarchyId, Instant, NodeId, PathId, Tag
 from agent.core.messages import BringInService
+from agent.i18n import in_english
 from agent.plan.incidents import Incident, NodeLeaves, NodeLost, PathLost, ResourceFailed
 from agent.plan.outcome import HierarchyOutcome
+from agent.reconfig.interruptions import ClientImpact
 from agent.runtime.stop_obstacles import Obstacle, describe_certain
 from agent.services.what_if import SimulationResult
 from agent.storage.notice_log import LoggedNotice
@@ -58,6 +61,36 @@ def plan_report(
         remarks=[*remarks, *_assumptions(simulation)],
         quorum_loss=quorum_loss,
         hierarchies=[_planned_hierarchy(course, events, simulation) for course in simulation.courses],
+    )
+
+
+def interruption_views(impact: ClientImpact, outcomes: Sequence[HierarchyOutcome]) -> list[InterruptionView]:
+    """Return the effects of a configuration change on clients, given the outcomes of its simulation."""
+    return [
+        InterruptionView(name=name, kind=kind, text=in_english(phrase), phrase=phrase)
+        for name, kind, phrase in impact.find_interruptions(outcomes)
+    ]
+
+
+def with_client_impact(
+    report: PlanReport, impact: ClientImpact, outcomes: Sequence[HierarchyOutcome]
+) -> PlanReport:
+    """Restate the plan of a configuration change from the clients' side, which the simulation ignores."""
+    interruptions = interruption_views(impact, outcomes)
+
+    def restate(planned: PlannedHierarchy) -> PlannedHierarchy:
+        service = impact.running.get(HierarchyId(planned.hierarchy))
+        kinds = {view.kind for view in interruptions if view.name == planned.hierarchy}
+        if service is None or not kinds:
+            return structs.replace(planned, out_ms=0)
+        # The simulation has no figure for a hierarchy of which only a part is in service.
+        out_ms = max(planned.out_ms if planned.before else 0, int("outage" in kinds))
+        if "lost" in kinds and planned.after is not None:
+            out_ms = ENDLESS_MS
+        return structs.replace(planned, before=planned.before or service.node, out_ms=out_ms)
+
+    return structs.replace(
+        report, hierarchies=[*map(restate, report.hierarchies)], interruptions=interruptions
     )
 
 

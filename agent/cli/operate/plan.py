@@ -9,6 +9,7 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import PlannedHierarchy, PlanReport, PlanWanted
 from agent.api.reports.configuration import APPLIED_WITHIN_S
+from agent.api.reports.plans import ENDLESS_MS
 from agent.cli import exits
 from agent.cli.common.standby import choose_standby
 from agent.cli.setup.config import read_overrides, read_validated_text
@@ -73,11 +74,13 @@ def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
     """Render a plan: the predicted outcome for each hierarchy, with its steps as a bar chart."""
     page: list[Grid | Row] = []
     for planned in report.hierarchies:
-        page += [Row(), _outcome(planned)]
+        page += [Row(), _outcome(planned, report)]
         if planned.why_not:
             page.append(Row((Cell(planned.why_not),), indent=2))
         if planned.steps:
             page.append(bar_chart(planned.steps, 0, width=width, bar=bar))
+    if report.interruptions:
+        page += [Row(), *(Row((Cell(f"warning: {view.text}", "bold red"),)) for view in report.interruptions)]
     estimated = [step.name for planned in report.hierarchies for step in planned.steps if step.measured == 0]
     if estimated:
         text = (
@@ -95,7 +98,7 @@ def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
     return page[1:] or [Row((Cell("No hierarchies are configured.", "dim"),))]
 
 
-def _outcome(planned: PlannedHierarchy) -> Row:
+def _outcome(planned: PlannedHierarchy, report: PlanReport) -> Row:
     before, after = planned.before, planned.after
     if after is None:
         return Row((Cell(planned.hierarchy, "bold"), Cell(f"  {INDEFINITE_OUTAGE}", "bold red")))
@@ -105,4 +108,8 @@ def _outcome(planned: PlannedHierarchy) -> Row:
     outage = (
         f"out of service for about {planned.out_ms / 1_000:.1f} s" if planned.out_ms else "no interruption"
     )
+    if planned.out_ms == ENDLESS_MS:
+        outage = "clients lose access"
+    elif not planned.out_ms and any(view.name == planned.hierarchy for view in report.interruptions or ()):
+        outage = "open connections are reset"
     return Row((Cell(planned.hierarchy, "bold"), Cell(f"  {placement}  "), Cell(outage, "bold")))

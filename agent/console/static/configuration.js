@@ -1,8 +1,10 @@
 // Dialog for editing the cluster configuration. A change can be applied only after a successful preview.
 import { html, useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
-import { Dialog, withCode } from "./dialog.js";
+import { Bars } from "./bars.js";
+import { Dialog, noBreak, withCode } from "./dialog.js";
 import { Predictions, fetchPlan } from "./plan.js";
-import { t } from "./words.js";
+import { shape } from "./shapes.js";
+import { eventText, t } from "./words.js";
 
 /** Return the report that a request responds with, or {error} with the text of its failure. */
 export async function fetchReport(model, target, body) {
@@ -30,8 +32,31 @@ export async function applyAndFollow(model, body) {
 }
 
 export const planChange = (model, text) => fetchPlan(model, "/v1/config/plan", { text }, APPLY_TIMEOUT_MS);
-export const isApplicable = (plan) => plan && !plan.refused && !plan.unknown;
-export const ChangePlan = ({ plan }) => html`<div role="status">${!plan ? t("asking") : plan.refused ? html`<pre lang="en">${withCode(plan.refused)}</pre>` : html`<${Predictions} plan=${plan} />`}</div>`;
+export const isApplicable = (plan) => plan && !plan.refused && !plan.unknown && !plan.quorum_loss;
+
+/** Render what the clients of one hierarchy or pool would notice. A pool has no `prediction`. */
+function ClientEffect({ name, interruptions, prediction = {} }) {
+  const { before, after, why_not: whyNot, steps = [] } = prediction;
+  const warning = ({ lang, text }) => html`<p key=${text} class="lead" lang=${lang}>${shape("osf")} <b>${noBreak(text)}</b></p>`;
+  const idle = html`${t("plan-no-clients")} ${after ? noBreak(t("plan-starts", { node: after })) : html`${t("plan-stays-stopped")} <span lang="en">${whyNot}</span>`}`;
+  const hasOutage = steps.length > 0 && interruptions.some(({ kind }) => kind === "outage");
+  return html`<section class="effect"><h3>${name}</h3>
+    ${interruptions.length > 0 ? interruptions.map(eventText).map(warning) : html`<p class="lead">${before ? t("plan-no-outage") : idle}</p>`}
+    ${hasOutage && html`<${Bars} steps=${steps} total=${Math.max(...steps.map((step) => step.start_ms + step.length_ms))} totalLabel="in-all" expected />`}</section>`;
+}
+
+function ClientEffects({ plan }) {
+  // The page may be connected to the console of a node that runs an earlier release.
+  if (!plan.interruptions) return html`<${Predictions} plan=${plan} />`;
+  const names = new Set([...plan.interruptions.map(({ name }) => name), ...plan.hierarchies.map(({ hierarchy }) => hierarchy)]);
+  return html`${[...names].map((name) => html`<${ClientEffect} key=${name} name=${name} interruptions=${plan.interruptions.filter((item) => item.name === name)}
+    prediction=${plan.hierarchies.find(({ hierarchy }) => hierarchy === name)} />`)}<${Predictions} plan=${{ ...plan, hierarchies: [] }} />`;
+}
+
+export function ChangePlan({ plan }) {
+  const refusal = plan?.refused || plan?.quorum_loss;
+  return html`<div role="status">${!plan ? t("asking") : refusal ? html`<pre lang="en">${withCode(refusal)}</pre>` : html`<${ClientEffects} plan=${plan} />`}</div>`;
+}
 
 export function Configuration({ model }) {
   const [active, setActive] = useState(null); // The active configuration.

@@ -5,6 +5,10 @@ import { Dialog, withCode } from "./dialog.js";
 import { shape } from "./shapes.js";
 import { t } from "./words.js";
 
+/** Return an error as {text, lang}. A plain string is English. */
+const localized = (error) => (typeof error === "string" ? { text: error, lang: "en" } : error);
+const ErrorText = ({ error, ...attributes }) => html`<p class="error" ...${attributes} lang=${localized(error)?.lang}>${error && html`${shape("osf")} ${withCode(localized(error).text)}`}</p>`;
+
 /** Render the control for a scalar, or for one item of a list. */
 function Control({ field, value, onValue, ...attributes }) {
   const shared = { ...attributes, value, onInput: (event) => onValue(event.currentTarget.value) };
@@ -33,7 +37,7 @@ function Field({ field, value, error, onValue }) {
   return html`<div class="field"><label for=${id}>${field.label ?? html`<code>${label}</code>`}${field.required && html` <span class="soft">${t("field-required")}</span>`}</label>
     ${field.secret && !isRevealed && !error ? html`<button type="button" class="plain" id=${id} aria-label=${`${t("show-values")} ${label}`} onClick=${() => setRevealed(true)}>${t("show-values")}</button>` : controls}
     ${field.suggestions && html`<datalist id="${id}-list">${field.suggestions.map(([suggestion, note]) => html`<option key=${suggestion} value=${suggestion}>${note}</option>`)}</datalist>`}
-    <p class="error" id="${id}-error" lang=${field.label && error === t("field-invalid") ? undefined : "en"}>${error && html`${shape("osf")} ${withCode(error)}`}</p>
+    <${ErrorText} id="${id}-error" error=${error === t("field-invalid") ? { text: error } : error} />
     <p class="soft" id="${id}-help" lang=${field.label ? undefined : "en"}>${withCode(field.help ?? "")}${facts.length > 0 && html` <i>${facts.join("; ")}</i>`}</p></div>`;
 }
 
@@ -42,6 +46,7 @@ function Field({ field, value, error, onValue }) {
  * ([value, note] pairs), secret and group. `value` is a string, a boolean, or an array for a list. The fields of a group are collapsed
  * under that title unless one has a value or an error. A field with `onChange` starts the fields after it afresh.
  * `submit` gets the entries by key, and resolves to nothing on success, or else to {errors, error}: by key, and for the form.
+ * An error is English text, or {text, lang}.
  * `confirm` is that of `Dialog`, without `submit`. */
 export function Form({ model, heading, fields, confirm, submit, children }) {
   const form = useRef(null);
@@ -76,5 +81,5 @@ export function Form({ model, heading, fields, confirm, submit, children }) {
   return html`<${Dialog} model=${model} heading=${heading} confirm=${{ ...confirm, form: "form" }} cancelLabel=${t("go-on")} hasEdits=${hasEdits}>
     <form id="form" ref=${form} aria-busy=${isBusy} onSubmit=${onSubmit}>${children}${inGroup("").map(renderField)}
       ${[...new Set(fields.map(({ group }) => group))].filter(Boolean).map(renderGroup)}
-      <p class="error" role="alert" lang="en">${error && html`${shape("osf")} ${withCode(error)}`}</p></form><//>`;
+      <${ErrorText} role="alert" error=${error} /></form><//>`;
 }
