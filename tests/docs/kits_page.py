@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +21,7 @@ from tests.docs.value_column import shorten_values
 
 ROOT = Path(__file__).parents[2]
 NODES = [NodeId("db-01"), NodeId("db-02")]
+_SAME_ON_ALL_NODES = re.compile(r"(?m)^(\| `\w+`)(.*) It must be the same on all nodes\. \|$")
 INTRODUCTION = """\
 # Recovery kit parameters
 
@@ -27,8 +29,9 @@ This page is generated from the code by `make reference`. A test checks that it 
 
 Set a kit's parameters in the table of the resource, together with
 [the keys that are common to all resources](toml.md#hierarchynameresourcetag). To set a different value on one
-node, prefix the key with the node: `node.db-02.device = "ens6"`. Each kit's own page describes what its
-actions do and when its checks fail.
+node, prefix the key with the node: `node.db-02.device = "ens6"`. A parameter with \\* must be the same on all
+nodes. [Choose recovery kits](../how-to/choose-kits.md) gives the purpose of each kit, and the kit's own page
+describes what its actions do and when its checks fail.
 
 A kit's section lists the IAM permissions that its `example.toml` needs, if there are any. Run
 `kage iam-policy` to print the exact permissions for your own configuration.
@@ -45,7 +48,7 @@ def _section(kind: str) -> str:
     interval = format_duration(kit.default_check_interval_ms)
     lines = [
         f"## `{kind}`\n",
-        f"{kit.summary[:1].upper()}{kit.summary[1:]}. The default `check_interval` is {interval}.",
+        f"The default `check_interval` is {interval}.",
         f"See the [kit's documentation](../../recovery_kits/{folder}/README.md) and its",
         f"[example](../../recovery_kits/{folder}/example.toml).\n",
         _parameters(kind),
@@ -58,7 +61,9 @@ def _parameters(kind: str) -> str:
     """Return the table of the kit's parameters, or a link to the first kit that has the same table."""
     table = markdown_table(kits()[kind].Parameters)
     first = next(other for other in sorted(BUILT_IN) if markdown_table(kits()[other].Parameters) == table)
-    return table if first == kind else f"The parameters are the same as those of [`{first}`](#{first})."
+    if first != kind:
+        return f"The parameters are the same as those of [`{first}`](#{first})."
+    return _SAME_ON_ALL_NODES.sub(r"\1\\*\2 |", table)
 
 
 def _permissions_table(kind: str, folder: str) -> Iterator[str]:
