@@ -81,7 +81,7 @@ ALLOWED = {
         "agent.pools.gateways",
         "agent.config.errors",
         "agent.config.ports",
-        "agent.config.toml.host_port",
+        *(f"agent.config.toml.{name}" for name in ("exports", "host_port", "spelling", "typed")),
     ),
     "agent.console": (
         "agent.i18n",

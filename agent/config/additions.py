@@ -15,8 +15,10 @@ from agent.config.resolve.resources import Kits
 from agent.config.schema import health_check
 from agent.config.schema.balancer_pools import is_named_member
 from agent.config.tables import RECORDS_SINCE
+from agent.config.toml.durations import DAYS_SINCE, has_days, to_portable
 from agent.config.toml.positions import show_key
-from agent.config.toml.reader import parameters_of
+from agent.config.toml.reader import Parameter, parameters_of
+from agent.config.toml.values import Duration, item_type, unwrap
 from agent.core.effects import Kind
 from recovery_kits import registry
 
@@ -40,6 +42,7 @@ def find_additions(document: dict[str, Any], kits: Kits | None = None) -> dict[s
             found |= {
                 f'{key} = "{value}"': since for value, since in parameter.values_since if value in given
             }
+            found |= dict.fromkeys(_find_days(parameter, given), DAYS_SINCE)
     found |= {show_key(where): RECORDS_SINCE for where, _ in find_tables(document, "unprotected.*")}
     for where, pool in find_tables(document, "pool.*"):
         if any(map(is_named_member, pool.get("members", ()))):
@@ -61,3 +64,10 @@ def find_additions(document: dict[str, Any], kits: Kits | None = None) -> dict[s
             if kind.value in kinds and kind.since >= FIRST_CHECKED_VERSION
         }
     return found
+
+
+def _find_days(parameter: Parameter, values: list[Any]) -> list[str]:
+    """Describe each duration in days among a key's values, with the spelling that older agents read."""
+    if unwrap(item_type(parameter.hint))[0] != (Duration,):
+        return []
+    return [f'{parameter.key} = "{text}" (= "{to_portable(text)}")' for text in filter(has_days, values)]

@@ -10,13 +10,12 @@ Invariants:
 from __future__ import annotations
 
 import difflib
-import re
+import itertools
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from enum import Enum, EnumMeta
+from collections import Counter
+from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, get_args, get_origin
+from typing import Any, NamedTuple, get_origin
 
 import msgspec
 from msgspec.structs import replace
@@ -25,6 +24,7 @@ from agent.config.aliases import aliases_of
 from agent.config.deletion import delete_hierarchy
 from agent.config.edit import with_nodes
 from agent.config.errors import ConfigError, Problem
+from agent.config.form_values import Entry, choices_of, from_entry, to_entry, to_text
 from agent.config.layout import find_tables
 from agent.config.load import parse
 from agent.config.model import Address, Config
@@ -38,11 +38,12 @@ from agent.config.toml.editor import ConfigEditError, TomlEditor
 from agent.config.toml.host_port import HostPort
 from agent.config.toml.positions import KeyPath, show_key
 from agent.config.toml.reader import Parameter, inner_table, parameters_of
+from agent.config.toml.spelling import fold
 from agent.config.toml.values import Problems, convert, show, unwrap
+from agent.config.unusable import find_unusable
 from agent.decoding import convert as convert_document
 
 NEW = "*"  # Stands for the name of a table that is being added, and is the key of the field for that name.
-Entry = str | list[str]  # The content of a field. An empty one means that the key is not set.
 
 
 class FormRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -155,12 +156,15 @@ class Form:
         """Write the request's values to its text, or delete its table, and validate the result."""
         request, table = self._request, self._table
         if self._is_new:
-            table = (*table[:-1], str(request.values.get(NEW, "")))
+            table = (*table[:-1], fold(str(request.values.get(NEW, ""))))
         unchanged = Draft(text=request.text, outline=self._outline, runners=self._runners)
-        if errors := dict(self._check_entries(table)):
-            return replace(unchanged, errors=errors)
-        text = self._delete() if request.delete and table and not self._is_new else self._write(table)
+        errors = dict(self._check_entries(table))
+        if NEW in errors:  # The mistakes in the other fields are found under a provisional name.
+            table = (*table[:-1], _find_unused_name(_lookup(self._document, table[:-1]) or {}))
+        is_deletion = request.delete and table and not self._is_new
+        text = self._delete() if is_deletion else self._write(table, skipped=errors.keys())
         problems = _validate(text, self._kits, active)
+        refusals = [*problems, *self._find_new_unusable(text)]
         for slot in () if request.delete else self._slots:
             keys = [show_key((*table, *slot.path))]
             if slot.field.node and slot.field.required and not request.values.get(slot.field.key):
@@ -169,10 +173,10 @@ class Form:
                 keys += [problem.key for problem in problems if problem.key.endswith(".depends_on")]
             if found := [
                 problem.message
-                for problem in problems
+                for problem in refusals
                 if problem.key in keys or (slot.is_table and problem.key.startswith(f"{keys[0]}."))
             ]:
-                errors[slot.field.key] = "\n".join(found)
+                errors.setdefault(slot.field.key, "\n".join(found))
         if errors:
             return replace(unchanged, errors=errors)
         diff = list(difflib.unified_diff(active.text.splitlines(), text.splitlines(), n=2, lineterm=""))
@@ -194,15 +198,23 @@ class Form:
             elif slots[key].is_table and not all("=" in item for item in entry):
                 yield key, "write each item as KEY=VALUE"
 
-    def _write(self, table: KeyPath) -> str:
-        editor, values = TomlEditor(self._request.text), self._request.values
+    def _find_new_unusable(self, text: str) -> Iterator[Problem]:
+        """Yield an error for each value of `text` that cannot work, unless the submitted text has it too."""
+        before = Counter(find_unusable(self._document, self._kits))
+        for found in Counter(find_unusable(tomllib.loads(text), self._kits)) - before:
+            yield Problem(0, show_key(found.where), found.message)
+
+    def _write(self, table: KeyPath, *, skipped: Container[str]) -> str:
+        editor = TomlEditor(self._request.text)
+        values = {key: entry for key, entry in self._request.values.items() if key not in skipped}
         if self._is_new:
             editor.add_table(table)
         for field, path, parameter in self._slots:
             entry, before = values.get(field.key, field.value), _lookup(editor.values, (*table, *path))
-            if field.key != NEW and entry != _to_entry(before, parameter.hint):
-                _update(editor, (*table, *path), _from_entry(entry, parameter.hint, before), keep=len(table))
-        if len(table) == 2 and table[0] == "hierarchy" and (nodes := values.get("nodes")):
+            if field.key != NEW and entry != to_entry(before, parameter.hint):
+                _update(editor, (*table, *path), from_entry(entry, parameter, before), keep=len(table))
+        if len(table) == 2 and table[0] == "hierarchy" and values.get("nodes"):
+            nodes = _lookup(editor.values, (*table, "nodes")) or []
             return with_nodes(editor.text(), str(table[1]), nodes)  # This deletes obsolete overrides.
         return editor.text()
 
@@ -323,12 +335,12 @@ class Form:
     def _slot(self, path: KeyPath, parameter: Parameter, **changes: Any) -> _Slot:
         where, hint = (*self._table, *path), parameter.hint
         value = _lookup(self._document, where)
-        choices = [_to_text(choice) for choice in _choices_of(hint)] or None
+        choices = [to_text(choice) for choice in choices_of(hint)] or None
         if inner_table(hint) is Pool:
             choices = [str(pool[-1]) for pool, _ in find_tables(self._document, "pool.*")]
         field = FormField(
             key=show_key(path),
-            value=_to_entry(value, hint),
+            value=to_entry(value, hint),
             required=parameter.required,
             help=describe_parameter(parameter),
             expected=describe_type(parameter),
@@ -342,6 +354,10 @@ class Form:
 
 def _required(key: str, hint: Any) -> Parameter:
     return Parameter(key, key, hint, required=True, default=None, description="")
+
+
+def _find_unused_name(names: Container[str]) -> str:
+    return next(name for number in itertools.count(1) if (name := f"new-{number}") not in names)
 
 
 def _change(slot: _Slot, **changes: Any) -> _Slot:
@@ -389,57 +405,3 @@ def _update(editor: TomlEditor, path: KeyPath, value: Any, *, keep: int) -> None
         editor.set_list(path, value)
     elif value != before or type(value) is not type(before):
         editor.set(path, value)
-
-
-def _item_type(hint: Any) -> Any:
-    """Return the type of the items of a list or a table, or `hint` itself if it is a scalar type."""
-    first = unwrap(hint)[0][0]
-    origin = get_origin(first)
-    return get_args(first)[origin is Mapping] if origin in (tuple, Mapping) else hint
-
-
-def _choices_of(hint: Any) -> Sequence[Any]:
-    """Return all values that a scalar or the items of a list can have, or nothing if the type is open."""
-    first, *others = unwrap(_item_type(hint))[0]
-    if others or get_origin(unwrap(hint)[0][0]) is Mapping:
-        return ()
-    if isinstance(first, EnumMeta):
-        return [member.value for member in list[Enum](first)]
-    return (True, False) if first is bool else get_args(first) if get_origin(first) is Literal else ()
-
-
-def _to_text(value: Any) -> str:
-    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
-
-
-def _to_entry(value: Any, hint: Any) -> Entry:
-    if _item_type(hint) is hint:
-        return _to_text(value)
-    if isinstance(value, dict):
-        return [f"{key}={_to_text(item)}" for key, item in value.items()]
-    return [_to_text(item) for item in value] if isinstance(value, list) else []
-
-
-def _from_entry(entry: Entry, hint: Any, before: Any) -> Any:
-    """Convert the content of a field to a TOML value, or to None if it is empty."""
-    if not entry:
-        return None
-    if isinstance(entry, str):
-        return _from_text(entry, hint)
-    if get_origin(unwrap(hint)[0][0]) is tuple:
-        return [_from_text(item, _item_type(hint)) for item in entry]
-    # An unchanged item keeps its type, such as an integer where a string is also allowed.
-    known = {(key, _to_text(item)): item for key, item in before.items()} if isinstance(before, dict) else {}
-    pairs = (item.split("=", 1) for item in entry)
-    return {key: known.get((key, text), _from_text(text, _item_type(hint))) for key, text in pairs}
-
-
-def _from_text(text: str, hint: Any) -> Any:
-    types = unwrap(hint)[0]
-    if str not in types:
-        if {int, float} & set(types) and re.fullmatch(r"-?[0-9]{1,18}", text):
-            return int(text)
-        if float in types:
-            with suppress(ValueError):
-                return float(text)
-    return next((choice for choice in _choices_of(hint) if _to_text(choice) == text), text)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from agent.config import records
+from agent.config import records, unusable
 from agent.config.additions import find_additions
 from agent.config.aliases import resolve_aliases
 from agent.config.errors import Borne, ConfigError, Excess, Loopback, Problem
@@ -215,6 +215,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
             *contradictions.notes(document, draft.hierarchies, paths, kits=kits, problems=problems),
             *unmatchable.notes(document, problems),
             *ineffective.notes(document, setups, problems),
+            *(redact(note, secrets) for note in unusable.notes(document, kits, problems)),
             *records.notes(text, document),
             *(f"{show_key(where)}: {redact(reason, secrets)}" for where, reason in violations.values()),
         ),

@@ -17,13 +17,14 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.config.ports import CLUSTER_PORT
+from agent.config.toml import typed
+from agent.config.toml.durations import DAY_MS as DAY_MS  # noqa: PLC0414 (re-export)
 from agent.config.toml.durations import format_duration
 from agent.config.toml.host_port import HostPort
+from agent.config.toml.typed import MAX_BACKUP_INTERVAL_MS, MIN_BACKUP_INTERVAL_MS
 from agent.core.enums import OnAuthorityLost, OnShutdown, Quorum, Switchback
 from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits, Resource
 
-DAY_MS = 86_400_000
-MIN_BACKUP_INTERVAL_MS, MAX_BACKUP_INTERVAL_MS = 900_000, 31 * DAY_MS
 MAX_KEPT_BACKUPS = 3_000  # Every pass of the schedule lists all of them.
 # The values of a hierarchy's `defaults`, and the protocol version that introduced the key.
 ORIGINAL_DEFAULTS: Final = "0.5"
@@ -44,14 +45,14 @@ Name = Annotated[
     str,
     Meta(
         title='a name of at most 63 letters, digits, "-", "_" or "." that starts with a letter or digit,',
-        pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z",
+        pattern=typed.NAME_PATTERN,
         examples=["app-01"],
     ),
 ]
-Port = Annotated[int, Meta(ge=1, le=65_535)]
+Port = Annotated[int, Meta(ge=typed.MIN_PORT, le=typed.MAX_PORT)]
 Region = Annotated[
     str,
-    Meta(title="an AWS region", pattern=r"^[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}\Z", examples=["ap-northeast-1"]),
+    Meta(title="an AWS region", pattern=typed.REGION_PATTERN, examples=["ap-northeast-1"]),
 ]
 MailAddress = Annotated[
     str,
@@ -233,7 +234,8 @@ class ClusterTable:
             description="The virtual IP address that `kage protect` gives to a service by default. "
             "`kage init --vip` sets this key. Changing it does not affect a service that is already "
             "protected.",
-            extra={"since": RECORDS_SINCE},
+            examples=["10.1.0.10"],
+            extra={"since": RECORDS_SINCE, "rule": typed.VIRTUAL_ADDRESS},
         ),
     ] = None
     recipients: Annotated[
@@ -241,7 +243,7 @@ class ClusterTable:
         Meta(
             description="The addresses for `--notify` in the `kage aws setup` command that `kage init` and "
             "`kage node` print. `kage init --notify` sets this key. Changing it subscribes no address.",
-            extra={"since": RECORDS_SINCE, "safe": True},
+            extra={"since": RECORDS_SINCE, "safe": True, "rule": typed.RECIPIENT},
         ),
     ] = ()
 

@@ -8,19 +8,16 @@ Invariants:
 from __future__ import annotations
 
 import posixpath
-import re
 import uuid
 from dataclasses import dataclass
-from ipaddress import ip_network
 from pathlib import Path
 from typing import Annotated
 
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-
-_CLIENT = re.compile(r"([^()\s]+?)(?:\(([^()\s]*)\))?")
-_ANY_CLIENT = "*"
+from agent.config.toml.exports import EXPORT_LINE, parse_client
+from agent.config.toml.spelling import InvalidValueError
 
 
 @dataclass(frozen=True)
@@ -50,15 +47,14 @@ class NfsParameters:
     """The `nfs` kit's parameters."""
 
     exports: Annotated[
-        tuple[str, ...],
+        tuple[Annotated[str, Meta(examples=["/mnt/DIR1/share 10.0.1.0/24(rw)"])], ...],
         Meta(
             description="The exports, each as a line of exports(5): a directory on the protected filesystem, "
             "followed by its clients and their options. A missing directory is created. A client is an "
             "address, a network or *. Host names are not allowed, because a failover would then depend on "
             "DNS. By default, each export gets no_subtree_check and an fsid derived from its path.",
             min_length=1,
-            examples=["/mnt/DIR1/share 10.0.1.0/24(rw) 10.0.4.0/24(ro)"],
-            extra={"safe": True},
+            extra={"safe": True, "rule": EXPORT_LINE},
         ),
     ]
     state: Annotated[
@@ -126,26 +122,15 @@ def _parse_export_line(line: str) -> list[NfsExport]:
 
 
 def _parse_client(path: str, text: str) -> tuple[str, str]:
-    match = _CLIENT.fullmatch(text)
-    if match is None:
-        raise BadParameter("exports", f"{text!r} is not a valid client. Use the form 10.0.0.0/16(rw)")
-    name, options = match[1], [option for option in (match[2] or "").split(",") if option]
-    if "async" in options:
-        raise BadParameter(
-            "exports", f"{path} has the option async, which can lose acknowledged writes. Remove it"
-        )
+    try:
+        client, options = parse_client(text)
+    except InvalidValueError as error:
+        raise BadParameter("exports", f"{path}: {error}") from error
     if not {"subtree_check", "no_subtree_check"} & set(options):
         options.append("no_subtree_check")
     if not any(option.startswith("fsid=") for option in options):
         options.append(f"fsid={uuid.uuid5(uuid.NAMESPACE_URL, f'file://{path}')}")
-    if name == _ANY_CLIENT:
-        return name, ",".join(options)
-    try:
-        network = ip_network(name)
-    except ValueError as error:
-        raise BadParameter("exports", f"{name} is not an address, a network or *: {error}") from error
-    # A single address is written as a network, because exportfs(8) would look up a bare address in DNS.
-    return str(network), ",".join(options)
+    return client, ",".join(options)
 
 
 def _check_conflicts(exports: list[NfsExport]) -> None:

@@ -9,6 +9,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
+from agent.config.toml.typed import VPC_PATTERN
 from recovery_kits.aws.eni_lookup import DeviceParameter, InterfaceParameter
 from recovery_kits.aws.roles import RoleArn
 from recovery_kits.route.tables import PrefixListId, TableId
@@ -16,7 +17,7 @@ from recovery_kits.route.tables import PrefixListId, TableId
 BY_VIP = "vip"
 # The characters that EC2 filters and IAM conditions treat literally. A tag value may also contain "=".
 _TAG_TEXT = r"\w .:/@+-"
-VpcId = Annotated[str, Meta(pattern=r"^vpc-[0-9a-f]{8,17}\Z", examples=["vpc-0123456789abcdef0"])]
+VpcId = Annotated[str, Meta(pattern=VPC_PATTERN, examples=["vpc-0123456789abcdef0"])]
 
 
 @dataclass(frozen=True, kw_only=True)

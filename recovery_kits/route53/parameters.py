@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
+from agent.config.toml.typed import FOLDED
 from recovery_kits.aws.roles import RoleArn
 from recovery_kits.contract import CommandFailed, Tools
 
@@ -54,7 +55,7 @@ class Route53Parameters:
             description="This node's IP address, or its DNS name for a CNAME record. Defaults to the address "
             "of `device` if that is set, and otherwise to the address of the highest-priority comm path.",
             examples=["10.0.3.4"],
-            extra={"safe": True},
+            extra={"safe": True, "rule": FOLDED},
         ),
     ] = None
     device: Annotated[

@@ -27,8 +27,11 @@ from agent.api.routes.evidence import current_health
 from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get
 from agent.api.transport.responses import HttpError, to_json
 from agent.api.views.facade import ClusterHistory
+from agent.config.toml.spelling import fold
 from agent.decoding import convert
 from agent.system.timeslice import run_in_slices
+
+_NUMBERS = ("since", "until", "limit")  # The query parameters that are numbers.
 
 
 class HistoryEndpoints:
@@ -153,8 +156,9 @@ def _filter_events(
 
 
 def _parse_query(request: Request) -> tuple[HistoryQuery, dict[str, int]]:
+    values = {key: fold(text) if key in _NUMBERS else text for key, text in request.query_params.items()}
     try:
-        query = convert(dict(request.query_params), HistoryQuery, strict=False)
+        query = convert(values, HistoryQuery, strict=False)
     except msgspec.ValidationError as error:
         raise HttpError(
             400, f"invalid query parameters: {error}", "GET /v1/openapi.json lists the API"

@@ -13,6 +13,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
 from agent.api.reports import AnswerReport
+from agent.config.toml.typed import parse_integer
 from agent.decoding import decode_json
 
 T = TypeVar("T")
@@ -58,16 +59,11 @@ def decode(body: bytes, body_type: type[T], hint: str) -> T:
 def read_number(request: Request, name: str, *, default: int, minimum: int, maximum: int) -> int:
     """Return the integer query parameter `name`. Raise `HttpError` if it is malformed or out of range."""
     text = request.query_params.get(name, str(default))
-    if (
-        text.isascii()
-        and text.isdigit()
-        and len(text) <= len(str(MAX_EVENT_ID))
-        and minimum <= int(text) <= maximum
-    ):
-        return int(text)
-    raise HttpError(
-        400, f'invalid query parameter {name}: "{text[:40]}" is not an integer from {minimum} to {maximum}'
-    )
+    try:
+        return parse_integer(text, minimum, maximum)
+    except ValueError:
+        reason = f'"{text[:40]}" is not an integer from {minimum} to {maximum}'
+        raise HttpError(400, f"invalid query parameter {name}: {reason}") from None
 
 
 def to_json(report: object, status: int = 200) -> Response:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import re
-from argparse import ArgumentParser, ArgumentTypeError
+from argparse import ArgumentParser
+
+from agent.cli.parser.values import address, folded, identifier
 
 
 def add_entry_point_options(parser: ArgumentParser, verb: str) -> None:
@@ -19,25 +20,18 @@ def add_entry_point_options(parser: ArgumentParser, verb: str) -> None:
 
 
 def _elastic_ip(text: str) -> str:
-    return _require(
-        text, r"eipalloc-[0-9a-f]{8,17}|(\d{1,3}\.){3}\d{1,3}", "an IPv4 address or an allocation ID"
-    )
+    pattern = r"eipalloc-[0-9a-f]{8,17}|[0-9.]+"
+    name = identifier(text, pattern, "Elastic IP", "an IPv4 address or an allocation ID")
+    return name if name.startswith("eipalloc-") else str(address(name))
 
 
 def _dns_name(text: str) -> str:
-    name, colon, zone = text.partition(":")
+    name, colon, zone = folded(text).partition(":")
     pattern = r"([a-z0-9_][a-z0-9_-]{0,62}\.)+[a-z][a-z0-9-]{0,62}(:Z[A-Z0-9]{1,31})?"
-    return _require(
-        name.lower().removesuffix(".") + colon + zone, pattern, "a DNS name such as app.example.com"
-    )
+    name = name.lower().removesuffix(".")
+    return identifier(name + colon + zone, pattern, "name", "a DNS name such as app.example.com")
 
 
 def _target_group(text: str) -> str:
     pattern = r"[A-Za-z0-9-]{1,32}|arn:[a-z-]+:elasticloadbalancing:[a-z0-9-]+:\d{12}:targetgroup/[\w/-]+"
-    return _require(text, pattern, "the name or the ARN of a target group")
-
-
-def _require(text: str, pattern: str, expected: str) -> str:
-    if not re.fullmatch(pattern, text, re.ASCII):
-        raise ArgumentTypeError(f'"{text}" is not {expected}')
-    return text
+    return identifier(text, pattern, "target group", "the name or the ARN of a target group")

@@ -126,7 +126,7 @@ def _aws_setup(actions: CommandGroup) -> None:
     _add_second_path(parser, "--nodes and --witness")
     parser.add_argument(
         "--route-tables",
-        type=lambda text: [table.strip() for table in text.split(",")],
+        type=values.identifiers,
         action="extend",
         default=[],
         metavar="ID,ID",
@@ -141,7 +141,9 @@ def _aws_setup(actions: CommandGroup) -> None:
     )
     add_entry_point_options(parser, "allow the nodes to point")
     add_backup_permissions(parser)
-    parser.add_argument("--vpc", metavar="ID", help="the nodes' VPC, if several VPCs have their addresses")
+    parser.add_argument(
+        "--vpc", type=values.folded, metavar="ID", help="the nodes' VPC, if several VPCs have their addresses"
+    )
     _add_notify(parser)
     parser.add_argument(
         "--create-role", action="store_true", help="create an IAM role for the nodes that have none"
@@ -178,7 +180,12 @@ def _aws_teardown(actions: CommandGroup) -> None:
         "undo `kage aws setup` after the cluster is destroyed or its instances are terminated",
     )
     parser.add_argument("name", type=values.cluster_name, metavar="CLUSTER", help="the cluster's name")
-    parser.add_argument("--vpc", metavar="ID", help="the cluster's VPC (default: the only one that has it)")
+    parser.add_argument(
+        "--vpc",
+        type=values.folded,
+        metavar="ID",
+        help="the cluster's VPC (default: the only one that has it)",
+    )
     parser.add_argument(
         "--assume-destroyed",
         action="store_true",

@@ -14,7 +14,7 @@ from agent.cli.parser.builder import (
     add_state_dir,
     add_wait_options,
 )
-from agent.cli.parser.values import duration_ms, long_duration_ms, task_number
+from agent.cli.parser.values import duration_ms, task_number
 
 _STOP_ALL_HELP = "stop all pools and hierarchies, in reverse dependency order"
 
@@ -236,7 +236,7 @@ def _maintenance(commands: CommandGroup) -> None:
     )
     turn_on.add_argument(
         "--for",
-        type=long_duration_ms,
+        type=duration_ms,
         dest="for_ms",
         metavar="TIME",
         help="end maintenance mode automatically after this time (default: 4h)",
@@ -272,7 +272,7 @@ def _drain(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "--for",
-        type=long_duration_ms,
+        type=duration_ms,
         dest="for_ms",
         metavar="TIME",
         help="end the drain automatically after this time (default: drain until --end)",
@@ -311,7 +311,7 @@ def _pool(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "--for",
-        type=long_duration_ms,
+        type=duration_ms,
         dest="for_ms",
         metavar="TIME",
         help="revert to the configured mode after this time (default: keep the mode until it is changed)",
@@ -326,7 +326,7 @@ def _pool(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "--settle",
-        type=long_duration_ms,
+        type=duration_ms,
         dest="settle_ms",
         metavar="TIME",
         help="how long each instance must stay up before the next one is restarted (default: 1min)",
@@ -340,7 +340,7 @@ def _rule(commands: CommandGroup) -> None:
     parser.add_argument("state", choices=("on", "off"), help="the new state of the rule")
     parser.add_argument(
         "--for",
-        type=long_duration_ms,
+        type=duration_ms,
         dest="for_ms",
         metavar="TIME",
         help="revert to the configured state after this time (default: keep the state until it is changed)",

@@ -2,40 +2,13 @@
 
 from __future__ import annotations
 
-import re
-from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
-from pathlib import Path
+from argparse import ArgumentParser, BooleanOptionalAction
 
+from agent.cli.parser import values
 from agent.cli.parser.builder import CommandGroup, add_state_dir, add_timeout
 from agent.cli.parser.entry_points import add_entry_point_options
 from agent.cli.parser.guided import add_plan_options
 from agent.cli.parser.snapshots import add_schedule_options
-from agent.cli.parser.values import absolute_path, virtual_address
-
-
-def _hierarchy_name(text: str) -> str:
-    """Validate the name of a hierarchy, which also becomes part of a mount point and of a file name."""
-    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", text):
-        raise ArgumentTypeError(f'"{text}" is not a valid name: use letters, digits, "-", "_" and "."')
-    return text
-
-
-def _exports(text: str) -> list[tuple[Path, str]]:
-    """Parse `DIRECTORY=NETWORK,NETWORK(OPTIONS)` into pairs of a directory and a client of exports(5)."""
-    client = r"[0-9A-Fa-f.:/]+(?:\([\w,=:@/.-]+\))?"
-    match = re.fullmatch(rf"([\w/.@+-]+)=({client}(?:,{client})*)", text, re.ASCII)
-    if not match:
-        raise ArgumentTypeError(
-            f"invalid export {text!r}: expected a directory without special characters, and the clients' "
-            "networks, as in /srv/files=10.0.1.0/24,10.0.4.0/24"
-        )
-    directory = Path(absolute_path(match[1]))
-    return [(directory, _default_to_writable(name)) for name in re.findall(client, match[2])]
-
-
-def _default_to_writable(client: str) -> str:
-    network, *options = re.findall(r"[^(),]+", client)
-    return client if {"ro", "rw"} & set(options) else f"{network}({','.join(['rw', *options])})"
 
 
 def _protect(commands: CommandGroup) -> None:
@@ -58,6 +31,7 @@ def _protect(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "--check",
+        type=values.url,
         metavar="URL",
         help="the first service's health check: http://:PORT/PATH, https://:PORT/PATH or tcp://:PORT",
     )
@@ -65,7 +39,7 @@ def _protect(commands: CommandGroup) -> None:
         "--name",
         "--hierarchy",
         dest="hierarchy",
-        type=_hierarchy_name,
+        type=values.hierarchy_name,
         metavar="NAME",
         help=(
             "the hierarchy to create, or an existing one for a unit to "
@@ -77,7 +51,7 @@ def _protect(commands: CommandGroup) -> None:
     add_schedule_options(parser)
     parser.add_argument(
         "--data",
-        type=Path,
+        type=values.directory,
         action="append",
         default=[],
         metavar="DIRECTORY",
@@ -85,7 +59,7 @@ def _protect(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "--export",
-        type=_exports,
+        type=values.exports,
         action="extend",
         default=[],
         metavar="DIRECTORY=NETWORK,…",
@@ -93,11 +67,13 @@ def _protect(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "--mirror",
+        type=values.disks,
         metavar="DISK",
         help="move the data to a new mirror on this blank disk of every node, or on NODE=DISK,NODE=DISK",
     )
     parser.add_argument(
         "--mirror-path",
+        type=values.folded,
         metavar="PATH",
         help="the comm path on which a new mirror replicates, such as second (default: the first)",
     )
@@ -122,7 +98,7 @@ def _protect(commands: CommandGroup) -> None:
     parser.add_argument(
         "--accept",
         metavar="FILE[:SETTING]",
-        type=absolute_path,
+        type=values.absolute_path,
         action="append",
         default=[],
         help="let this file, or one setting in it such as a server ID, differ between nodes",
@@ -152,7 +128,7 @@ def _add_address_options(parser: ArgumentParser) -> None:
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument(
         "--vip",
-        type=virtual_address,
+        type=values.virtual_address,
         metavar="ADDRESS",
         help="the virtual IP address (default: the one given to `kage init`)",
     )

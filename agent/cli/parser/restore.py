@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentTypeError
-from pathlib import Path
-
 from agent.cli.parser.builder import CommandGroup, add_state_dir
-from agent.cli.parser.values import duration_ms
+from agent.cli.parser.values import directory, duration_ms, folded, initialization_rate
 
 
 def add_restore(actions: CommandGroup) -> None:
@@ -19,6 +16,7 @@ def add_restore(actions: CommandGroup) -> None:
     action.add_argument("hierarchy", metavar="HIERARCHY", help="the name of the hierarchy")
     action.add_argument(
         "--backup",
+        type=folded,
         metavar="ID",
         help="the backup, or the data that an earlier restore has kept (default: the newest complete backup)",
     )
@@ -26,7 +24,9 @@ def add_restore(actions: CommandGroup) -> None:
         "--from-cluster", metavar="NAME", help="use the backups of another cluster in this region"
     )
     modes = action.add_mutually_exclusive_group()
-    modes.add_argument("--to", type=Path, metavar="DIRECTORY", help="only mount the backup there, read-only")
+    modes.add_argument(
+        "--to", type=directory, metavar="DIRECTORY", help="only mount the backup there, read-only"
+    )
     modes.add_argument("--test", action="store_true", help="only check the backup; run this on a standby")
     modes.add_argument(
         "--release",
@@ -46,7 +46,7 @@ def add_restore(actions: CommandGroup) -> None:
     )
     action.add_argument(
         "--initialization-rate",
-        type=_initialization_rate,
+        type=initialization_rate,
         metavar="MIB_PER_S",
         help="have EBS load the backup at this rate, from 100 to 300, which AWS bills by the backup's size",
     )
@@ -71,9 +71,3 @@ def add_restore(actions: CommandGroup) -> None:
     )
     action.add_argument("--yes", action="store_true", help="restore without asking for the hierarchy's name")
     add_state_dir(action)
-
-
-def _initialization_rate(text: str) -> int:
-    if text.isascii() and text.isdigit() and len(text) == 3 and 100 <= int(text) <= 300:
-        return int(text)
-    raise ArgumentTypeError(f"{text!r} is not a number of MiB/s from 100 to 300")

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentParser, ArgumentTypeError
+from argparse import ArgumentParser
 
 from agent.cli.parser.builder import CommandGroup
-from agent.cli.parser.values import cluster_name, count, long_duration_ms, region
+from agent.cli.parser.values import backup_interval, cluster_name, count, one_region
 
 
 def add_snapshot(actions: CommandGroup) -> None:
@@ -29,7 +29,7 @@ def add_snapshot(actions: CommandGroup) -> None:
     )
     action.add_argument(
         "--copy-to",
-        type=_one_region,
+        type=one_region,
         metavar="REGION",
         help="with --hierarchy, also copy the backup to this region, and wait until the copy is complete",
     )
@@ -50,7 +50,7 @@ def add_backup_permissions(parser: ArgumentParser) -> None:
     allow = "allow the nodes to take, test and restore backups"
     parser.add_argument("--with-backups", action="store_true", help=f"{allow}, which AWS bills")
     parser.add_argument(
-        "--copy-backups-to", type=_one_region, metavar="REGION", help=f"{allow}, and to copy them there"
+        "--copy-backups-to", type=one_region, metavar="REGION", help=f"{allow}, and to copy them there"
     )
     parser.add_argument(
         "--restore-from", type=cluster_name, metavar="CLUSTER", help=f"{allow}, also those of this cluster"
@@ -61,27 +61,13 @@ def add_schedule_options(parser: ArgumentParser) -> None:
     """Add the options with which `kage protect` turns the backup schedule on."""
     parser.add_argument(
         "--backup-every",
-        type=_interval,
+        type=backup_interval,
         metavar="TIME",
         help="back up the mirror as EBS snapshots at this interval, such as 24h; AWS bills them",
     )
     parser.add_argument(
         "--copy-backups-to",
-        type=_one_region,
+        type=one_region,
         metavar="REGION",
         help="copy each backup to this second region; the interval defaults to 24h",
     )
-
-
-def _one_region(text: str) -> str:
-    if text == "*":
-        raise ArgumentTypeError("expected one AWS region, such as ap-northeast-3")
-    return region(text)
-
-
-def _interval(text: str) -> int:
-    from agent.config.tables import MAX_BACKUP_INTERVAL_MS, MIN_BACKUP_INTERVAL_MS  # noqa: PLC0415
-
-    if not MIN_BACKUP_INTERVAL_MS <= (interval_ms := long_duration_ms(text)) <= MAX_BACKUP_INTERVAL_MS:
-        raise ArgumentTypeError(f'invalid interval "{text}": expected a value from 15min to 31d')
-    return interval_ms

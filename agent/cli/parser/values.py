@@ -1,21 +1,23 @@
-"""Converters that parse and validate the values of command-line arguments (argparse `type` functions)."""
+"""The argparse `type` functions, which apply the parsers of `agent.config.toml.typed` to arguments."""
 
 # ruff: noqa: PLC0415 (modules that only some subcommands need are imported lazily to keep startup fast)
 
 from __future__ import annotations
 
+import os
 import re
 from argparse import ArgumentTypeError
-from typing import TYPE_CHECKING
-
-from agent.decoding import convert
-from agent.system.text import is_nameable
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address
 
     from agent.cli.ui.times import Moment
     from agent.config.toml.host_port import HostPort
+
+T = TypeVar("T")
 
 
 class Default(int):
@@ -32,44 +34,96 @@ def moment(text: str) -> Moment:
     return parse_moment(text)
 
 
+def _convert(parse: Callable[..., T], text: str, *arguments: object) -> T:
+    """Call a parser, and raise its error as the only kind whose message argparse prints."""
+    try:
+        return parse(text, *arguments)
+    except ValueError as error:
+        raise ArgumentTypeError(str(error)) from None
+
+
+def folded(text: str) -> str:
+    """Remove the spaces around an ID or a name that is validated later, and convert it to ASCII."""
+    from agent.config.toml.spelling import fold
+
+    return fold(text)
+
+
+def identifier(text: str, pattern: str, noun: str, expected: str) -> str:
+    """Parse an ID that must match `pattern`. `expected` describes such an ID."""
+    from agent.config.toml.typed import parse_identifier
+
+    return _convert(parse_identifier, text, pattern, noun, expected)
+
+
 def month(text: str) -> str:
     """Validate a month in the format YYYY-MM, in the years 2000 to 2099."""
-    if re.fullmatch(r"20[0-9]{2}-(0[1-9]|1[0-2])", text):
-        return text
-    raise ArgumentTypeError(f'invalid month "{text}": expected YYYY-MM, such as 2026-12')
+    return identifier(text, r"20[0-9]{2}-(0[1-9]|1[0-2])", "month", "YYYY-MM, such as 2026-12")
 
 
 def count(text: str) -> int:
     """Parse a count from 1 to 1000, which is the most entries that one API request returns."""
-    if text.isascii() and text.isdigit() and len(text) <= 4 and 1 <= int(text) <= 1_000:
-        return int(text)
-    raise ArgumentTypeError(f'invalid count "{text}": expected a number from 1 to 1000')
+    from agent.config.toml.typed import parse_integer
+
+    return _convert(parse_integer, text, 1, 1_000, "count")
+
+
+def initialization_rate(text: str) -> int:
+    """Parse the rate in MiB/s at which EBS loads a volume from a snapshot."""
+    from agent.config.toml.typed import parse_integer
+
+    return _convert(parse_integer, text, 100, 300, "rate in MiB/s")
 
 
 def task_number(text: str) -> int:
     """Parse the four-digit number of a task that is waiting for approval."""
-    if text.isascii() and text.isdigit() and len(text) == 4:
-        return int(text)
-    raise ArgumentTypeError(f'invalid task number "{text}": expected 4 digits')
+    return int(identifier(text, r"[0-9]{4}", "task number", "4 digits"))
+
+
+def _trim_path(text: str) -> str:
+    """Remove pasted spaces from around a path, unless a file really has this name."""
+    from agent.config.toml.spelling import trim
+
+    return text if os.path.lexists(text) else trim(text) or text
 
 
 def absolute_path(text: str) -> str:
     """Parse a path that means the same on every node."""
-    if not (text.startswith("/") and text.strip("/") and is_nameable(text)) or ".." in text.split("/"):
-        raise ArgumentTypeError(f"{text!r} is not an absolute path such as /etc/app.conf")
-    return "/" + "/".join(part for part in text.split("/") if part not in {"", "."})
+    from agent.config.toml.typed import normalize_path
+
+    return _convert(normalize_path, _trim_path(text))
+
+
+def directory(text: str) -> Path:
+    """Parse the absolute or relative path of a directory on this host."""
+    return Path(_trim_path(text))
+
+
+def disks(text: str) -> str:
+    """Remove pasted spaces from `DISK` or `NODE=DISK,NODE=DISK`."""
+    items = (item.split("=", 1) for item in text.split(","))
+    return ",".join("=".join(map(_trim_path, item)) for item in items)
+
+
+def url(text: str) -> str:
+    """Normalize the spelling of a URL that is validated later."""
+    from agent.config.toml.typed import normalize_url
+
+    return _convert(normalize_url, text)
+
+
+def exports(text: str) -> list[tuple[Path, str]]:
+    """Parse `DIRECTORY=NETWORK,NETWORK(OPTIONS)` into pairs of a directory and an NFS client."""
+    from agent.config.toml.exports import parse_export_option
+
+    return [(Path(path), client) for path, client in _convert(parse_export_option, text)]
 
 
 def host_port(text: str) -> HostPort:
     """Parse a network address in the format HOST:PORT."""
-    from agent.config.toml.host_port import parse_host_port
+    from agent.config.toml.typed import parse_endpoint
 
-    try:
-        return parse_host_port(text)
-    except ValueError:
-        raise ArgumentTypeError(
-            f'invalid address "{text}": expected HOST:PORT, such as 10.1.0.10:80'
-        ) from None
+    return _convert(parse_endpoint, text)
 
 
 def node_override(text: str) -> tuple[str, str]:
@@ -85,12 +139,10 @@ def node_override(text: str) -> tuple[str, str]:
 
 def path_address(text: str) -> tuple[str, str]:
     """Parse `PATH=ADDRESS` into the name of a comm path and a normalized IP address."""
-    from ipaddress import ip_address
-
-    path, _, address = text.partition("=")
+    path, _, rest = folded(text).partition("=")
     try:
-        return path, str(ip_address(address.strip()))
-    except ValueError:
+        return path.strip(), str(address(rest))
+    except ArgumentTypeError:
         raise ArgumentTypeError(
             f'invalid comm path address "{text}": expected PATH=ADDRESS, such as eni-0=10.0.1.12'
         ) from None
@@ -98,50 +150,47 @@ def path_address(text: str) -> tuple[str, str]:
 
 def address(text: str) -> IPv4Address | IPv6Address:
     """Parse the IP address of one host."""
-    from ipaddress import ip_address
+    from agent.config.toml.typed import parse_address
 
-    try:
-        parsed = ip_address(text.strip())
-    except ValueError:
-        parsed = None
-    is_plain = re.fullmatch(r"[\w.:%-]+", text.strip())  # Python accepts any text as the scope of an address.
-    if parsed is None or not is_plain or parsed.is_unspecified or parsed.is_multicast:
-        raise ArgumentTypeError(
-            f'invalid address "{text}": expected the IP address of a host, such as 10.0.6.4'
-        )
-    return parsed
+    return _convert(parse_address, text)
 
 
 def virtual_address(text: str) -> IPv4Address | IPv6Address:
     """Parse an IP address that can move between hosts."""
-    parsed = address(text)
-    if "%" in text or parsed.is_loopback or str(parsed) == "255.255.255.255":
-        raise ArgumentTypeError(
-            f'invalid virtual address "{text}": expected an address that other hosts can reach, without a '
-            "scope, such as 10.1.0.10"
-        )
-    return parsed
+    from agent.config.toml.typed import parse_virtual_address
+
+    return _convert(parse_virtual_address, text)
 
 
 def addresses(text: str) -> list[IPv4Address | IPv6Address]:
     """Parse a comma-separated list of IP addresses."""
-    return [address(part) for part in text.split(",")]
+    return [address(part) for part in folded(text).split(",")]
+
+
+def identifiers(text: str) -> list[str]:
+    """Parse a comma-separated list of IDs that are validated later."""
+    return [part.strip() for part in folded(text).split(",")]
 
 
 def cluster_name(text: str) -> str:
     """Validate the name of a cluster."""
-    if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", text):
-        return text
-    raise ArgumentTypeError(
-        f'invalid cluster name "{text}": expected at most 63 letters, digits, "-", "_" or "."'
-    )
+    from agent.config.toml.typed import parse_name
+
+    return _convert(parse_name, text, "cluster name")
+
+
+def hierarchy_name(text: str) -> str:
+    """Validate the name of a hierarchy, which also becomes part of a mount point and of a file name."""
+    from agent.config.toml.typed import parse_name
+
+    return _convert(parse_name, text)
 
 
 def email_address(text: str) -> str:
     """Validate an email address."""
-    if re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9.'+=_-]{0,63}@[A-Za-z0-9-]{1,63}(\.[A-Za-z0-9-]{1,63})+", text):
-        return text
-    raise ArgumentTypeError(f'invalid email address "{text}": expected one such as ops@example.com')
+    from agent.config.toml.typed import parse_recipient
+
+    return _convert(parse_recipient, text)
 
 
 def aws_tag(text: str) -> tuple[str, str]:
@@ -159,70 +208,57 @@ def aws_tag(text: str) -> tuple[str, str]:
 
 def named_address(text: str) -> tuple[str, IPv4Address | IPv6Address]:
     """Parse `[NAME=]ADDRESS` into a node name, which is "" if it is omitted, and an IP address."""
-    name, _, rest = text.rpartition("=")
-    return name, address(rest)
+    name, _, rest = folded(text).rpartition("=")
+    return name.strip(), address(rest)
 
 
 def port(text: str) -> int:
     """Parse a TCP or UDP port number."""
-    if text.isascii() and text.isdigit() and len(text) <= 5 and 1 <= int(text) <= 65_535:
-        return int(text)
-    raise ArgumentTypeError(f'invalid port "{text}": expected a number from 1 to 65535')
+    from agent.config.toml.typed import parse_port
+
+    return _convert(parse_port, text)
 
 
 def account(text: str) -> str:
     """Validate a 12-digit AWS account ID."""
-    if text.isascii() and text.isdigit() and len(text) == 12:
-        return text
-    raise ArgumentTypeError(f'invalid AWS account ID "{text}": expected 12 digits')
+    return identifier(text, r"[0-9]{12}", "AWS account ID", "12 digits")
 
 
 def vpc(text: str) -> str:
     """Validate a VPC ID."""
-    if re.fullmatch(r"vpc-[0-9a-f]{8,17}", text):
-        return text
-    raise ArgumentTypeError(f'invalid VPC ID "{text}": expected an ID such as vpc-0123456789abcdef0')
+    from agent.config.toml.typed import parse_vpc
+
+    return _convert(parse_vpc, text)
+
+
+def one_region(text: str) -> str:
+    """Validate an AWS region name."""
+    from agent.config.toml.typed import parse_region
+
+    return _convert(parse_region, text)
 
 
 def region(text: str) -> str:
     """Validate an AWS region name. Also accept `*`, the wildcard that IAM policies use for any region."""
-    import msgspec
-
-    from agent.config.tables import Region
-
-    if text == "*":
-        return text
-    try:
-        return convert(text, Region)
-    except msgspec.ValidationError:
-        raise ArgumentTypeError(
-            f'invalid AWS region "{text}": expected a name such as ap-northeast-1'
-        ) from None
+    return "*" if folded(text) == "*" else one_region(text)
 
 
 def duration_ms(text: str) -> int:
-    """Parse a duration in the syntax of the configuration file, such as `5min`, into milliseconds."""
-    from agent.config.toml.durations import parse_duration
+    """Parse a duration such as `5min` or `7d` into milliseconds."""
+    from agent.config.toml.typed import parse_duration_ms
 
-    try:
-        return parse_duration(text)
-    except ValueError:
-        raise ArgumentTypeError(
-            f'invalid duration "{text}": expected a value such as 500ms, 60s or 5min'
-        ) from None
+    return _convert(parse_duration_ms, text)
 
 
-def long_duration_ms(text: str) -> int:
-    """Parse a duration such as `5min`, or a number of days such as `7d`, into milliseconds."""
-    days = re.fullmatch(r"([0-9]{1,5})d", text)
-    return int(days[1]) * 86_400_000 if days else duration_ms(text)
+def backup_interval(text: str) -> int:
+    """Parse the interval between backups into milliseconds."""
+    from agent.config.toml.typed import parse_backup_interval
+
+    return _convert(parse_backup_interval, text)
 
 
 def rate(text: str) -> int:
     """Parse a data rate such as `50MB` into bytes per second."""
-    from agent.cli.ui.units import parse_rate
+    from agent.config.toml.typed import parse_rate
 
-    try:
-        return parse_rate(text)
-    except ValueError as exc:
-        raise ArgumentTypeError(str(exc)) from None
+    return _convert(parse_rate, text)

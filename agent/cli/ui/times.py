@@ -5,12 +5,10 @@ The accepted forms are "2h" (that long ago), "14:30", "2026-12-24" and "2026-12-
 
 from __future__ import annotations
 
-import re
 import time
 from argparse import ArgumentTypeError
 from typing import NamedTuple
 
-_DAY_S = 86_400
 _TIME_FORMATS = ("%H:%M", "%H:%M:%S")
 _DATE_FORMATS = (
     "%Y-%m-%d",
@@ -30,18 +28,17 @@ def parse_moment(text: str) -> Moment:
 
     A time of day without a date means its most recent occurrence.
     """
-    from agent.config.toml.durations import parse_duration  # noqa: PLC0415 (agent.config takes 0.1 s to load)
+    from agent.config.toml.spelling import fold  # noqa: PLC0415 (`kage status` must not load agent.config)
+    from agent.config.toml.typed import parse_duration_ms  # noqa: PLC0415
 
     now = time.time()
-    if days := re.fullmatch(r"([0-9]{1,5})d", text):
-        return Moment(now - int(days[1]) * _DAY_S)
     try:
-        return Moment(now - parse_duration(text) / 1_000)
+        return Moment(now - parse_duration_ms(text) / 1_000)
     except ValueError:
         pass
     for time_format in (*_TIME_FORMATS, *_DATE_FORMATS):
         try:
-            parsed = time.strptime(text, time_format)
+            parsed = time.strptime(fold(text), time_format)
         except ValueError:
             continue
         if time_format in _DATE_FORMATS:

@@ -1,31 +1,8 @@
-"""Parses and formats sizes, rates and the progress of a resync."""
+"""Formats sizes, rates and the progress of a resync."""
 
 from __future__ import annotations
 
-import re
-
 from agent.api.reports.mirrors import LegDetails
-
-_UNITS = {
-    "": 1,
-    "k": 10**3,
-    "m": 10**6,
-    "g": 10**9,
-    "t": 10**12,
-    "ki": 2**10,
-    "mi": 2**20,
-    "gi": 2**30,
-    "ti": 2**40,
-}
-_RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,3})?) ?([kmgt]?i?)b?(?:/s)?", re.IGNORECASE)
-
-
-def parse_rate(text: str) -> int:
-    """Parse a rate such as "50MB", "1.5 GiB/s" or "0" into bytes per second. Raises ValueError."""
-    match = _RATE.fullmatch(text.strip())
-    if match is None or (unit := match[2].lower()) not in _UNITS:
-        raise ValueError(f'invalid rate "{text}": expected bytes per second, such as 50MB, 1.5GiB or 0')
-    return round(float(match[1]) * _UNITS[unit])
 
 
 def format_bytes(count: float) -> str:

@@ -24,6 +24,7 @@ from agent.config.schema.rules import HostName, Rule
 from agent.config.tables import DAY_MS, Name
 from agent.config.toml.host_port import HostPort, parse_host_port
 from agent.config.toml.time_window import parse_hours
+from agent.config.toml.typed import VPC_PATTERN
 from agent.config.toml.values import show
 from agent.pools.drain import REQUEST_TIMEOUT_S, SESSION_TIMEOUT_S, DrainLimits
 
@@ -49,9 +50,7 @@ _ErrorPage = Annotated[
         examples=["404 /etc/kagemusha/404.html", "5xx /etc/kagemusha/5xx.html"],
     ),
 ]
-_VpcId = Annotated[
-    str, Meta(title="a VPC ID", pattern=r"^vpc-[0-9a-f]{8,17}\Z", examples=["vpc-0123456789abcdef0"])
-]
+_VpcId = Annotated[str, Meta(title="a VPC ID", pattern=VPC_PATTERN, examples=["vpc-0123456789abcdef0"])]
 _CookieAttribute = Annotated[
     str,
     Meta(

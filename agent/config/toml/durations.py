@@ -1,15 +1,20 @@
-"""Conversion between milliseconds and duration strings such as "250ms", "5min", "0.5 s" or "1m30s"."""
+"""Conversion between milliseconds and duration strings such as "250ms", "5min", "0.5 s", "1m30s" or "7d"."""
 
 from __future__ import annotations
 
 import re
-from fractions import Fraction
 
-# Ordered from the largest unit to the smallest.
+DAY_MS = 86_400_000
+DAYS_SINCE = 6  # The protocol version whose agents read the unit "d" in a file.
+
+# The units that every release reads, ordered from the largest to the smallest.
 _UNIT_MS = {"h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1}
-_ACCEPTED_UNIT_MS = {**_UNIT_MS, "m": 60_000}
-_PART = r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?(ms|min|m|s|h)"
+_ACCEPTED_UNIT_MS = {**_UNIT_MS, "m": 60_000, "d": DAY_MS}
+_DECIMALS = 9
+_PART = rf"([0-9]{{1,9}}(?:\.[0-9]{{1,{_DECIMALS}}})?) ?(ms|min|m|s|h|d)"
 _DURATION = re.compile(rf"{_PART}(?: ?{_PART})*")
+_PORTABLE = re.compile(r"[0-9]{1,9}(ms|s|min|h)")
+_EXAMPLES_MS = (2_000, 300_000, 3_600_000, DAY_MS, 250)  # In the order of preference.
 
 
 def parse_duration(text: str) -> int:
@@ -20,15 +25,43 @@ def parse_duration(text: str) -> int:
     """
     parts = re.findall(_PART, text) if _DURATION.fullmatch(text) else []
     units = [_ACCEPTED_UNIT_MS[unit] for _, unit in parts]
-    exact = sum(Fraction(count) * unit for (count, _), unit in zip(parts, units, strict=True))
-    if not parts or units != sorted(set(units), reverse=True) or exact.denominator != 1:
+    scaled = sum(_scale(count) * unit for (count, _), unit in zip(parts, units, strict=True))
+    ms, remainder = divmod(scaled, 10**_DECIMALS)
+    if not parts or units != sorted(set(units), reverse=True) or remainder:
         raise ValueError(
             f"invalid duration {text!r}: expected a number with a unit, such as 250ms, 2s, 5min or 1h"
         )
-    return int(exact)
+    return ms
+
+
+def _scale(count: str) -> int:
+    """Convert a decimal number to a fixed-point integer, which avoids the rounding of a float."""
+    whole, _, decimals = count.partition(".")
+    return int(whole + decimals.ljust(_DECIMALS, "0"))
 
 
 def format_duration(ms: int) -> str:
-    """Format a non-negative number of milliseconds in the largest unit that represents it exactly."""
+    """Format a non-negative number of milliseconds exactly, in the largest unit that every release reads."""
     unit = next(unit for unit, unit_ms in _UNIT_MS.items() if ms % unit_ms == 0 and (ms or unit == "s"))
     return f"{ms // _UNIT_MS[unit]}{unit}"
+
+
+def describe_duration(ms: int) -> str:
+    """Format a duration for a message, with several whole days as days. Never write the result to a file."""
+    return f"{ms // DAY_MS}d" if ms > DAY_MS and ms % DAY_MS == 0 else format_duration(ms)
+
+
+def to_portable(text: str) -> str:
+    """Return a duration in a spelling that every release reads. Raise ValueError if the text is invalid."""
+    return text if _PORTABLE.fullmatch(text) else format_duration(parse_duration(text))
+
+
+def has_days(value: object) -> bool:
+    """Return whether a TOML value is a duration with the unit "d"."""
+    return isinstance(value, str) and "d" in value and _DURATION.fullmatch(value) is not None
+
+
+def find_examples(minimum: int = 0, maximum: int | None = None) -> list[str]:
+    """Return one or two examples of a duration within the given bounds."""
+    fitting = [ms for ms in _EXAMPLES_MS if minimum <= ms and (maximum is None or ms <= maximum)]
+    return [format_duration(ms) for ms in sorted(fitting[:2]) or [minimum]]

@@ -17,7 +17,7 @@ Recovery kits declare their parameters as follows, and the agent declares its ow
   max_length), the description for the TOML reference, and examples for error messages. Give an example with
   every pattern, because error messages do not show the regular expression.
 - `Meta(extra={...})` declares the other properties of a key: `safe`, `alias`, `since`, `values_since`,
-  `same_on_all_nodes` and `suggest`. `Parameter` describes them.
+  `same_on_all_nodes`, `suggest` and `rule`. `Parameter` describes them.
 - Constraints that involve several fields are checked in `__post_init__`, which raises
   `agent.config.errors.BadParameter("device", "what is wrong, and how to fix it")`.
 - A kit parameter cannot have the name of a key that is common to all resources (`tables.ResourceTable`).
@@ -32,9 +32,14 @@ from dataclasses import MISSING, dataclass
 from types import MappingProxyType
 from typing import Any, TypeVar, get_type_hints
 
+from msgspec import Meta
+
 from agent.config.errors import BadParameter
 from agent.config.tables import Name
+from agent.config.toml.durations import format_duration
 from agent.config.toml.positions import KeyPath, show_key
+from agent.config.toml.spelling import TextRule
+from agent.config.toml.typed import DEVICE
 from agent.config.toml.values import (
     Duration,
     Problems,
@@ -66,6 +71,7 @@ class Parameter:
     values_since: tuple[tuple[str, int], ...] = ()  # Later values and their versions, declared as a dict.
     same_on_all_nodes: bool = False  # A kit cannot work if `node.NODE` gives the nodes different values.
     suggest: str = ""  # The console's form suggests each node's objects: "unit", "device" or "disk".
+    rule: TextRule | None = None  # Normalizes typed text, and recognizes a value that cannot work.
 
 
 def parameters_of(cls: type[Any]) -> Mapping[str, Parameter]:
@@ -81,9 +87,9 @@ def _parameters_of(cls: Any) -> Mapping[str, Parameter]:
     for field in dataclasses.fields(cls):
         key, hint = toml_key(field.name), hints[field.name]
         metas = unwrap(hint)[1]
-        if key != field.name:
-            hint = annotated(Duration, metas)
         default = field.default if field.default_factory is MISSING else field.default_factory()
+        if key != field.name:
+            hint = annotated(Duration, (*metas, *_default_as_example(default)))
         extra = {name: value for meta in metas for name, value in (meta.extra or {}).items()}
         parameters[key] = Parameter(
             name=field.name,
@@ -99,8 +105,20 @@ def _parameters_of(cls: Any) -> Mapping[str, Parameter]:
             values_since=tuple(extra.get("values_since", {}).items()),
             same_on_all_nodes=extra.get("same_on_all_nodes") is True,
             suggest=suggest if isinstance(suggest := extra.get("suggest"), str) else "",
+            rule=_find_rule(extra),
         )
     return MappingProxyType(parameters)
+
+
+def _default_as_example(default: Any) -> list[Meta]:
+    """Return the default of a duration as its example, because it also agrees with the other defaults."""
+    return [Meta(examples=[format_duration(default)])] if isinstance(default, int) and default > 0 else []
+
+
+def _find_rule(extra: Mapping[str, Any]) -> TextRule | None:
+    if isinstance(rule := extra.get("rule"), TextRule):
+        return rule
+    return DEVICE if extra.get("suggest") == "device" else None
 
 
 def toml_key(name: str) -> str:

@@ -16,10 +16,20 @@ from __future__ import annotations
 import difflib
 import json
 import math
+import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, is_dataclass
 from enum import Enum, EnumMeta
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
+from ipaddress import (
+    IPv4Address,
+    IPv4Interface,
+    IPv4Network,
+    IPv6Address,
+    IPv6Interface,
+    IPv6Network,
+    ip_interface,
+)
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NewType, Union, get_args, get_origin
@@ -28,9 +38,10 @@ from msgspec import Meta
 
 from agent import decoding
 from agent.config.errors import Problem
-from agent.config.toml.durations import format_duration, parse_duration
+from agent.config.toml.durations import describe_duration, find_examples, parse_duration
 from agent.config.toml.host_port import HostPort, parse_host_port
 from agent.config.toml.positions import KeyPath, show_key
+from agent.config.toml.spelling import fold, trim
 
 Duration = NewType("Duration", int)  # Milliseconds.
 
@@ -39,7 +50,7 @@ _TYPE_NAMES: dict[Any, tuple[str, str]] = {  # Name and example of each type, fo
     int: ("an integer", ""),
     float: ("a number", ""),
     bool: ("true or false", ""),
-    Duration: ("a duration", '"250ms", "2s", "5min" or "1h"'),
+    Duration: ("a duration", ""),  # The examples depend on the bounds.
     Path: ("an absolute path", '"/mnt/data"'),
     HostPort: ("a host and port", '"10.0.0.1:53", "[fd00::1]:443" or "proxy.example.com:3128"'),
     IPv4Address: ("an IPv4 address", '"10.0.3.4"'),
@@ -99,18 +110,26 @@ def convert(hint: Any, value: Any, where: KeyPath, problems: Problems) -> Any:
     if get_origin(alternatives[0]) is Mapping:
         return _convert_table(alternatives[0], value, where, problems)
     try:
-        if alternatives == (Duration,):
-            return _check(int, metas, parse_duration(_string(value)))
-        if alternatives == (Path,):
-            return _absolute(_string(value))
-        if alternatives == (HostPort,):
-            return parse_host_port(_string(value))
-        if alternatives[0] in _IP_TYPES:
-            return _parse_ip(alternatives, _string(value))
-        return _check(Union[alternatives], metas, value)  # noqa: UP007 (the union is built from a tuple)
+        return _convert_scalar(alternatives, metas, value)
     except ValueError:  # This includes msgspec.ValidationError and the errors of ipaddress.
         problems.add(where, _mismatch_message(hint, value))
         return None
+
+
+def is_valid(hint: Any, value: Any) -> bool:
+    """Return whether a TOML value is a value of the scalar type `hint`."""
+    try:
+        _convert_scalar(*unwrap(hint), value)
+    except ValueError:
+        return False
+    return True
+
+
+def item_type(hint: Any) -> Any:
+    """Return the type of the items of a list or a table, or `hint` itself if it is a scalar type."""
+    first = unwrap(hint)[0][0]
+    origin = get_origin(first)
+    return get_args(first)[origin is Mapping] if origin in (tuple, Mapping) else hint
 
 
 def unwrap(hint: Any) -> tuple[tuple[Any, ...], tuple[Meta, ...]]:
@@ -158,8 +177,10 @@ def expected(hint: Any) -> str:
         text = _TYPE_NAMES[first][0].replace("IPv4", "IP")
     if str in alternatives:
         text += _describe_size(metas, "character")
-    text += _describe_bounds(metas, format_duration if first is Duration else str)
+    text += _describe_bounds(metas, describe_duration if first is Duration else str)
     examples = _meta_value(metas, "examples")
+    if first is Duration and not examples:
+        examples = find_examples(_meta_value(metas, "ge") or 0, _meta_value(metas, "le"))
     example_text = (
         join_or(map(show, examples))
         if examples
@@ -197,11 +218,25 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     return f"; did you mean {show(close[0])}?" if close else ""
 
 
+def _convert_scalar(alternatives: tuple[Any, ...], metas: tuple[Meta, ...], value: Any) -> Any:
+    if alternatives == (Duration,):
+        return _check(int, metas, parse_duration(_string(value)))
+    if alternatives == (Path,):
+        return _absolute(_string(value))
+    if alternatives == (HostPort,):
+        return parse_host_port(_string(value))
+    if alternatives[0] in _IP_TYPES:
+        return _parse_ip(alternatives, _string(value))
+    return _check(Union[alternatives], metas, value)  # noqa: UP007 (the union is built from a tuple)
+
+
 def _convert_list(hint: Any, value: Any, where: KeyPath, problems: Problems) -> tuple[Any, ...] | None:
     (first, *_), metas = unwrap(hint)
     item_hint = get_args(first)[0]
     if not isinstance(value, list):
-        problems.add(where, f"expected a list such as [{show(value)}], but got {show(value)}")
+        is_item = item_type(item_hint) is item_hint and is_valid(item_hint, value)
+        wanted = f"a list such as [{show(value)}]" if is_item else expected(hint)
+        problems.add(where, f"expected {wanted}, but got {show(value)}")
         return None
     items = [convert(item_hint, item, (*where, i), problems) for i, item in enumerate(value)]
     try:
@@ -254,22 +289,25 @@ def _parse_ip(types: tuple[Any, ...], text: str) -> Any:
 def _mismatch_message(hint: Any, value: Any) -> str:
     """Return the error message for a value that does not match its type hint."""
     (first, *_), _ = unwrap(hint)
-    if first is Duration and type(value) is int and value >= 0:
-        return f'the duration {value} has no unit. Use a string such as "{value}ms" or "{value}s".'
+    if first is Duration and type(value) in (int, float, str):
+        with_units = [f"{value}{unit}" for unit in ("ms", "s", "min", "h", "d")]
+        if re.fullmatch(r"[0-9.]+", str(value)) and (valid := [t for t in with_units if is_valid(hint, t)]):
+            return f"the duration {value} has no unit. Write it as {join_or(map(show, valid[:2]))}."
+    if isinstance(value, str):
+        corrected = trim(value) if first is Path else fold(value)
+        if corrected != value and is_valid(hint, corrected):
+            return f"{show(value)} has extra spaces or full-width characters. Write {show(corrected)}."
     if isinstance(first, EnumMeta) and len(first) > MAX_LISTED_CHOICES and isinstance(value, str):
         members: list[Enum] = list(first)
         if suggestion := did_you_mean(value, (str(member.value) for member in members)):
             return f"unknown value {show(value)}{suggestion}"
     if first in (IPv4Network, IPv6Network) and isinstance(value, str):
-        try:
-            network = IPv4Interface(value) if "." in value else IPv6Interface(value)
-        except ValueError:
-            pass
-        else:
-            return (
-                f"expected a network address such as {show(str(network.network))}, with no host bits set, "
-                f"but got {show(value)}"
-            )
+        with suppress(ValueError):
+            if is_valid(hint, network := str(ip_interface(value).network)):
+                return (
+                    f"expected a network address such as {show(network)}, with no host bits set, "
+                    f"but got {show(value)}"
+                )
     return f"expected {expected(hint)}, but got {show(value)}"
 
 

@@ -142,7 +142,7 @@ def test_further_export_is_tested_without_admitting_a_client_and_then_configured
     cluster.plan("files=10.0.1.0/24").apply()
     cluster.run.side_effect = [StepError("unknown keyword"), "", ""]
     with pytest.raises(StepError, match="unknown keyword"):
-        cluster.plan("more=10.0.4.0/24(misspelt)").apply()
+        cluster.plan("more=10.0.4.0/24(xprtsec=tls)").apply()  # An older exportfs lacks this option.
     cluster.plan("files=10.0.1.0/24", "more=10.0.4.0/24").apply()
     calls = [(call.args[1], call.args[-1]) for call in cluster.run.mock_calls]
     assert calls == [(option, f"0.0.0.0/32:{tmp_path}/more") for option in ("-i", "-i", "-u")]
@@ -158,8 +158,6 @@ def test_further_export_is_tested_without_admitting_a_client_and_then_configured
         ("local=10.0.1.0/24", "is not replicated"),
         ("files/absent=10.0.1.0/24", "is not a directory"),
         ("mnt=10.0.1.0/24", "own records"),
-        ("files=10.0.1.5/24", "host bits"),
-        ("files=10.0.1.0/24(rw,async)", "can lose acknowledged writes"),
     ],
 )
 def test_unsafe_export_is_refused(cluster, value, problem):
@@ -171,6 +169,20 @@ def test_unsafe_export_is_refused(cluster, value, problem):
 def test_export_needs_a_plain_directory_and_networks(value):
     with pytest.raises(SystemExit):
         build_parser().parse_args(["protect", "app", "--export", value])
+
+
+@pytest.mark.parametrize(
+    ("client", "problem"),
+    [
+        ("10.0.1.5/24", "host bits"),
+        ("10.0.1.0/24(rw,async)", "can lose acknowledged writes"),
+        ("10.0.1.0/24(misspelt)", 'invalid export option "misspelt"'),
+    ],
+)
+def test_unusable_client_is_refused_by_the_option(client, problem, capsys):
+    with pytest.raises(SystemExit):
+        build_parser().parse_args(["protect", "app", "--export", f"/srv={client}"])
+    assert problem in capsys.readouterr().err
 
 
 def test_export_needs_an_address_and_the_active_node(cluster):

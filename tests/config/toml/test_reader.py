@@ -52,7 +52,7 @@ def test_every_problem_is_reported_with_its_line() -> None:
         Problem(
             6,
             "sample.wait",
-            'expected a duration of at least 500ms such as "250ms", "2s", "5min" or "1h", but got "100ms"',
+            'expected a duration of at least 500ms such as "2s" or "5min", but got "100ms"',
         ),
     ]
 
