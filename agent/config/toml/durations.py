@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Final
 
 DAY_MS = 86_400_000
 DAYS_SINCE = 6  # The protocol version whose agents read the unit "d" in a file.
@@ -10,7 +11,7 @@ DAYS_SINCE = 6  # The protocol version whose agents read the unit "d" in a file.
 # The units that every release reads, ordered from the largest to the smallest.
 _UNIT_MS = {"h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1}
 _ACCEPTED_UNIT_MS = {**_UNIT_MS, "m": 60_000, "d": DAY_MS}
-_DECIMALS = 9
+_DECIMALS: Final = 9
 _PART = rf"([0-9]{{1,9}}(?:\.[0-9]{{1,{_DECIMALS}}})?) ?(ms|min|m|s|h|d)"
 _DURATION = re.compile(rf"{_PART}(?: ?{_PART})*")
 _PORTABLE = re.compile(r"[0-9]{1,9}(ms|s|min|h)")
