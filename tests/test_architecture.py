@@ -72,6 +72,8 @@ ALLOWED = {
         *(f"agent.system.{name}" for name in ("addresses", "atomic_file", "blocking", "memory", "programs")),
         *(f"agent.system.{name}" for name in ("devices", "pem", "syscalls", "text", "threads")),
         "agent.system.active_spawns",
+        "agent.system.file_labels",
+        "agent.system.manual",
         "agent.system.package_hints",
         "agent.decoding",
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),

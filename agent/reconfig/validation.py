@@ -23,6 +23,7 @@ from agent.core.locations import in_service
 from agent.core.node import Node
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
+from agent.executor.confinement import describe_unconfined
 from agent.executor.factory import KitCreationError
 from agent.executor.preflight import ResourceProblem, preflight_problems, with_location
 from agent.executor.probe import build_probes
@@ -262,6 +263,7 @@ class ChangeValidator:
             message("would-grow", tags=grown) if grown else "",
             *describe_stopped_pools(before, config),
             message("would-add", tags=new) if new else "",
+            describe_unconfined(config, self._context.me, [*new, *change_plan.replaced]),
             *moves,
         )
         title = message("would-activate", source=str(config.source), digest=config.digest)

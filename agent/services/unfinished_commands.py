@@ -32,6 +32,7 @@ from agent.runtime.operations.gate import RECHECK_TIMEOUT_S
 from agent.runtime.operations.records import OperationRecords
 from agent.services.hosts import removal
 from agent.services.hosts.record import move_journal_path
+from agent.system import file_labels
 from agent.system.blocking import DiskRunner
 from agent.system.instance_lock import is_locked
 from agent.system.operation_lock import LockHeldError
@@ -216,6 +217,7 @@ def _create_mount_points(handover: _Handover) -> None:
     for point in (Path(directory.target) for directory in handover.directories):
         with suppress(FileExistsError, FileNotFoundError):
             point.mkdir(mode=0o755)
+            file_labels.label_new(point)
 
 
 def _read_retirements(state_dir: Path, names: Iterable[str]) -> dict[str, str]:

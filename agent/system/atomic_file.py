@@ -12,17 +12,21 @@ import os
 import tempfile
 from pathlib import Path
 
+from agent.system import file_labels
+
 
 def replace_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     """Atomically replace or create a file, and return once it is on disk. Raise OSError on failure.
 
     Missing parent directories are created. If `path` is a symbolic link, its target is replaced.
+    The file keeps its SELinux label. A new file gets the policy's label if `mode` lets other users read it.
     """
     path = path.resolve()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     new = Path(name)
     try:
+        file_labels.label_replacement(new, path, uses_policy=bool(mode & 0o044))
         _write_and_sync(descriptor, content, mode)
         new.replace(path)
     except OSError:

@@ -22,6 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from agent.system import file_labels
 from recovery_kits.contract import Run
 from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process, ProcessFilter
@@ -197,7 +198,7 @@ def make_directory(path: Path, user: str) -> None:
     """Create a directory owned by `user` if it is missing, for example on a tmpfs after a reboot."""
     if path.is_dir():
         return
-    path.mkdir(mode=0o755, parents=True, exist_ok=True)
+    file_labels.make_directories(path, 0o755)
     if os.geteuid() == 0:
         account = pwd.getpwnam(user)
         os.chown(path, account.pw_uid, account.pw_gid)

@@ -144,6 +144,7 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
         if problem := self._mount_problem(await self._require_state("restore")):
             raise self.error("restore", f"mount reported success, but {problem}")
         await self._disk_identity.save(self.parameters.device)
+        await self._label_if_new()
 
     async def remove(self) -> None:
         """Unmount the filesystem. Send SIGTERM, then SIGKILL, to processes that keep it busy."""
@@ -207,7 +208,7 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
         """Check the required programs, the device, the mount point, /etc/fstab and the SELinux label."""
         found, point = await findings(self.parameters, self.tools.run), str(self.parameters.mount_point)
         if selinux.is_enforcing() and await selinux.is_unlabelled(point, self.tools.run):
-            found.append(selinux.label_note(point))
+            found.append(selinux.label_note(point, is_bind=self.parameters.is_bind))
         return found
 
     async def disk_format(self) -> DiskFormat | None:
@@ -299,6 +300,15 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
         except OSError as problem:
             return Check.unknown(f"cannot check {point}: {problem}")
         return Check.ok()
+
+    async def _label_if_new(self) -> None:
+        """Give a new filesystem the SELinux label of its mount point. A failure stops no service."""
+        point = self.parameters.mount_point
+        if self.parameters.is_block_device and "ro" not in self.parameters.flags:
+            try:
+                await selinux.label_new_filesystem(point, self.tools.run, ignored=[PROBE_FILE])
+            except (CommandFailed, OSError) as problem:
+                self.tools.log(f"cannot set the SELinux label of {point}: {problem}")
 
     async def _fsck(self) -> None:
         if not self.parameters.fsck:

@@ -28,6 +28,7 @@ class Mount:
     # The peer group with which the mount shares events, and the one from which it only receives them.
     shared: str = field(default="", compare=False)
     master: str = field(default="", compare=False)
+    has_context: bool = field(default=False, compare=False)  # The mount gives every file one SELinux label.
 
     def covers(self, path: str) -> bool:
         """Return whether `path` is this mount's mount point or lies below it."""
@@ -78,6 +79,7 @@ def _parse(line: str) -> Mount:
         parent_id=fields[1],
         shared=groups.get("shared", ""),
         master=groups.get("master", ""),
+        has_context=",context=" in rest[-1],
     )
 
 

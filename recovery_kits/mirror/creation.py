@@ -10,7 +10,6 @@ from __future__ import annotations
 from agent.system.package_hints import install_hint
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.filesystem.features import make_filesystem
-from recovery_kits.linux import selinux
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.md.array import Array
@@ -94,9 +93,6 @@ async def create(
     if filesystem is not None:
         await array.note_blank_space()
     suffix = f" with an empty {filesystem} filesystem" if filesystem else ""
-    if filesystem and selinux.is_enforcing():
-        note = selinux.label_note()
-        suffix += f". {note.problem}: {note.remedy}"
     return f"{spec.disk} is now the first replica of {spec.device}{suffix}"
 
 

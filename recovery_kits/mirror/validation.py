@@ -14,7 +14,6 @@ from agent.system.addresses import require_local
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
-from recovery_kits.linux import selinux
 from recovery_kits.linux.disks import INSTANCE_STORE_RISK, is_instance_store
 from recovery_kits.linux.kernel import lacks_option
 from recovery_kits.mirror.chunk_check import chunk_findings
@@ -122,8 +121,6 @@ async def _disk_findings(
         )
         return [Finding(disk.problem, remedy)]
     findings = await chunk_findings(path, chunk_kib, disk, mirror_exists=mirror_exists)
-    if disk.content is not DiskContent.LEG and not mirror_exists and selinux.is_enforcing():
-        findings.append(selinux.label_note())
     if disk.content is DiskContent.UNRECOGNISED:
         # This is only a note, because it must not block a configuration change: `wipe` works only after the
         # mirror is in the node's configuration.

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.system import file_labels
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.sdk.results import last_lines
 
@@ -144,7 +145,7 @@ async def call(
 def _make_state_dir() -> None:
     """Create the OCF agents' state directory under /run if it is missing, as their package does at boot."""
     if not STATE.exists():
-        STATE.mkdir(exist_ok=True)
+        file_labels.make_directories(STATE)
         STATE.chmod(0o1755)
 
 

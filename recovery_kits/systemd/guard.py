@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
+from agent.system import file_labels
 from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Run
 from recovery_kits.systemd.timer import PERSISTENCE, advance_stamp
@@ -204,7 +205,7 @@ async def _reload_if_pending(run: Run, units: Iterable[str]) -> None:
 
 def _write_files(old: Mapping[Path, str], new: Mapping[Path, str]) -> None:
     for path, text in new.items():
-        path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        file_labels.make_directories(path.parent, 0o755)
         replace_file(path, text.encode(), mode=0o644)
     for path in old.keys() - new.keys():
         path.unlink(missing_ok=True)

@@ -28,6 +28,7 @@ from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.doctor.host import is_ec2_instance
 from agent.executor.check_runner import run_check
+from agent.executor.confinement import describe_unconfined
 from agent.executor.factory import KitFactory
 from agent.executor.preflight import (
     find_alias_conflicts,
@@ -75,6 +76,8 @@ async def run_host_checks(config: Config, node: NodeId) -> tuple[list[FindingVie
         for (tag, _), findings in zip(checks, results, strict=True):
             problems += [_to_view(tag, finding) for finding in findings if not finding.note]
             notes += [f"{tag}: {finding.problem}: {finding.remedy}" for finding in findings if finding.note]
+    if unconfined := describe_unconfined(config, node, config.resources):
+        notes.append(str(unconfined))
     return problems, notes
 
 

@@ -20,6 +20,7 @@ from agent.cli.guided.conventions import WATCHDOG_DEVICE
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.parser import CONFIG, SOCKET, STATE_DIR
 from agent.config.model import Config
+from agent.system import file_labels
 from agent.system.atomic_file import replace_file
 
 AGENT_UNIT, SOFTDOG_UNIT = "kagemusha.service", "kagemusha-softdog.service"
@@ -135,7 +136,7 @@ def _enable_softdog(hint: str) -> None:
 
 def _install_units(files: dict[Path, str]) -> None:
     for path, text in files.items():
-        path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        file_labels.make_directories(path.parent, 0o755)
         replace_file(path, text.encode(), mode=0o755 if path.name == _HELPER else 0o644)
     systemctl("daemon-reload")
 

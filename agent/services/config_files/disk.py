@@ -3,6 +3,7 @@
 Invariants:
 - No symbolic link of an unprivileged user is followed, because an application may own its directory in /etc.
 - A file is replaced or removed atomically, and only after its backup is on disk.
+- A file and its backup keep the file's SELinux label. A new file or directory gets the policy's.
 """
 
 from __future__ import annotations
@@ -26,12 +27,13 @@ from msgspec.structs import replace
 
 from agent.runtime.comparison.scope import Scope
 from agent.services.config_files.messages import MAX_FILE_BYTES, FileContent, FileState
+from agent.system import file_labels
 
 BACKUPS = "replaced-files"  # in the state directory, because a copy beside the file may be included
 _TEMPORARY = ".kagemusha-new"
 _MAX_STEPS = 256  # the directories and links on the way to one file
 _PEM = re.compile(rb"^-----BEGIN (CERTIFICATE|[A-Z ]*PRIVATE KEY)-----", re.MULTILINE)
-_KEPT_ATTRIBUTES = ("security.selinux", "system.posix_acl_access")
+_ACL = "system.posix_acl_access"
 _write_lock = threading.Lock()  # Every write uses the same temporary name.
 
 
@@ -77,11 +79,17 @@ def back_up(path: Path, state: FileState, content: bytes, state_dir: Path) -> Pa
     (state_dir / BACKUPS).mkdir(mode=0o700, exist_ok=True)
     prefix = time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())
     backup = Path(tempfile.mkdtemp(prefix=prefix, dir=state_dir / BACKUPS), path.name)
-    write_file(backup, state, content, {})
+    write_backup(backup, path, state, content)
     for parent in (state_dir / BACKUPS, state_dir):
         with _open_directory(parent) as directory:
             os.fsync(directory)
     return backup
+
+
+def write_backup(backup: Path, path: Path, state: FileState, content: bytes) -> None:
+    """Write a copy of the file at `path`, with the label that it needs if the operator moves it back."""
+    write_file(backup, state, content, {})
+    file_labels.label_replacement(backup, path, uses_policy=False)
 
 
 def write_file(
@@ -126,17 +134,26 @@ def _write_temporary(directory: int, path: Path, state: FileState, content: byte
     if state.link:
         os.symlink(state.link, _TEMPORARY, dir_fd=directory)
         os.chown(_TEMPORARY, *ids, dir_fd=directory, follow_symlinks=False)
+        file_labels.label_replacement(_pinned_path(directory, _TEMPORARY), path)
         return
     descriptor = os.open(_TEMPORARY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory)
     with os.fdopen(descriptor, "wb") as file:
         os.fchown(descriptor, *ids)
+        # While SELinux is disabled, a stored label is an ordinary attribute.
+        kept = (_ACL,) if file_labels.is_enabled() else (_ACL, file_labels.ATTRIBUTE)
         for name in os.listxattr(path, follow_symlinks=False) if path.exists() else ():
-            if name in _KEPT_ATTRIBUTES:
+            if name in kept:
                 os.setxattr(descriptor, name, os.getxattr(path, name, follow_symlinks=False))
+        file_labels.label_replacement(_pinned_path(directory, _TEMPORARY), path)
         os.fchmod(descriptor, state.mode)
         file.write(content)
         file.flush()
         os.fsync(descriptor)
+
+
+def _pinned_path(directory: int, name: str) -> Path:
+    """Return a path to an entry of an open directory, which no rename of its parents can redirect."""
+    return Path(f"/proc/self/fd/{directory}", name)
 
 
 def _discard_temporary(directory: int) -> None:
@@ -150,6 +167,7 @@ def _make_directory(path: Path, state: FileState) -> None:
         os.mkdir(path.name, 0o700, dir_fd=parent)
         created = os.open(path.name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
         try:
+            file_labels.label_new(_pinned_path(parent, path.name), path)
             os.fchown(created, *ids)
             os.fchmod(created, state.mode)
         finally:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
-from agent.system import leftovers
+from agent.system import file_labels, leftovers
 from agent.system.manual import page
 from agent.system.text import shell_word
 from recovery_kits.filesystem.mounts import is_below, read_mounts
@@ -148,6 +148,7 @@ def make_mount_point(path: Path, original: Path | None = None) -> None:
         if not directory.exists():
             directory.mkdir()
             directory.chmod(0o755)
+            file_labels.label_new(directory)
     if original is not None and original.exists():
         os.chown(path, os.geteuid(), original.stat().st_gid)
         shutil.copystat(original, path)
@@ -172,6 +173,9 @@ def put_back(path: Path, original: Path | None) -> None:
         if path.is_dir() and not has_entries(path):
             path.rmdir()
     elif original.exists():
+        require_private(original)
+        if leftovers.enclosing_directory(original):  # Elsewhere, another user could swap its entries.
+            file_labels.undo_relabel(original, path)
         replace_directory(original, path, leftovers.STRAY_SUFFIX)
 
 

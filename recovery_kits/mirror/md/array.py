@@ -30,6 +30,7 @@ from dataclasses import replace
 from pathlib import Path
 from uuid import UUID, uuid5
 
+from agent.system import file_labels
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.kernel import explained_by_kernel
@@ -82,6 +83,7 @@ __all__ = ["Array", "ArrayState", "MemberState", "array_uuid"]
 
 _UUID_NAMESPACE = UUID("a3b5f0a4-6d0c-5d0e-8c55-6e1d5b9a2f10")
 _MDADM_ENV = {"MDADM_NO_UDEV": "1"}
+_MDADM_RUNTIME = Path("/run/mdadm")
 _NO_CONFIG = "--config=none"
 _MAX_NAME_BYTES = 32  # md's limit for the name of an array
 _BUSY_TRIES, _BUSY_PAUSE_S = 50, 0.1
@@ -762,6 +764,9 @@ class Array:
         await self._mdadm("--manage", f"/dev/{state.name}", *argv)
 
     async def _mdadm(self, *argv: str) -> None:
+        if file_labels.is_enabled():
+            # The agent's mdadm would create this directory with a label that the host's own cannot use.
+            await asyncio.to_thread(file_labels.make_directories, _MDADM_RUNTIME, 0o755)
         with explained_by_kernel(r"^md[\d:/]"):
             await self._run("mdadm", *argv, env=_MDADM_ENV)
 

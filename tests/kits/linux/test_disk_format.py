@@ -79,7 +79,7 @@ def test_unlabelled_filesystem_is_a_note_on_enforcing_standby(
     (tmp_path / "enforce").write_text(str(enforce))
     monkeypatch.setattr(selinux, "_ENFORCE", tmp_path / "enforce")
     found = verify(DiskFormat(kernel="6.1", unlabelled="/mnt/www"))
-    assert [note.note and "chcon -R LABEL /mnt/www" in note.problem for note in found] == [True] * enforce
+    assert [note.note and "`restorecon /mnt/www`" in note.problem for note in found] == [True] * enforce
 
 
 @pytest.mark.parametrize(

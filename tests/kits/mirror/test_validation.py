@@ -50,7 +50,6 @@ def run(monkeypatch: pytest.MonkeyPatch) -> ScriptedRunner:
     monkeypatch.setattr(validation, "_is_block_device", lambda _path: True)
     monkeypatch.setattr(shutil, "which", lambda program, path: f"/usr/sbin/{program}")
     monkeypatch.setattr(validation, "users", lambda _name: [])
-    monkeypatch.setattr(selinux, "is_enforcing", lambda: False)
     run = ScriptedRunner()
     run.respond("modprobe")
     return run
@@ -265,12 +264,11 @@ async def test_small_chunk_is_only_a_note_once_the_mirror_exists(
 
 
 @on_loop
-async def test_enforcing_selinux_is_noted_only_before_creation(
+async def test_enforcing_selinux_needs_no_note_before_creation(
     place: MirrorSpec, run: ScriptedRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selinux, "is_enforcing", lambda: True)
-    assert await run_checks(place, run) == [selinux.label_note()]
-    assert await run_checks(place, run, FoundDisk(DiskContent.LEG)) == []
+    assert await run_checks(place, run) == []
 
 
 @on_loop

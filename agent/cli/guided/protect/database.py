@@ -27,6 +27,7 @@ from agent.services.hosts.record import pending_settings_path
 from agent.system.atomic_file import replace_file
 from agent.system.manual import page
 from recovery_kits.contract import CommandFailed, Health, KitError, VerifiesTakeover
+from recovery_kits.linux import selinux
 from recovery_kits.systemd.unit import split_list
 
 COPY_ATTEMPTS = 3
@@ -84,6 +85,16 @@ def is_confined(unit: str) -> bool:
     with suppress(OSError):  # The unit has no process, or the kernel has no security module.
         return "(enforce)" in Path(f"/proc/{host.show_unit(unit)['MainPID']}/attr/current").read_text()
     return False
+
+
+def describe_lost_confinement(unit: str) -> list[str]:
+    """Return the plan's note for a standalone server that SELinux confines while `unit` runs it."""
+    domain = selinux.is_enforcing() and selinux.find_confining_domain(host.show_unit(unit)["MainPID"])
+    note = (
+        f"SELinux confines the server as {domain} only while {unit} runs it. The agent will start the server "
+        "without that unit, so it will run unconfined."
+    )
+    return [note] if domain else []
 
 
 def is_move_committed(cluster: Cluster, name: str) -> bool:

@@ -97,6 +97,7 @@ class Discovery:
             [] if is_standalone else [self._place(path, is_main=str(path) == main) for path in paths]
         )
         notes = list(self._notes(reasons, paths))
+        notes += database.describe_lost_confinement(units[0].name) if is_standalone else []
         guarded = [unit.name for unit in units if unit.guarded]
         moving = [*paths, *self._replicated()]
         compare = compare_entries(guarded, moving) if guarded else []

@@ -29,7 +29,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.cli.guided import host
-from agent.cli.guided.protect import engines, trial, writers
+from agent.cli.guided.protect import context_mount, engines, trial, writers
 from agent.cli.guided.protect.application import Application, Directory
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.tree_copy import (
@@ -291,6 +291,7 @@ class Migration:
                 Path(directory.path),
                 self._staging(directory),
                 lambda share: on_progress(f"copying {directory.path} ({share:.0%})"),
+                home=Path(directory.path),
             )
 
         if journal_path(self._cluster, application.name).exists():  # A killed run may have stopped the units.
@@ -334,7 +335,8 @@ class Migration:
             raise StepError(f"{copy} has the newest data, for which {path.parent} has no room")
         newer = leftovers.private_path(Path(f"{path}.partial"))
         directories.make_private_parents(newer)
-        TreeCopy(copy, newer, lambda _: None, private=True).copy_idle()
+        TreeCopy(copy, newer, lambda _: None, private=True, home=path).copy_idle()
+        context_mount.restore_labels(self._root, newer, original)
         _flush(newer)
         if original.exists():
             directories.rename(original, directories.original_place(path))

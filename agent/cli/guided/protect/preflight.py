@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 
 from agent.cli.guided import host
-from agent.cli.guided.protect import database, jobs, trial, writers
+from agent.cli.guided.protect import context_mount, database, jobs, trial, writers
 from agent.cli.guided.protect.application import Application
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.migration import require_room
@@ -107,6 +107,7 @@ def require_movable_data(
         for path, usage in usages.items()
         if usage.linked
     ]
+    notes += context_mount.describe(root, list(usages))
     users = [account.removeprefix("user ") for account in owners if account.startswith("user ")]
     protected = [
         *application.unit_names,

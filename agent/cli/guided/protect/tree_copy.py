@@ -3,6 +3,7 @@
 Invariants:
 - The source is only read.
 - A complete copy has the same owners, modes, times, hard links, ACLs, labels and other extended attributes.
+  Only a `context=` mount overrides the SELinux labels, and only an entry without one gets the policy's.
 - A sparse file stays sparse.
 - No symbolic link is followed, even if the application's user puts one in the place of a scanned entry.
 - A pass skips a file only if an earlier pass of the same `TreeCopy` copied it, and neither the file nor its
@@ -21,6 +22,8 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
+
+from agent.system import file_labels
 
 # Timestamps are coarse, so a further write to a file that was modified this recently may not change them.
 TIMESTAMP_MARGIN_NS = 2_000_000_000
@@ -141,15 +144,19 @@ def copy_directory_attributes(source: Path, target: Path) -> None:
         info = old.stat()
         os.chown(new, info.st_uid, info.st_gid)
         _copy_attributes(old, new)
+        _copy_label(old, new)
         new.chmod(stat.S_IMODE(info.st_mode))
 
 
-def copy_metadata(source: Path, target: Path) -> None:
-    """Give an entry the owner, mode, extended attributes and times of another of its type."""
+def copy_metadata(source: Path, target: Path, find_label: Callable[[], str | None] | None = None) -> None:
+    """Give an entry the owner, mode, extended attributes and times of another of its type.
+
+    `find_label` returns the SELinux label for an entry that has none.
+    """
     info = source.lstat()
     kind = stat.S_IFMT(info.st_mode)
     with _pin(_with_real_parent(source), kind) as old, _pin(_with_real_parent(target), kind) as new:
-        _copy_pinned_metadata(old, new, info)
+        _copy_pinned_metadata(old, new, info, find_label)
 
 
 class TreeCopy:
@@ -163,7 +170,10 @@ class TreeCopy:
         *,
         skip: Collection[Path] = (),
         private: bool = False,
+        home: Path | None = None,
     ) -> None:
+        self._home = home  # The path at which the application will use the copy.
+        self._policy = file_labels.Policy()
         # A private copy is closed to its owner until it is complete.
         self._private = private
         self._skip = skip  # The relative paths that are not copied, and may change at any time.
@@ -272,13 +282,19 @@ class TreeCopy:
             with _pin(self._target / name, kind) as target:
                 if kind == stat.S_IFREG:
                     _copy_content(source, target, info)
-                _copy_pinned_metadata(source, target, info)
+                _copy_pinned_metadata(source, target, info, lambda: self._find_label(name, kind))
         self._copied[name] = entry, _entry(self._target / name)
 
+    def _find_label(self, name: Path, kind: int) -> str | None:
+        return self._policy.find_label(self._home / name, kind) if self._home else None
 
-def _copy_pinned_metadata(source: Path, target: Path, info: os.stat_result) -> None:
+
+def _copy_pinned_metadata(
+    source: Path, target: Path, info: os.stat_result, find_label: Callable[[], str | None] | None
+) -> None:
     os.chown(target, info.st_uid, info.st_gid)
     _copy_attributes(source, target)
+    _copy_label(source, target, find_label)
     if not stat.S_ISLNK(info.st_mode):
         target.chmod(stat.S_IMODE(info.st_mode))
     os.utime(target, ns=(info.st_atime_ns, info.st_mtime_ns))
@@ -339,6 +355,7 @@ def _pin_parent(path: Path) -> Iterator[Path]:
 
 
 def _attributes(path: Path, *, is_pinned: bool = False) -> dict[str, bytes]:
+    """Return the extended attributes of an entry, without the label that a running SELinux manages."""
     try:
         names = os.listxattr(path, follow_symlinks=is_pinned)
     except OSError as error:
@@ -350,6 +367,7 @@ def _attributes(path: Path, *, is_pinned: bool = False) -> dict[str, bytes]:
         name: os.getxattr(path, name, follow_symlinks=is_pinned)
         for name in names
         if not name.startswith("trusted.SGI_")
+        and not (name == file_labels.ATTRIBUTE and file_labels.is_enabled())
     }
 
 
@@ -361,6 +379,13 @@ def _copy_attributes(source: Path, target: Path) -> None:
             os.removexattr(target, name)
     for name, value in wanted.items() - present.items():
         os.setxattr(target, name, value)
+
+
+def _copy_label(source: Path, target: Path, find_label: Callable[[], str | None] | None = None) -> None:
+    """Copy the SELinux label of a pinned entry, which a `context=` mount does not list as an attribute."""
+    if file_labels.is_enabled():
+        label = file_labels.read_label(source, follow=True) or (find_label() if find_label else None)
+        file_labels.write_label(target, label, follow=True)
 
 
 def _entry(path: Path) -> Entry:

@@ -18,6 +18,7 @@ import tempfile
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from enum import IntEnum
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,7 @@ from agent.cli.guided.restore.staging import CHECKPOINT, StagedCopy, Tree, delet
 from agent.cli.guided.steps import StepError
 from agent.decoding import decode_json
 from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
-from agent.system import leftovers
+from agent.system import file_labels, leftovers
 from agent.system.atomic_file import replace_file
 from recovery_kits.filesystem.mounts import read_mounts
 
@@ -199,9 +200,8 @@ class Exchange(ExitStack):
         assert self.journal is not None
         for root in self._list_filled():
             (root / WORK_DIRECTORY).mkdir(mode=0o700, exist_ok=True)
-            copy = StagedCopy(
-                Tree(below(base, root), self._list_excluded(root)), root / STAGED, self.journal.backup
-            )
+            tree = Tree(below(base, root), self._list_excluded(root))
+            copy = StagedCopy(tree, root / STAGED, self.journal.backup, partial(self._locate, root))
             copy.run(self.flush, CopyProgress(root, on_progress).update)
         self.flush()
 
@@ -227,6 +227,7 @@ class Exchange(ExitStack):
             for path in map(Path, self._added.paths):
                 if not os.path.lexists(path):
                     path.mkdir(parents=True)
+                    file_labels.label_new(path, self._layout.locate(path))
             self.flush()
             journal = self.save(journal, phase=Phase.STARTING)
         return journal
@@ -251,6 +252,18 @@ class Exchange(ExitStack):
                 (root / WORK_DIRECTORY).rmdir()
         self.flush()
         self.journal = None
+
+    def label_new_filesystems(self) -> None:
+        """Give the policy's SELinux labels to the directories that mkfs has created."""
+        for root in self.roots if file_labels.is_enabled() else ():
+            names = [*self._layout.nested(root), Path("lost+found"), WORK_DIRECTORY]
+            for path in sorted({root / item for name in names for item in (name, *name.parents)}):
+                if path.is_dir() and file_labels.read_label(path) is None:
+                    file_labels.write_label(path, file_labels.read_label(path.parent))
+                    file_labels.label_new(path)
+
+    def _locate(self, root: Path, name: Path) -> Path:
+        return self._layout.locate(root / name)
 
     def _list_filled(self) -> list[Path]:
         """Return the mount points of the mirrors that the backup has."""

@@ -74,6 +74,7 @@ class FreshRestore(Restore):
             require_accepted(self._client.bring_in_service(self._name, self._layout.me))
         self._await_mounts()
         self._exchange.open()
+        self._exchange.label_new_filesystems()
         return self._exchange.journal is not None
 
     def _open_wanted(self) -> Source:

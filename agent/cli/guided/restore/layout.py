@@ -45,6 +45,13 @@ class Layout:
         """Return the relative paths at which other mirrors are mounted inside the filesystem at `root`."""
         return [other.relative_to(root) for other in self.roots.values() if root in other.parents]
 
+    def locate(self, path: Path) -> Path:
+        """Return the path at which the service uses a file of a mirror, which may be below a bind mount."""
+        for source, point in sorted(self.binds, reverse=True):  # A directory precedes the one around it.
+            if path.is_relative_to(source):
+                return point / path.relative_to(source)
+        return path
+
     def excluded(self, root: Path) -> list[Path]:
         """Return the relative paths in the filesystem at `root` that are not part of its data."""
         return [WORK_DIRECTORY, Path(PROBE_FILE), Path("lost+found"), *self.nested(root)]

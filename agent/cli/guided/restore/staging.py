@@ -31,6 +31,7 @@ import msgspec
 from agent.cli.guided.protect.tree_copy import Entry, copy_metadata, scan
 from agent.decoding import decode_json
 from agent.executor.restore_gate import WORK_DIRECTORY
+from agent.system import file_labels
 from agent.system.atomic_file import replace_file
 
 CHECKPOINT = WORK_DIRECTORY / "copied.json"  # In the copy. No restore moves an entry with that first name.
@@ -90,9 +91,17 @@ class Tree:
 
 
 class StagedCopy:
-    """Makes `target` equal to a tree of the backup with the ID `backup`. The methods may raise OSError."""
+    """Makes `target` equal to a tree of the backup with the ID `backup`. The methods may raise OSError.
 
-    def __init__(self, tree: Tree, target: Path, backup: str) -> None:
+    `locate` returns the path at which the service will use an entry. It selects the SELinux label of an entry
+    that has none in the backup.
+    """
+
+    def __init__(
+        self, tree: Tree, target: Path, backup: str, locate: Callable[[Path], Path] | None = None
+    ) -> None:
+        self._locate = locate
+        self._policy = file_labels.Policy()
         self._tree = tree
         self._target = target
         digest = hashlib.sha256(backup.encode())
@@ -125,7 +134,7 @@ class StagedCopy:
                 self._finish_entry(name, entry)
         for name, entry in tree.entries.items():
             if stat.S_ISDIR(entry.mode):
-                copy_metadata(tree.root / name, self._target / name)
+                copy_metadata(tree.root / name, self._target / name, partial(self._find_label, name))
 
     def _copy_content(
         self, position: Checkpoint, flush: Callable[[], None], on_progress: Callable[[int, int], None]
@@ -173,7 +182,12 @@ class StagedCopy:
                 os.symlink(os.readlink(source), target)  # noqa: PTH115, PTH211 (Path would normalize the text)
             else:
                 os.mknod(target, stat.S_IFMT(entry.mode) | 0o600, source.lstat().st_rdev)
-        copy_metadata(source, target)
+        copy_metadata(source, target, partial(self._find_label, name))
+
+    def _find_label(self, name: Path) -> str | None:
+        if self._locate is None or name == Path():  # The root of the mirror keeps its present label.
+            return None
+        return self._policy.find_label(self._locate(name), self._tree.entries[name].mode)
 
 
 def delete_copy(directory: Path) -> None:

@@ -12,6 +12,7 @@ from agent.cli.guided.protect.exports import HOST_EXPORTS
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
 from agent.services.hosts.removal import ADDRESS_UNIT_HEADER, STARTED_BY, flush_units, show
+from agent.system import file_labels
 from agent.system.atomic_file import replace_file
 from agent.system.text import shell_word
 from recovery_kits.systemd import guard
@@ -61,7 +62,7 @@ def exports_path(name: str) -> Path:
 
 def keep_exports(name: str, lines: Sequence[str]) -> None:
     """Configure the host's NFS server with the exports that the cluster had."""
-    exports_path(name).parent.mkdir(exist_ok=True)
+    file_labels.make_directories(exports_path(name).parent)
     text = "\n".join(["# Written by `kage unprotect`.", *lines, ""])
     replace_file(exports_path(name), text.encode(), mode=0o644)
 
@@ -112,6 +113,6 @@ def _find_unstarted(starters: Mapping[str, set[str]]) -> set[str]:
 def _add_to_boot_target(unit: str, file: Path) -> None:
     """Create the link of `systemctl add-wants`, which itself rejects a generated unit."""
     link = guard.UNITS / "multi-user.target.wants" / unit
-    link.parent.mkdir(mode=0o755, exist_ok=True)
+    file_labels.make_directories(link.parent, 0o755)
     link.unlink(missing_ok=True)
     link.symlink_to(file)

@@ -143,6 +143,7 @@ class StagedCopy:
                 lambda share: on_progress(f"copying {directory.target} ({share:.0%})"),
                 skip=[Path(name) for name in directory.skip],
                 private=True,
+                home=Path(directory.target),
             )
 
         self._copies = {directory: prepare(directory) for directory in directories}

@@ -18,7 +18,7 @@ from agent.cli.guided.unprotect.records import Directory
 from agent.decoding import decode_json
 from agent.services.hosts.directories import make_private_parents
 from agent.services.hosts.removal import move_record_path
-from agent.system import leftovers
+from agent.system import file_labels, leftovers
 from agent.system.atomic_file import replace_file
 from agent.system.programs import find_program
 from recovery_kits.filesystem.mounts import read_mounts
@@ -78,7 +78,7 @@ def restore_postgresql_config(data: Path, config: Path) -> None:
         if not target.exists() or target.read_bytes() != text:
             if target.exists():
                 _back_up(target)
-            target.parent.mkdir(mode=0o755, exist_ok=True)
+            file_labels.make_directories(target.parent, 0o755)
             replace_file(target, text, mode=stat.S_IMODE(info.st_mode))
         os.chown(target, info.st_uid, info.st_gid, follow_symlinks=False)
         if not is_in_place:

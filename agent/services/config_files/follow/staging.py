@@ -107,7 +107,7 @@ class Journal:
             if file.before is not None:
                 saved = backup / file.path.lstrip("/")
                 saved.parent.mkdir(parents=True, exist_ok=True)
-                disk.write_file(saved, file.before, content, {})
+                disk.write_backup(saved, Path(file.path), file.before, content)
             if file.after is not None:
                 source = sources[file.path]
                 merged = self._scope.merge(file.path, source.content, content)
