@@ -9,7 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 
@@ -21,6 +21,7 @@ from agent.config.schema.fencing import Ec2Level
 from agent.core.ids import NodeId
 from agent.doctor import (
     account,
+    firewall,
     forwarding,
     host,
     leftovers,
@@ -32,7 +33,7 @@ from agent.doctor import (
 )
 from agent.doctor.cloud import Cloud
 from agent.doctor.collect import describe_cloud
-from agent.doctor.contract import DoctorVerdict, FactUnavailableError, require_fact, unknown
+from agent.doctor.contract import DoctorVerdict, FactUnavailableError, ok, require_fact, unknown
 from agent.doctor.host import Host, read_host
 from agent.doctor.host_network import HostNetwork, read_host_network
 from agent.doctor.leftovers import Leftovers
@@ -57,6 +58,7 @@ class DoctorFacts:
     backends: forwarding.BackendFacts = field(default_factory=dict)
     leftovers: Leftovers | FactUnavailableError = field(default_factory=Leftovers)
     topics: subscriptions.SubscriptionFacts = field(default_factory=dict)
+    firewalls: Sequence[DoctorVerdict] | FactUnavailableError = ()
 
 
 CheckFunction = Callable[[DoctorFacts], Iterable[DoctorVerdict]]
@@ -169,6 +171,12 @@ CHECKS = (
         "host",
         "systemd-networkd and NetworkManager do not remove virtual IP addresses",
         _check_address_retention,
+    ),
+    DoctorCheck(
+        "firewall",
+        "host",
+        "the current rules of firewalld and ufw allow the ports of the nodes and of the web console",
+        lambda facts: require_fact(facts.firewalls) or [ok("neither firewalld nor ufw is active")],
     ),
     DoctorCheck(
         "metadata-users",
@@ -349,6 +357,7 @@ async def run_checks(config: Config, node: NodeId) -> list[tuple[DoctorCheck, Do
         backends=backends,
         topics=await subscriptions.describe_subscriptions(config),
         leftovers=await _collect_leftovers(config, node),
+        firewalls=await _collect_firewalls(config, node),
     )
     return [(check, verdict) for check in applicable for verdict in run_check(check, facts)]
 
@@ -391,6 +400,16 @@ async def _collect_leftovers(config: Config, node: NodeId) -> Leftovers | FactUn
         return FactUnavailableError(
             f"timed out after {COLLECT_TIMEOUT_S:g} s while searching for copies of application data",
             "check for a hung disk or filesystem",
+        )
+
+
+async def _collect_firewalls(config: Config, node: NodeId) -> list[DoctorVerdict] | FactUnavailableError:
+    try:
+        async with asyncio.timeout(COLLECT_TIMEOUT_S):
+            return await asyncio.to_thread(firewall.check_firewalls, firewall.list_needs(config, node))
+    except TimeoutError:
+        return FactUnavailableError(
+            f"timed out after {COLLECT_TIMEOUT_S:g} s while reading the firewall's rules"
         )
 
 

@@ -30,13 +30,16 @@ from agent.cli.guided.conventions import (
 from agent.cli.guided.init_discovery import describe_cluster
 from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
 from agent.cli.setup import unshared_key
+from agent.cli.setup.firewall_advice import find_firewall_advice
 from agent.cli.ui.terminal import print_json_line, print_line
 from agent.comm import keys
 from agent.config.errors import ConfigError
 from agent.config.load import parse
+from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.tables import PRESETS
 from agent.core.ids import NodeId
+from agent.doctor.firewall import list_needs
 from agent.reconfig.history import HISTORY_FILE
 from agent.system.atomic_file import replace_file
 from recovery_kits.registry import kits
@@ -200,10 +203,17 @@ def _create_key(path: Path, state_dir: Path, key: bytes) -> None:
     unshared_key.record(path, state_dir)
 
 
+def _as_sentence(remedy: str) -> str:
+    return remedy[:1].upper() + remedy[1:]
+
+
 def _print_next_steps(cluster: NewCluster, config: Config, options: Namespace) -> None:
     missing = list(inviter.missing_nodes(config, options).values())
     offer = inviter.current_offer(options) if missing else None
     steps = [] if units.uses_systemd(options) else [units.manual_start_hint(options)]
+    if node := local_node(config, options.node):
+        advice = find_firewall_advice(list_needs(config, node, is_new=True))
+        steps += [f"On this host, {item.text}. {_as_sentence(item.remedy)}".rstrip() for item in advice]
     paths = ", on both comm paths" if len(config.paths) > 1 else ""
     if missing and cluster.on_aws:
         steps.append(f"On a host with AWS administrator credentials: {setup_command(config.text)}")

@@ -21,11 +21,15 @@ from agent.cli.guided import second_path, units
 from agent.cli.guided.init import start_over_hint
 from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
 from agent.cli.setup import join as transfer
+from agent.cli.setup.firewall_advice import warn_about_firewall
 from agent.cli.setup.join_protocol import InvalidInvitationError, Invitation, is_preview
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.comm import keys
 from agent.config.errors import ConfigError
+from agent.config.local_node import local_node
 from agent.config.model import Config
+from agent.config.resolve.workers import config_to_check
+from agent.doctor.firewall import list_needs
 from agent.reconfig.history import HISTORY_FILE
 from agent.system.atomic_file import replace_file
 
@@ -110,7 +114,10 @@ def _run(config: Config, files: Step, options: Namespace) -> int:
     if with_systemd := units.uses_systemd(options):
         hint = "remove [watchdog] from the configuration on the inviting node"
         steps = [*units.host_steps(config, hint), files, units.agent_step()]
-    if run_plan(f"Join the cluster {name}:", steps, options) is Outcome.DRY_RUN:
+    outcome = run_plan(f"Join the cluster {name}:", steps, options)
+    if node := local_node(config, options.node):
+        warn_about_firewall(list_needs(config_to_check(node, config), node, is_new=not config.resources))
+    if outcome is Outcome.DRY_RUN:
         return exits.OK
     next_step = (
         "Next, run `sudo kage status`, and `sudo kage protect UNIT` on the node that runs your service."

@@ -24,6 +24,7 @@ from agent.api.reports import AnswerReport
 from agent.cli import exits
 from agent.cli.common.archive import BadArchiveError
 from agent.cli.setup.bundle import MAX_FILE_BYTES, Bundle, read_bundle
+from agent.cli.setup.firewall_advice import warn_about_firewall
 from agent.cli.setup.join_protocol import (
     INVITATION_LENGTH,
     HostIntroduction,
@@ -40,10 +41,12 @@ from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.local_node import local_node
 from agent.config.model import Config
+from agent.config.resolve.workers import config_to_check
 from agent.config.toml.durations import format_duration
 from agent.core.ids import NodeId
 from agent.core.protocol_version import CURRENT_VERSION
 from agent.decoding import decode_json
+from agent.doctor.firewall import list_join_needs, list_needs
 from agent.system.atomic_file import create_file
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
 from agent.system.text import sanitize
@@ -152,6 +155,7 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> Inviter | i
         )
         return exits.REFUSED
     inviter, saw_mismatch, is_from_init = None, False, False
+    warn_about_firewall(list_join_needs(port))
     _print_progress(
         options,
         f"Waiting up to {format_duration(options.timeout)} for the inviting node to connect.",
@@ -177,9 +181,10 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> Inviter | i
     unreachable_hint = (
         "an invitation can be used only once. Check that `kage node invite` is still waiting, that it "
         "shows this host's addresses (`kage node replace` sets them), and that the inviting node can "
-        f"reach TCP port {port} on this host. For a new cluster, run `kage aws setup` first, and repeat "
-        "`kage init` to get a valid invitation."
+        f"reach TCP port {port} on this host, through its firewall and security groups. For a new cluster on "
+        "AWS, run `kage aws setup` first, and repeat `kage init` to get a valid invitation."
     )
+    warn_about_firewall(list_join_needs(port))
     print_error(
         "timed out waiting for a node to connect with this invitation",
         _STALE_INVITATION_HINT if saw_mismatch else unreachable_hint,
@@ -300,5 +305,6 @@ def _install_bundle(inviter: Inviter, options: Namespace) -> AnswerReport:
     bundle.install(options.state_dir)
     bundle.supersede_former_membership(options.state_dir, node)
     config = bundle.config
+    warn_about_firewall(list_needs(config_to_check(node, config), node))
     text = f"Received {config.source} and {config.key_file} for cluster {config.cluster.name}."
     return AnswerReport(accepted=True, text=text)
