@@ -54,6 +54,7 @@ from agent.runtime.comparison.needs import (
     extended_lease_ms,
 )
 from agent.runtime.comparison.scope import Scope
+from agent.runtime.comparison.selinux import SELINUX
 from agent.runtime.comparison.upgrades import Upgrades
 from agent.runtime.essentials.owner import HostEssentials
 from agent.runtime.essentials.standby import EssentialsCheck
@@ -228,6 +229,9 @@ class Readiness:
     async def check_peer(self, node: NodeId) -> list[StandbyCheck]:
         """Return the results of a peer's readiness checks, or raise PeerUnavailableError."""
         results = await self._rpc.call(node, CHECK_READINESS, None)
+        if note := await self.needs.selinux.describe_earlier_release(node):
+            for result in results:
+                result.notes.append(note)
         return [
             msgspec.structs.replace(result, compared_with="", why_not=_describe_earlier_release(node))
             if result.compared_with and self._lacks_verification(node, result.hierarchy)
@@ -434,6 +438,10 @@ class Readiness:
         found = list(chain(*await asyncio.gather(*starmap(verify, needs.expectations.items()))))
         found += await self.differences.compare(owner, name, needs, arriving)
         found += await self.needs.compare_links(needs, owner)
+        of_selinux = await self.needs.selinux.compare(
+            owner, name, needs.selinux, scope=self.scope(name), has_new_defaults=self._has_new_defaults(name)
+        )
+        found += [(SELINUX, finding) for finding in of_selinux]
         if self._lacks_verification(owner, name):
             found.append(("", doubt(_describe_earlier_release(owner))))
         if needs.extended_lease_ms:

@@ -46,6 +46,7 @@ class CheckId(StrEnum):
     NOT_FOLLOWED = "not-followed"
     CODE_DIFFERS = "code-differs"
     ACCOUNT_DIFFERS = "account-differs"
+    SELINUX_DIFFERS = "selinux-differs"
     CERTIFICATE = "certificate"
     INCONCLUSIVE = "inconclusive"
     STOP_OBSTACLE = "stop-obstacle"
@@ -158,6 +159,11 @@ CHECKS: dict[CheckId, Row] = {
     CheckId.ACCOUNT_DIFFERS: Row(
         "An account of the data was added, moved, locked or given a password on the owner only.",
         _FATAL,
+        needs_new_defaults=True,
+    ),
+    CheckId.SELINUX_DIFFERS: Row(
+        "The standby enforces SELinux, and lacks the owner's mode, boolean, port label or local module.",
+        _SETTINGS._replace(move=Move.NO_SWITCHBACK),
         needs_new_defaults=True,
     ),
     CheckId.CERTIFICATE: Row("A certificate in `compare` expires within 14 days on the standby.", _PROBLEM),

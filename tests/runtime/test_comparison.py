@@ -146,6 +146,7 @@ async def test_rpm_reports_conffiles_digests_and_version_order(
     assert await database.owners(["/usr/bin/shop", "/etc/none"]) == {"/usr/bin/shop": "shop"}
     assert await database.conffiles(["shop"]) == {"/etc/shop/shop.conf": digest}
     assert (await database.digests("shop"))["/usr/bin/shop"] == digest
+    assert {"shop", "sed", "coreutils"} & await database.base_system() == {"sed", "coreutils"}
     for newer in ("0:1.10-1", "0:1.9-2.el9", "1:0.1-1"):
         assert await database.is_newer(newer, "0:1.9-1")
         assert not await database.is_newer("0:1.9-1", newer)

@@ -216,3 +216,12 @@ def test_file_name_with_unusual_spaces_is_compared(etc: Path, name: str) -> None
     (etc / "app" / name).write_text("")
     assert f"{etc}/app/{name}" in survey.take([], Scope()).files
     assert f"{etc}/app/{name}" in Scope().expand([etc / "app/**"])
+
+
+def test_registration_of_rhel_and_compiled_file_contexts_are_no_difference() -> None:
+    contexts = "selinux/targeted/contexts/files/file_contexts"
+    ignored = ["pki/entitlement/1-key.pem", "pki/consumer/cert.pem", "insights-client/.registered", contexts]
+    reported = ["insights-client/insights-client.conf", "pki/tls/openssl.cnf", f"{contexts}.local"]
+    theirs = Survey(files={f"/etc/{name}": FileState(digest="1") for name in (*ignored, *reported)})
+    found = survey.find_differences(theirs, Survey(), ())
+    assert [item.path.removeprefix("/etc/") for item in found] == reported

@@ -18,6 +18,7 @@ from agent.decoding import convert
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.runtime.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
 from agent.runtime.comparison.scope import TREE, Scope
+from agent.runtime.comparison.selinux import SelinuxCheck
 from agent.runtime.comparison.usage import is_required
 from agent.runtime.fingerprint import HostFacts
 from agent.system.blocking import DiskRunner
@@ -57,6 +58,7 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     # The entries of `uses` that lie in an earlier release. The present one is compared as code.
     superseded: list[str] = msgspec.field(default_factory=list)
     links: list[DeployedLink] = msgspec.field(default_factory=list)
+    selinux: str = ""  # the digest of the SELinux settings
 
 
 # The request is the name of a hierarchy. Only agents of earlier releases are sent `GET_FINGERPRINTS`.
@@ -92,6 +94,7 @@ class NeedsCollector:
         self._deployments = dict[str, Deployment]()
         self._notes: Mapping[HierarchyId, Sequence[Finding]] = {}
         self._served = dict[str, tuple[float, list[Same]]]()
+        self.selinux = SelinuxCheck(node, rpc)
         rpc.register(GET_NEEDS, self._handle_needs_request)
         rpc.register(GET_FINGERPRINTS, self._handle_fingerprints_request)
 
@@ -178,7 +181,8 @@ class NeedsCollector:
             expectations.setdefault(COMPARE, Expectations()).findings.extend(notes)
         lease_ms = extended_lease_ms(self._node, hierarchy)
         superseded = list(map(str, deployment.successors))
-        return OwnerNeeds(fingerprints, expectations, lease_ms, tree_files, superseded, links)
+        selinux = await self.selinux.compute_digest()
+        return OwnerNeeds(fingerprints, expectations, lease_ms, tree_files, superseded, links, selinux)
 
     async def _find_deployment(self, name: HierarchyId, settings: Sequence[str], scope: Scope) -> Deployment:
         """Resolve the links that a hierarchy's units and settings name. May raise OSError."""

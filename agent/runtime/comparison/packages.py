@@ -25,6 +25,12 @@ _ALGORITHMS = {32: "md5", 40: "sha1", 64: "sha256", 128: "sha512"}  # by the len
 _VERSION = re.compile(r"[0-9][A-Za-z0-9.+~^:_-]*")
 _DPKG_LIST = r"--showformat=${db:Status-Status} ${Package} ${Version} ${source:Package}\n"
 _RPM_LIST = r"--queryformat=installed %{NAME} %{EPOCHNUM}:%{VERSION}-%{RELEASE} %{SOURCERPM}\n"
+# rpm records no priorities, so these are the counterparts of Debian's required packages that have programs.
+_RPM_BASE = (
+    *("bash", "coreutils", "coreutils-single", "diffutils", "findutils", "gawk", "glibc", "glibc-common"),
+    *("grep", "gzip", "hostname", "ncurses", "pam", "passwd", "rpm", "sed", "shadow-utils", "tar"),
+    *("util-linux", "util-linux-core"),
+)
 _RPM_FILES = r"--queryformat=[%{=NAME}\t%{FILEFLAGS:fflags}\t%{FILEDIGESTS}\t%{FILENAMES}\n]"
 
 
@@ -135,9 +141,9 @@ class PackageDatabase:
         return re.findall(r"^/.*$", output, re.MULTILINE)
 
     async def base_system(self) -> set[str]:
-        """Return the packages without which the host itself does not work. rpm does not record this."""
+        """Return the packages without which the host itself does not work."""
         if self._tool == "rpm":
-            return set()
+            return set(_RPM_BASE)
         output = await self._query("--show", r"--showformat=${Priority} ${Package}\n")
         return set(re.findall(r"^required (\S+)$", output, re.MULTILINE))
 

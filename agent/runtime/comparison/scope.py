@@ -92,6 +92,10 @@ class Scope:
         entries = (split_setting(str(entry)) for entry in self.may_differ)
         return {_normalize(setting) for file, setting in entries if setting and file == path}
 
+    def accepts_setting(self, path: str, setting: str) -> bool:
+        """Return whether the operator has accepted a difference in one setting."""
+        return _normalize(setting) in self.settings(path)
+
     def moves(self, path: Path) -> bool:
         """Return whether a path leads to storage that follows the service. Performs blocking disk I/O."""
         prefixes = self._moving_prefixes

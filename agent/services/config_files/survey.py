@@ -43,6 +43,12 @@ _GENERATED = re.compile(
     r"|selinux/.*/(active|policy)"
     r"|systemd/(network|system/([^/]*\.(wants|requires)|kagemusha[^/]*))"
 )
+# These files hold a RHEL host's registration, or are compiled from its SELinux policy. They are surveyed and
+# then ignored, because an agent before 0.6.0 would report them as missing.
+_UNREPORTED = re.compile(
+    r"/etc/(pki/(consumer|entitlement)/.*|insights-client/(machine-id|\..*)|yum\.repos\.d/redhat\.repo"
+    r"|selinux/.*/file_contexts(\.homedirs|.*\.bin)?)"
+)
 
 
 # The surveys of single directories and files, by their path, whether they are trees, and their exclusions.
@@ -163,6 +169,7 @@ def find_differences(theirs: Survey, ours: Survey, known: Collection[str]) -> li
         if theirs.files.get(path) != ours.files.get(path)
         and essentials(theirs.files.get(path)) != essentials(ours.files.get(path))
         and not f"{path}/".startswith(omitted)
+        and not _UNREPORTED.fullmatch(path)
     ]
     return sorted(differences, key=lambda item: (item.on_owner is None, item.on_standby is not None))
 

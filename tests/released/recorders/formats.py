@@ -44,6 +44,7 @@ from agent.runtime import (
 from agent.runtime.client_paths.verified import PathKey
 from agent.runtime.comparison import needs
 from agent.runtime.comparison.history import History, Sides
+from agent.runtime.comparison.selinux_settings import Settings
 from agent.runtime.comparison.upgrades import OriginQuery, Origins
 from agent.runtime.essentials import owner as essentials
 from agent.runtime.essentials.code import CodeTree
@@ -123,6 +124,7 @@ FORMATS: dict[str, Any] = {
     "confirm-faults response": essentials.Confirmation,
     "code-digests request": tuple[str, CodeTree],
     "code-digests response": essentials.CodeFiles,
+    "selinux response": Settings,
     "readiness response": list[readiness.StandbyCheck],
     "relied-on request": str,
     "relied-on response": list[needs.Fingerprint],
