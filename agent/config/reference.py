@@ -42,7 +42,13 @@ This page is generated from the code by `make reference`. A test checks that it 
 One file describes the whole cluster and is identical on every node. `kage check FILE` reports every error in
 it, with the line and the key.
 
-- A duration is a string with a number and a unit (`ms`, `s`, `min` or `h`), such as `"30s"`.
+- A duration is a string with a number and a unit (`ms`, `s`, `min`, `h` or `d`), such as `"30s"`.
+  Releases before 0.6.0 do not read `d`, so it is rejected until every node has been upgraded.
+- Options and forms take the same values as the file. They also accept surrounding spaces, and full-width
+  characters in numbers, addresses, durations and IDs. They write the spelling that every release reads, such
+  as `"24h"` for `1d`, and never change free text, such as a command.
+- Options and forms refuse a value that cannot work, such as an unknown NFS export option or a loopback
+  `cluster.vip`. In a file, such a value causes only a note.
 - A name has at most 63 characters: letters, digits, `-`, `_` and `.`. It starts with a letter or a digit.
 - Paths must be absolute.
 - Some keys have two spellings with the same meaning. A table may contain only one of them. Releases before

@@ -54,6 +54,9 @@ Region = Annotated[
     str,
     Meta(title="an AWS region", pattern=typed.REGION_PATTERN, examples=["ap-northeast-1"]),
 ]
+CopyRegion = Annotated[  # The example of `Region` is likely to be the cluster's own.
+    str, Meta(title="an AWS region", pattern=typed.REGION_PATTERN, examples=["ap-northeast-3"])
+]
 MailAddress = Annotated[
     str,
     Meta(
@@ -105,7 +108,12 @@ class ClusterTable:
     ] = "balanced"
     heartbeat_interval_ms: Annotated[
         int | None,
-        Meta(description="The interval between heartbeats. Overrides the preset.", ge=10, le=60_000),
+        Meta(
+            description="The interval between heartbeats. Overrides the preset.",
+            ge=10,
+            le=60_000,
+            examples=["250ms"],
+        ),
     ] = None
     dead_after_ms: Annotated[
         int | None,
@@ -368,7 +376,7 @@ class BackupTable:
         ),
     ] = 0
     copy_to: Annotated[
-        Region | None,
+        CopyRegion | None,
         Meta(description="A second region to which the backups are copied.", extra={"safe": True}),
     ] = None
     keep_copies: Annotated[

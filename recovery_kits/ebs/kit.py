@@ -53,7 +53,8 @@ class EbsParameters:
         Path | None,
         Meta(
             description="The path of the device on the node. Defaults to the udev link that contains the "
-            "volume ID."
+            "volume ID.",
+            examples=["/dev/xvdf"],
         ),
     ] = None
     detach_on_remove: Annotated[

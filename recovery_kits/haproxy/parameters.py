@@ -23,7 +23,7 @@ class HaproxyParameters:
     """The `haproxy` kit's parameters."""
 
     listen: Annotated[
-        tuple[HostPort, ...],
+        tuple[Annotated[HostPort, Meta(examples=["10.1.0.10:80", "[fd00::10]:80"])], ...],
         Meta(
             description="The addresses on which the load balancer accepts clients: the virtual IP address "
             "with each port. Use 0.0.0.0 for all addresses of the node.",

@@ -47,13 +47,14 @@ class NfsParameters:
     """The `nfs` kit's parameters."""
 
     exports: Annotated[
-        tuple[Annotated[str, Meta(examples=["/mnt/DIR1/share 10.0.1.0/24(rw)"])], ...],
+        tuple[str, ...],
         Meta(
             description="The exports, each as a line of exports(5): a directory on the protected filesystem, "
             "followed by its clients and their options. A missing directory is created. A client is an "
             "address, a network or *. Host names are not allowed, because a failover would then depend on "
             "DNS. By default, each export gets no_subtree_check and an fsid derived from its path.",
             min_length=1,
+            examples=["/mnt/DIR1/share 10.0.1.0/24(rw) 10.0.4.0/24(ro)"],
             extra={"safe": True, "rule": EXPORT_LINE},
         ),
     ]

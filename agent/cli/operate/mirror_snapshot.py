@@ -30,7 +30,7 @@ from agent.aws import AwsError
 from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.operate.snapshot_catalogue import mirrored_hierarchies
-from agent.cli.operate.snapshot_copies import copy_and_wait
+from agent.cli.operate.snapshot_copies import check_copy_region, copy_and_wait
 from agent.cli.operate.snapshot_manifest import write_manifest
 from agent.cli.operate.snapshot_pruning import delete_expired, plan_around_preserved
 from agent.cli.operate.snapshot_retention import (
@@ -103,6 +103,7 @@ def make_snapshot(options: Namespace) -> int:
         mirrors = (
             mirrors_of(client, options.hierarchy) if options.tag is None else [client.mirror(options.tag)]
         )
+        asyncio.run(check_copy_region(config, options.copy_to))
         report = asyncio.run(back_up(client, config, mirrors, options.keep, allow_lag=not options.copy_to))
         if options.copy_to:
             backup, name = report.set or report.snapshots[0].snapshot, options.hierarchy

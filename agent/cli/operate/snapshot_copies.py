@@ -26,8 +26,7 @@ async def start_copy(remote: AwsSession, source: str, members: Sequence[Snapshot
 
     At EC2's limit on concurrent copies, the rest is left to the next call. Raise SnapshotError or AwsError.
     """
-    if source == copies.region:
-        raise SnapshotError(f"cannot copy backups to {source}, where they are taken", "name another region")
+    _require_other_region(source, copies.region)
     present = {copy.original for copy in copies.members if copy.state != "error"}
     missing = [snapshot for snapshot in members if snapshot.id not in present]
     for count, snapshot in enumerate(missing):
@@ -41,6 +40,19 @@ async def start_copy(remote: AwsSession, source: str, members: Sequence[Snapshot
                 raise
             return count > 0
     return bool(missing)
+
+
+async def check_copy_region(config: Config, region: str | None) -> None:
+    """Raise SnapshotError if `region` is the cluster's own, or AwsError if that one is unknown."""
+    if region is None:
+        return
+    with open_session(config.aws.region) as home:
+        _require_other_region(await home.region(), region)
+
+
+def _require_other_region(source: str, region: str) -> None:
+    if source == region:
+        raise SnapshotError(f"cannot copy backups to {source}, where they are taken", "name another region")
 
 
 def copy_and_wait(config: Config, hierarchy: str, backup: str, region: str, *, shows_progress: bool) -> str:

@@ -91,6 +91,11 @@ class _HierarchyCheck:
                 f"{page('docs/how-to/back-up-data.md')} describes backups."
             )
         elif catalogue:
+            if self._region == catalogue.region and not self._config.aws.region:  # Else the file has a note.
+                self._report.notes.append(
+                    f"the backups of {self._name} cannot be copied to {self._region}, because the cluster "
+                    "itself is in this region. Set copy_to to another region."
+                )
             await self._check_permissions(catalogue)
             _add(self._report, TESTS, self._judge_tests(catalogue))
 

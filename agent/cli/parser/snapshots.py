@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 
 from agent.cli.parser.builder import CommandGroup
-from agent.cli.parser.values import backup_interval, cluster_name, count, one_region
+from agent.cli.parser.values import backup_interval, cluster_name, copy_region, count
 
 
 def add_snapshot(actions: CommandGroup) -> None:
@@ -29,7 +29,7 @@ def add_snapshot(actions: CommandGroup) -> None:
     )
     action.add_argument(
         "--copy-to",
-        type=one_region,
+        type=copy_region,
         metavar="REGION",
         help="with --hierarchy, also copy the backup to this region, and wait until the copy is complete",
     )
@@ -50,7 +50,7 @@ def add_backup_permissions(parser: ArgumentParser) -> None:
     allow = "allow the nodes to take, test and restore backups"
     parser.add_argument("--with-backups", action="store_true", help=f"{allow}, which AWS bills")
     parser.add_argument(
-        "--copy-backups-to", type=one_region, metavar="REGION", help=f"{allow}, and to copy them there"
+        "--copy-backups-to", type=copy_region, metavar="REGION", help=f"{allow}, and to copy them there"
     )
     parser.add_argument(
         "--restore-from", type=cluster_name, metavar="CLUSTER", help=f"{allow}, also those of this cluster"
@@ -67,7 +67,7 @@ def add_schedule_options(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--copy-backups-to",
-        type=one_region,
+        type=copy_region,
         metavar="REGION",
         help="copy each backup to this second region; the interval defaults to 24h",
     )

@@ -231,16 +231,18 @@ def vpc(text: str) -> str:
     return _convert(parse_vpc, text)
 
 
-def one_region(text: str) -> str:
-    """Validate an AWS region name."""
-    from agent.config.toml.typed import parse_region
-
-    return _convert(parse_region, text)
-
-
 def region(text: str) -> str:
     """Validate an AWS region name. Also accept `*`, the wildcard that IAM policies use for any region."""
-    return "*" if folded(text) == "*" else one_region(text)
+    from agent.config.toml.typed import parse_region
+
+    return "*" if folded(text) == "*" else _convert(parse_region, text)
+
+
+def copy_region(text: str) -> str:
+    """Validate the name of the region for the copies of backups. The subcommand compares it with its own."""
+    from agent.config.toml.typed import parse_copy_region
+
+    return _convert(parse_copy_region, text, None)
 
 
 def duration_ms(text: str) -> int:

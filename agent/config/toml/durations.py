@@ -14,6 +14,7 @@ _ACCEPTED_UNIT_MS = {**_UNIT_MS, "m": 60_000, "d": DAY_MS}
 _DECIMALS: Final = 9
 _PART = rf"([0-9]{{1,9}}(?:\.[0-9]{{1,{_DECIMALS}}})?) ?(ms|min|m|s|h|d)"
 _DURATION = re.compile(rf"{_PART}(?: ?{_PART})*")
+_MAX_COUNT = 999_999_999  # The largest number before a unit.
 _PORTABLE = re.compile(r"[0-9]{1,9}(ms|s|min|h)")
 _EXAMPLES_MS = (2_000, 300_000, 3_600_000, DAY_MS, 250)  # In the order of preference.
 
@@ -44,6 +45,8 @@ def _scale(count: str) -> int:
 def format_duration(ms: int) -> str:
     """Format a non-negative number of milliseconds exactly, in the largest unit that every release reads."""
     unit = next(unit for unit, unit_ms in _UNIT_MS.items() if ms % unit_ms == 0 and (ms or unit == "s"))
+    if unit == "ms" and ms > _MAX_COUNT:
+        return f"{ms // 1_000}s{ms % 1_000}ms"
     return f"{ms // _UNIT_MS[unit]}{unit}"
 
 

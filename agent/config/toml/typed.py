@@ -140,11 +140,11 @@ def parse_region(text: str) -> str:
 
 def parse_copy_region(text: str, own_region: str | None) -> str:
     """Parse the region for the copies of backups. `own_region` is the cluster's, or None if it is unknown."""
-    region = parse_region(text)
+    example = "ap-northeast-1" if own_region == "ap-northeast-3" else "ap-northeast-3"
+    region = parse_identifier(text, REGION_PATTERN, "AWS region", f"a name such as {example}")
     if region == own_region:
-        raise InvalidValueError(
-            "region for copies", text, "the cluster itself is in this region. Name another region"
-        )
+        reason = f"the cluster itself is in this region. Name another one, such as {example}"
+        raise InvalidValueError("region for copies", text, reason)
     return region
 
 

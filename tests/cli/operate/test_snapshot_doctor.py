@@ -32,7 +32,7 @@ def diagnose(schedule, monkeypatch):
         warnings = [row.text for row in rows if row.outcome == "warning"]
         return SimpleNamespace(rows=rows, warnings=warnings, notes=" ".join(report.notes))
 
-    machine = SimpleNamespace(availability_zone=f"{REGION}a")
+    machine = SimpleNamespace(availability_zone=f"{REGION}a", region=REGION)
     monkeypatch.setattr(AwsSession, "identity", AsyncMock(return_value=machine))
     monkeypatch.setattr(doctor, "run_checks", AsyncMock(return_value=[]))
     monkeypatch.setattr(doctor, "run_host_checks", AsyncMock(return_value=([], [])))
@@ -56,6 +56,16 @@ def test_doctor_changes_nothing_and_warns_until_a_backup_has_passed_a_test(sched
     assert diagnose().warnings == [f"the backup {backup.id} of groupware has failed its test"]
     record(schedule, backup, None, passed=True)
     assert [row.outcome for row in diagnose().rows] == ["ok"] * 5
+
+
+@pytest.mark.parametrize("is_in_file", [True, False])
+def test_doctor_notes_copies_to_the_own_region_once(schedule, diagnose, is_in_file):
+    schedule.configure(copy_to=REGION)
+    if not is_in_file:
+        text = schedule.scene.file.read_text()
+        assert f'\nregion = "{REGION}"' in text
+        schedule.scene.file.write_text(text.replace(f'\nregion = "{REGION}"', ""))
+    assert diagnose().notes.count("the cluster itself is in this region") == 1
 
 
 def test_laxer_test_of_a_newer_backup_hides_no_failure(schedule, diagnose):

@@ -252,6 +252,11 @@ def test_copy_to_waits_for_the_snapshot_and_its_copy(schedule, monkeypatch, erro
     assert (chosen.id, chosen.scheduled) == (result["copy"], False)
 
 
+def test_copy_to_the_own_region_is_refused_before_a_backup_is_taken(schedule):
+    assert "where they are taken" in schedule.scene.run(*SET, "--copy-to", REGION, code=1)
+    assert json.loads(schedule.kage("mirror", "backups", "--json")) == []
+
+
 def test_list_shows_one_region_if_the_other_fails(schedule):
     schedule.configure(copy_to=SECOND)
     schedule.run(), schedule.run()
