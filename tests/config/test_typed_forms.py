@@ -92,7 +92,7 @@ def test_backup_schedule_is_written_in_the_spelling_of_older_nodes():
         ("generic", "info", FREE_TEXT),
         ("postgresql", "query", FREE_TEXT),
         ("container", "command", [FREE_TEXT, ""]),
-        ("haproxy", "raw", [f"backend: description{FREE_TEXT}"]),
+        ("haproxy", "raw", [f"backend: http-response set-header X-Note{FREE_TEXT}"]),
         ("filesystem", "mount_point", "/mnt/資料\u3000\uff11"),
         ("filesystem", "device", "LABEL=\uff11"),
         ("nfs", "exports", ["/mnt/DIR1/\uff11 10.0.0.0/8(rw)"]),
