@@ -361,7 +361,7 @@ class BackupTable:
             title='a time of day, such as "03:00" (UTC) or "03:00+09:00"',
             description="The time of day from which the intervals are counted, instead of midnight. It is in "
             "UTC unless it has an offset, as in `03:00+09:00`.",
-            pattern=r"^([01]?[0-9]|2[0-3]):[0-5][0-9](:00)?(Z|[+-](0[0-9]|1[0-4]):[0-5][0-9])?\Z",
+            pattern=rf"^{typed.CLOCK_PATTERN}(:00)?(Z|[+-](0[0-9]|1[0-4]):[0-5][0-9])?\Z",
             extra={"safe": True, "since": 6},
         ),
     ] = None

@@ -25,17 +25,21 @@ class Unusable(NamedTuple):
     message: str
 
 
-def find_unusable(document: Table, kits: Kits) -> Iterator[Unusable]:
-    """Yield each value or item of a list that cannot work. The document may be invalid."""
+def find_unusable(document: Table, kits: Kits, host_region: str | None = None) -> Iterator[Unusable]:
+    """Yield each value or item of a list that cannot work. The document may be invalid.
+
+    `host_region` is the region of this instance, which is the cluster's unless the document names one.
+    """
     for where, table, classes in walk_tables(document, kits):
         for cls in classes:
             for key, parameter in parameters_of(cls).items():
                 if parameter.rule is not None and key in table:
                     yield from _check((*where, key), table[key], parameter.rule.check)
-    for _, aws in find_tables(document, "aws"):
-        check = partial(parse_copy_region, own_region=aws.get("region"))
-        for where, backup in find_tables(document, "hierarchy.*.backup"):
-            yield from _check((*where, "copy_to"), backup.get("copy_to"), check)
+    aws = next((table for _, table in find_tables(document, "aws")), {})
+    region = aws.get("region", host_region)
+    for where, backup in find_tables(document, "hierarchy.*.backup"):
+        if backup.get("copy_to") == region:  # The reader reports a value that is not a region.
+            yield from _check((*where, "copy_to"), region, partial(parse_copy_region, own_region=region))
 
 
 def notes(document: Table, kits: Kits, problems: Problems) -> Iterator[str]:

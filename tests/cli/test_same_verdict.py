@@ -21,6 +21,7 @@ from agent.config.forms import Form, FormRequest
 from agent.config.load import parse
 from agent.config.toml.durations import DAY_MS, format_duration
 from agent.config.toml.editor import TomlEditor
+from agent.config.unusable import find_unusable
 from recovery_kits.registry import kits
 from tests.config.kit_examples import load_example
 from tests.config.typing_habits import retype
@@ -208,6 +209,14 @@ def test_value_that_cannot_work_is_only_a_note_in_a_file(text, note, tmp_path, c
     (file := tmp_path / "cluster.toml").write_text(text)
     assert main(["check", "--offline", "--socket", str(tmp_path / "none"), str(file)]) == 0
     assert any(line.startswith("note: ") and note in line for line in capsys.readouterr().out.splitlines())
+
+
+def test_region_of_the_host_counts_unless_the_file_names_one():
+    document = tomllib.loads(TEXT + 'copy_to = "eu-west-1"\n')
+    assert not list(find_unusable(document, kits(), "eu-west-1"))
+    del document["aws"]
+    assert not list(find_unusable(document, kits()))
+    assert [found.where[-1] for found in find_unusable(document, kits(), "eu-west-1")] == ["copy_to"]
 
 
 def test_form_refuses_copies_to_the_own_region():

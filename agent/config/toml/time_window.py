@@ -8,9 +8,9 @@ from datetime import datetime, time
 from zoneinfo import ZoneInfo
 
 from agent.config.errors import BadParameter
+from agent.config.toml.typed import CLOCK_PATTERN
 
-_CLOCK = r"([01]?[0-9]|2[0-3]):([0-5][0-9])"
-_HOURS = re.compile(rf"{_CLOCK}\s*-\s*{_CLOCK}(?:\s+([A-Za-z0-9_+/-]+))?")
+_HOURS = re.compile(rf"{CLOCK_PATTERN}\s*-\s*{CLOCK_PATTERN}(?:\s+([A-Za-z0-9_+/-]+))?")
 
 
 @dataclass(frozen=True)

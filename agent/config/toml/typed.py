@@ -19,6 +19,7 @@ from agent.system.text import is_nameable
 
 MIN_PORT, MAX_PORT = 1, 65_535
 MIN_BACKUP_INTERVAL_MS, MAX_BACKUP_INTERVAL_MS = 900_000, 31 * durations.DAY_MS
+CLOCK_PATTERN = r"([01]?[0-9]|2[0-3]):([0-5][0-9])"  # The hour and the minute of a time of day.
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z"
 REGION_PATTERN = r"^[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}\Z"
 VPC_PATTERN = r"^vpc-[0-9a-f]{8,17}\Z"

@@ -294,6 +294,8 @@ def _mismatch_message(hint: Any, value: Any) -> str:
         if re.fullmatch(r"[0-9.]+", str(value)) and (valid := [t for t in with_units if is_valid(hint, t)]):
             return f"the duration {value} has no unit. Write it as {join_or(map(show, valid[:2]))}."
     if isinstance(value, str):
+        if re.fullmatch(r"[0-9]{1,18}", value) and is_valid(hint, int(value)):
+            return f"{show(value)} is a string. Write the number without quotes: {int(value)}"
         corrected = trim(value) if first is Path else fold(value)
         if corrected != value and is_valid(hint, corrected):
             return f"{show(value)} has extra spaces or full-width characters. Write {show(corrected)}."
