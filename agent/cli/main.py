@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from argparse import Namespace
+from argparse import ArgumentError, Namespace
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from importlib import import_module
@@ -25,7 +25,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """
     arguments = sys.argv[1:] if argv is None else argv
     try:
-        options = parse_arguments(arguments)
+        options = _parse(arguments)
     except KeyboardInterrupt:
         return exits.INTERRUPTED
     if isinstance(sys.stdout, TextIOWrapper):
@@ -61,6 +61,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         code = exits.NO_AGENT if isinstance(exc, Unreachable) else exits.REFUSED
         return _report_error(exc.text, exc.hint, code)
     return code
+
+
+def _parse(arguments: Sequence[str]) -> Namespace:
+    """Parse the command line, and report an invalid argument to the console if that has started the run."""
+    try:
+        return parse_arguments(arguments)
+    except SystemExit as exit_:
+        if isinstance(exit_.__context__, ArgumentError):
+            from agent.cli.guided.recording import record_malformed  # noqa: PLC0415 (rarely needed)
+
+            record_malformed(exit_.__context__)
+        raise
 
 
 @contextmanager

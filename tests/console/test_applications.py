@@ -7,20 +7,29 @@ import os
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from functools import partial
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
+import msgspec
 import pytest
 
-from agent.cli.guided.steps import Step, StepError, run_plan
+from agent.cli.guided import recording
+from agent.cli.guided.steps import Step, StepError, describe_copy, recording_failure, run_plan
 from agent.cli.parser import parse_arguments
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.cli.ui.terminal import ProgressLine
 from agent.console import ports
+from agent.core.phrases import message
+from agent.i18n import texts
 from agent.services.hosts import actions, detached, guided_runs, system
 from agent.services.hosts.messages import HostError, Protect, StartPlan, Survey, Unprotect
+from agent.services.hosts.service import HostService
+from agent.system.run_record import RECORD_VARIABLE
 from tests.api.example_reports import hierarchy, resources, status
 from tests.console.browser_pages import ConsolePage, page_problems
+from tests.console.guided_session import save_pictures
 from tests.console.http_requests import console_request
 from tests.console.reference_cluster import DISKS, Keyboard, reference_cluster, survey
+from tests.support.waiting import wait_until
 
 MARKUP = '<img src=x onerror="document.title=1">'
 COMMAND = {"verb": "protect", "units": ["app.service"], "data": ["/srv/app"], "disks": DISKS}
@@ -40,8 +49,12 @@ class Units:
         with patch.dict(os.environ, environment):
             ProgressLine(enabled=True).update(text)
 
-    def finish(self, failure=""):
+    def finish(self, failure="", *, mistake=None, problems=(), has_record=True):
+        """Run the command. A command of 0.5.0 writes no record."""
+        wait_until(lambda: self.started)
         ((base, options, environment),) = self.started.values()
+        if not has_record:
+            del environment[RECORD_VARIABLE]
 
         def apply():
             if failure:
@@ -56,12 +69,26 @@ class Units:
             patch.dict(os.environ, environment),
         ):
             try:
-                run_plan(MARKUP, [Step("mirror", apply, detail=self.detail, formats=disks)], options)
-                code = 0
+                with recording_failure():
+                    if mistake:
+                        raise mistake
+                    erased = Sentence(message("step-formats", disks=list(DISKS.values())), "erased")
+                    detail = Paragraph(erased, self.detail, toml="[hierarchy.app]")
+                    summary = Sentence(message("step-mirror", type="xfs", place="/mnt/app"))
+                    steps = [Step(summary, apply, detail=detail, formats=disks)]
+                    run_plan("Protect:", steps, options, notes=[MARKUP])
+                if not options.dry_run:
+                    recording.record_result(["app is healthy"], problems, [])
+                code = 1 if problems else 0
             except StepError as error:
                 code = error.report()
         Path(f"{base}.code").write_text(f"{code}\n")
         self.started.clear()
+
+
+def survey_with_units(request, state_dir):
+    names = ["apache2.service", "worker.service"]
+    return msgspec.structs.replace(survey(request, state_dir), unit_names=names, running_units=names[1:])
 
 
 @contextmanager
@@ -71,7 +98,7 @@ def cluster_with_units(home):
         patches.setattr(
             actions,
             "execute",
-            lambda request, path: (survey if isinstance(request, Survey) else real)(request, path),
+            lambda request, path: (survey_with_units if isinstance(request, Survey) else real)(request, path),
         )
         patches.setattr(detached, "RUNTIME_DIR", home)
         patches.setattr(detached, "require_default_directories", lambda _: None)
@@ -151,7 +178,9 @@ def test_only_the_confirmed_plan_runs_and_only_one_at_a_time(cluster):
     replaced, confirm = plan(), plan()
     assert "replaced" in replaced(disks=DISKS).json["error"]
     for typed in ({}, DISKS | {"db-02": DISKS["db-01"]}):
-        assert "type the name" in confirm(disks=typed).json["hint"]
+        refusal = confirm(disks=typed).json
+        assert "type the name" in refusal["hint"]
+        assert refusal["mistakes"][-1]["field"] == "disks.db-02"
     units.detail += " Stops another unit."
     assert confirm(disks=DISKS).status == 200
     units.finish()
@@ -173,6 +202,46 @@ def test_only_the_confirmed_plan_runs_and_only_one_at_a_time(cluster):
     assert (last_run()["state"], node, user, options.erase_unrecognised) == ("done", "db-02", "m.sato", "")
 
 
+@pytest.mark.slow
+def test_entries_are_normalized_and_reach_only_nodes_that_know_them(cluster, monkeypatch):
+    send, units = sign_in(cluster), cluster.units
+    pasted = {"units": [" app\u3000"], "vip": "\uff11\uff10.1.0.10 ", "backup_every": "1d", "follow": True}
+    (run,) = send("plan", node="db-02", command=COMMAND | pasted).json["runs"]
+    assert "--vip=10.1.0.10 --backup-every=24h --follow" in run["command_line"]
+    assert run["command"]["units"] == ["app"]
+    # An agent of 0.5.0 cannot decode a report whose command has a later field.
+    assert run["later_fields"] == {"backup_every": "24h", "follow": True}
+    assert run["later_fields"].keys().isdisjoint(run["command"])
+    units.finish()
+    assert send("confirm", node="db-02", id=run["id"], disks=DISKS).status == 200
+    units.finish()
+    assert units.applied[0][2].backup_every == 86_400_000
+
+    mistakes = send("plan", node="db-02", command=COMMAND | {"disks": DISKS | {"db-02": "sdb"}, "vip": "::1"})
+    assert [mistake["field"] for mistake in mistakes.json["mistakes"]] == ["disks.db-02", "vip"]
+    monkeypatch.setattr(HostService, "protocol_versions", AsyncMock(return_value={"db-01": 6, "db-02": 5}))
+    assert send("plan", node="db-02", command=COMMAND | pasted).json["fields"] == ["follow", "backup_every"]
+    assert send("plan", node="db-02", command=COMMAND).status == 200
+
+
+@pytest.mark.slow
+def test_node_without_records_shows_its_output(cluster, browser):
+    window = ConsolePage(browser, cluster, "administrator")
+    window.go_to("applications")
+    user = Keyboard(window.page)
+    user.open("protect")
+    user.fill({"units": ["app"]})
+    user.press(user.text("show-plan"))
+    cluster.units.finish(has_record=False)
+    user.open("apply-plan")
+    user.confirm("apply-plan")
+    cluster.units.finish(problems=["db-02 is not ready"], has_record=False)
+    window.wait_for(user.text("run-ended"))
+    assert "done: mirror" in window.page.inner_text(".run pre")
+    assert window.errors == []
+    window.page.close()
+
+
 def protect_by_keyboard(cluster, open_window, language, look):
     """Protect an application on db-02, with a failure and a repetition. Call `look` at each stage."""
     units, window = cluster.units, open_window()
@@ -181,6 +250,8 @@ def protect_by_keyboard(cluster, open_window, language, look):
     user.open("protect")
     page.wait_for_selector("datalist option", state="attached")
     assert page.locator("[id='field-disk-db-02-list'] option").get_attribute("value") == DISKS["db-02"]
+    offered = page.locator("#field-units-list option").evaluate_all("all => all.map(option => option.value)")
+    assert offered == ["worker.service", "apache2.service"]
     user.fill({"node": "db-02", "units": ["app", "--force"], "data": ["/srv/app"], "vip": "10.1.0.10"})
     user.fill({f"disk-{node}": disk for node, disk in DISKS.items()})
     user.reach(page.locator("[name=erase_unrecognised]"))
@@ -189,35 +260,44 @@ def protect_by_keyboard(cluster, open_window, language, look):
     page.wait_for_selector("[name=units][aria-invalid=true]:focus")
     look(window, "form")
     user.fill({"units": ["app", "worker"], "export": ["/srv/app=10.0.1.0/24"]})
+    user.press(user.text("show-plan"))
+    hint = Sentence(message("hint-correct"), cli="correct --data")
+    units.finish(mistake=StepError("no such directory", hint, field="data"))
+    page.wait_for_selector("[name=data][aria-invalid=true]:focus")
+    assert texts(language).phrase["hint-correct"][1:] in page.inner_text("#field-data-error")
 
     def plan_and_apply():
-        user.confirm("show-plan")
-        page.wait_for_selector(".run h2:focus")
+        user.press(user.text("show-plan"))
         units.finish()
-        window.wait_for(user.text("plan-done"))
+        page.wait_for_selector(".run h2:focus")
+        plan = page.locator(".run").first.inner_text()
+        step = texts(language).render(message("step-mirror", type="xfs", place="/mnt/app"))
+        assert plan.index(DISKS["db-02"]) < plan.index(step[1:]) < plan.index(MARKUP)
+        assert "[hierarchy.app]" not in plan
         look(window, "plan")
         user.open("apply-plan")
-        user.fill(DISKS)
+        user.fill({f"disk-{node}": disk for node, disk in DISKS.items()})
         look(window, "confirm")
         user.confirm("apply-plan")
 
     plan_and_apply()
-    units.report_progress("copying /srv/app (40%)")
+    units.report_progress(describe_copy("/srv/app", 0.4))
     page.close()
     errors, window = window.errors, open_window()
     page, user = window.page, Keyboard(window.page, language)
     window.go_to("applications")
-    window.wait_for("copying /srv/app (40%)")
+    window.wait_for(texts(language).render(message("progress-copying", place="/srv/app", percent="40%")))
     assert page.get_by_role("button", name=user.text("protect")).is_disabled()
     look(window, "running")
     units.finish("the disk is gone")
-    window.wait_for("kage: mirror: the disk is gone")
-    assert page.inner_text(".run pre").startswith(MARKUP)
+    page.wait_for_selector(".run-steps .is-failed")
+    assert page.inner_text(".run .failure") == "the disk is gone"
     look(window, "failed")
     user.open("repeat-run")
     plan_and_apply()
-    units.finish()
-    window.wait_for(user.text("run-done"))
+    units.finish(problems=["db-01 is not ready"])
+    window.wait_for(user.text("run-needs-attention"))
+    look(window, "attention")
     page.close()
     return [error for error in errors + window.errors if "400 (Bad Request)" not in error]
 
@@ -230,6 +310,7 @@ def test_application_is_protected_by_keyboard_and_followed_in_a_new_window(clust
     problems = []
 
     def look(window, name):
+        save_pictures(window.page, f"fake-{name}-{language}")
         if language == "ja":
             problems.extend(page_problems(window, name, check_accessibility=True))
 

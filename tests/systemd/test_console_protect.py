@@ -8,10 +8,14 @@ from __future__ import annotations
 import json
 import re
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from agent.i18n import LANGUAGES
+from tests.console.browser_pages import launch_browser
+from tests.console.guided_session import GuidedSession, open_tunnel
 from tests.machines.machine import wait_until
 from tests.support.capabilities import SYSTEMD, require
 from tests.systemd.applications import WEB_SERVER
@@ -28,7 +32,8 @@ FILES = {
 ExecStart=/srv/app/server
 ExecStop=sh -c 'while [ -e /run/hold ]; do sleep 0.2; done'
 [Install]
-WantedBy=multi-user.target""",
+WantedBy=multi-user.target
+""",
     "/srv/kage": f"""#!{sys.executable}
 import os, sys
 if sys.argv[1] in ("protect", "unprotect"):
@@ -141,3 +146,74 @@ def test_console_protects_and_unprotects_an_application_on_another_node(cluster)
     print(events)
     assert "m.sato" in events
     assert "root" not in events
+
+
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_browser_shows_mistakes_plan_progress_and_result(cluster, language):
+    standby, active = cluster.boxes.values()
+    console = Console(standby)
+    wait_until(lambda: not console.send("protection")["db-02"]["error"], 120, "the nodes are connected")
+    shell(active, f"echo first >{DATA}/file")
+    disks = {f"disk-{node}": "/dev/none" for node in cluster.boxes}
+    print_link = partial(shell, standby, "kage console --administrator --user m.sato")
+    with launch_browser() as browser:
+        url = open_tunnel(standby.machine, "127.0.0.1:7441")
+        user = GuidedSession(browser, url, print_link, language)
+        user.open("protect")
+        assert user.page.locator("#field-units-list option").first.get_attribute("value") == "app.service"
+        user.inspect("form")
+        entries = {"node": "db-02", "units": ["app"], "data": ["srv"], "vip": "10.1.0", "backup_every": "1"}
+        assert list(user.submit(entries)) == ["data", "vip", "backup_every"]
+        user.inspect("mistakes")
+        mistakes = [
+            ({"data": ["/srv/absent"], "vip": " \uff11\uff10.1.0.10 ", "backup_every": ""}, "data"),
+            ({"data": [DATA]}, "disk-db-01"),
+            ({"no_vip": True}, "no_vip"),
+        ]
+        for entries, field in mistakes:
+            errors = user.submit(entries)
+            assert (list(errors), "--" in errors[field]) == ([field], False), errors
+        assert user.submit(disks | {"no_vip": False, "follow": True, "check": "http://:8000/"}) == {}
+        plan = user.await_end()
+        assert user.phrase("note-source", node="db-02", place=DATA, copies="")[1:] in plan
+        assert user.phrase("step-follow", name="app")[1:] in plan
+        assert "[hierarchy" not in plan
+        user.inspect("plan")
+
+        user.open("apply-plan")
+        assert list(user.submit(disks | {"disk-db-02": "/dev/other"})) == ["disk-db-02"]
+        user.inspect("confirm")
+        active.run("touch", "/run/hold")
+        assert user.submit(disks) == {}
+        user.page.get_by_text(user.phrase("progress-stopping", units="app.service")).wait_for()
+        user.inspect("running")
+        # systemd repeats a command that is killed in its downtime. The standby then lacks a setting.
+        standby.run("sh", "-c", "echo '# changed' >>/etc/systemd/system/app.service")
+        active.run("systemctl", "kill", "--signal=KILL", UNIT)
+        active.run("rm", "/run/hold")
+        result = user.await_end()
+        print(user.page.text_content(".run"))
+        user.inspect("attention")
+        assert user.text("run-needs-attention") in result
+        assert "follow = true" in standby.run("cat", "/etc/kagemusha/cluster.toml")
+        user.page.reload()
+        assert user.await_end() == result
+        assert GuidedSession(browser, url, print_link, language).await_end() == result
+
+        standby.run("sed", "-i", "$d", "/etc/systemd/system/app.service")
+        user.open("repeat-run")
+        assert user.submit({}) == {}
+        user.open("apply-plan")
+        assert user.submit({}) == {}
+        assert user.text("run-done") in user.await_end()
+        user.inspect("result")
+
+        shell(active, f"mountpoint {DATA} && echo second >{DATA}/file")
+        user.open("unprotect", "app")
+        assert user.submit({}) == {}
+        user.inspect("unprotect-plan")
+        user.open("apply-plan")
+        assert user.submit({}) == {}
+        assert user.phrase("guided-unprotected", name="app", node="db-02") in user.await_end()
+        user.inspect("unprotect-result")
+    assert shell(active, f"! mountpoint -q {DATA} && cat {DATA}/file") == "second"

@@ -25,13 +25,18 @@ from agent.api.reports.mirrors import MirrorReport
 from agent.api.routes.core_commands import CoreCommands
 from agent.api.routes.kit_queries import all_mirrors
 from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post
+from agent.api.transport.mistakes import describe_mistake, reject_mistakes
 from agent.api.transport.responses import HttpError, command_response, decode, read_body, read_number, to_json
 from agent.api.views.facade import Facade
+from agent.config.toml.spelling import trim
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, Command, TrustReplica
+from agent.core.phrases import message
 from agent.core.policy.replica_rules import ReplicaSet
+from agent.system.run_record import Failure
 
 MAX_PEER_TIMEOUT_MS = 6_000
+_CREATE_HINT = 'send {"node": "NAME", "mkfs": "xfs", "overwrite": false}'
 
 
 class _Nothing(msgspec.Struct, forbid_unknown_fields=True):
@@ -45,6 +50,7 @@ class _OneNode(msgspec.Struct, forbid_unknown_fields=True):
 class _Wipe(msgspec.Struct, forbid_unknown_fields=True):
     node: str
     only_unrecognised: bool = False  # Refuse to wipe a disk that has a known signature or a replica.
+    confirmation: str | None = None  # The NODE:DISK that the operator has typed.
 
 
 class _Throttle(msgspec.Struct, forbid_unknown_fields=True):
@@ -60,6 +66,7 @@ class _Create(msgspec.Struct, forbid_unknown_fields=True):
     mkfs: Literal["xfs", "ext4"] | None = None
     overwrite: bool = False  # The disk's current contents may be destroyed.
     lose_writes_of: list[str] = []  # Unreachable nodes with in-sync replicas whose data is permanently lost.
+    confirmation: str | None = None  # The NODE:DISK that the operator has typed.
 
 
 class _Convert(msgspec.Struct, forbid_unknown_fields=True):
@@ -180,6 +187,8 @@ class MirrorEndpoints:
         if verb == "encrypt":
             decode(body, _Nothing, "send an empty body")
             return command_response(await self._encrypt(mirror))
+        if verb in {"create", "wipe"} and (mistakes := await self._check_confirmation(mirror, verb, body)):
+            return reject_mistakes(mistakes, "nothing was changed")
         if verb == "convert":
             command = await self._convert(mirror, body)
         elif verb == "wipe":
@@ -191,6 +200,20 @@ class MirrorEndpoints:
         if isinstance(command, str):
             return command_response(AnswerReport(accepted=False, text=command))
         return command_response(await self._core.command(command))
+
+    async def _check_confirmation(self, mirror: _Mirror, verb: str, body: bytes) -> list[Failure]:
+        """Return a mistake if a request has a typed name that is not that of the node's disk."""
+        hint = 'send {"node": "NAME"}'
+        params = decode(body, _Wipe, hint) if verb == "wipe" else decode(body, _Create, _CREATE_HINT)
+        if params.confirmation is None:
+            return []
+        node = _require_node(mirror, params.node)
+        (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
+        details = report.nodes[node].details
+        expected = f"{node}:{details.disk.path}" if details and details.disk.path else node
+        if trim(params.confirmation) == expected:
+            return []
+        return [describe_mistake("confirmation", message("mistake-typed-disk", disk=expected))]
 
     async def _check_filesystem(self, mirror: _Mirror, body: bytes) -> str:
         """Return a rejection if the mirror's filesystem resource cannot mount what `create` would make."""
@@ -317,7 +340,7 @@ def _source_command(mirror: _Mirror, verb: str, /, **arguments: str) -> CommandO
 
 
 def _create(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
-    params = decode(body, _Create, 'send {"node": "NAME", "mkfs": "xfs", "overwrite": false}')
+    params = decode(body, _Create, _CREATE_HINT)
     node, lose = _require_node(mirror, params.node), params.lose_writes_of
     if rejection := mirror.replicas.rejection(verb, node, lose=lose):
         return rejection

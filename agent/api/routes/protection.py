@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -12,10 +11,14 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.routes.openapi import Guard, Operation, console_get, console_post
+from agent.api.routes.protection_fields import parse_entries
 from agent.api.transport.caller import current_caller
+from agent.api.transport.mistakes import describe_mistake, reject_mistakes
 from agent.api.transport.responses import MAX_HOST_BODY_BYTES, HttpError, decode, read_body, to_json
 from agent.api.views.facade import Facade
-from agent.decoding import convert
+from agent.config.toml.spelling import trim
+from agent.core.ids import NodeId
+from agent.core.phrases import message
 from agent.services.hosts.messages import (
     ConfirmPlan,
     HostReport,
@@ -26,6 +29,8 @@ from agent.services.hosts.messages import (
     Unprotect,
 )
 from agent.services.hosts.service import HostService
+from agent.system.operation_record import FIRST_VERSION
+from agent.system.run_record import Failure
 
 _PLAN_HINT = 'send {"node": "NODE", "command": {"verb": "protect", "units": ["UNIT"]}}'
 
@@ -81,13 +86,19 @@ class ProtectionEndpoints:
         return to_json(await self._collect_runs())
 
     async def plan(self, request: Request) -> Response:
-        """Start a dry run. The response to an invalid command also lists the invalid `fields`."""
-        content = await read_body(request, MAX_HOST_BODY_BYTES)
+        """Start a dry run. The response to an invalid command also names each of its mistakes."""
+        content = decode(await read_body(request, MAX_HOST_BODY_BYTES), dict[str, Any], _PLAN_HINT)
+        mistakes = list[Failure]()
+        if isinstance(command := content.get("command"), dict) and command.get("verb") == "protect":
+            content["command"], mistakes = parse_entries(command)
+        if mistakes:
+            return reject_mistakes(mistakes, _PLAN_HINT)
         try:
-            body = decode(content, PlanBody, _PLAN_HINT)
+            body = decode(msgspec.json.encode(content), PlanBody, _PLAN_HINT)
         except HttpError as error:
-            fields = list(_find_invalid_fields(decode(content, dict[str, Any], _PLAN_HINT).get("command")))
-            return to_json({"error": error.error, "hint": error.hint, "fields": fields}, 400)
+            return to_json({"error": error.error, "hint": error.hint, "fields": []}, 400)
+        if mistakes := await self._find_unsupported(body):
+            return reject_mistakes(mistakes, "upgrade that node")
         id_, user = secrets.token_hex(8), current_caller()
         return await self._start(
             body.node, StartPlan(hierarchy="any", id=id_, user=user, command=body.command)
@@ -96,8 +107,17 @@ class ProtectionEndpoints:
     async def confirm(self, request: Request) -> Response:
         """Start the command of a dry run."""
         body = decode(await read_body(request), ConfirmBody, 'send {"node": "NODE", "id": "…", "disks": {}}')
-        confirmation = ConfirmPlan(hierarchy="any", id=body.id, user=current_caller(), disks=body.disks)
+        disks = {node: trim(disk) for node, disk in body.disks.items()}
+        confirmation = ConfirmPlan(hierarchy="any", id=body.id, user=current_caller(), disks=disks)
         return await self._start(body.node, confirmation)
+
+    async def _find_unsupported(self, body: PlanBody) -> list[Failure]:
+        """Return a failure for each field that the node of a request would not understand."""
+        if not (isinstance(body.command, Protect) and (fields := body.command.later_fields)):
+            return []
+        if (await self._hosts.protocol_versions()).get(NodeId(body.node), FIRST_VERSION) >= FIRST_VERSION:
+            return []
+        return [describe_mistake(field, message("mistake-older-node", node=body.node)) for field in fields]
 
     async def _collect_runs(self) -> dict[str, HostReport]:
         nodes = [view.name for view in self._reports.status().nodes]
@@ -105,20 +125,27 @@ class ProtectionEndpoints:
 
     async def _start(self, node: str, request: StartPlan | ConfirmPlan) -> Response:
         async with self._lock:
-            for name, report in (await self._collect_runs()).items():
+            reports = await self._collect_runs()
+            for name, report in reports.items():
                 if any(run.state == "running" for run in report.runs):
                     error = f"{name}: another `kage protect` or `kage unprotect` is running"
                     return to_json(HostReport(error=error, hint="wait until it has ended"), 409)
             report = (await self._hosts.submit_all([node], request))[node]
-        if report.error:
-            return to_json(HostReport(error=f"{node}: {report.error}", hint=report.hint), 409)
-        return to_json(report)
+        if not report.error:
+            return to_json(report)
+        refusal = msgspec.to_builtins(HostReport(error=f"{node}: {report.error}", hint=report.hint))
+        if isinstance(request, ConfirmPlan) and node in reports:
+            refusal["mistakes"] = _describe_mistyped(request, reports[node])
+        return to_json(refusal, 409)
 
 
-def _find_invalid_fields(command: object) -> Iterator[str]:
-    if isinstance(command, dict) and command.get("verb") == "protect":
-        for name, value in command.items():
-            try:
-                convert({"units": ["any"], name: value}, Protect)
-            except msgspec.ValidationError:
-                yield name
+def _describe_mistyped(request: ConfirmPlan, report: HostReport) -> list[Failure]:
+    # Most agents never get this request, so they need not load the module.
+    from agent.services.hosts.guided_runs import find_mistyped_disks  # noqa: PLC0415
+
+    return [
+        describe_mistake(f"disks.{node}", message("mistake-typed-disk", disk=disk))
+        for run in report.runs
+        if run.is_plan and run.id == request.id
+        for node, disk in find_mistyped_disks(run, request.disks).items()
+    ]

@@ -20,12 +20,15 @@ from tempfile import NamedTemporaryFile
 
 from agent.api.transport.caller import local_user
 from agent.cli.common.polling import Waiter, pending
+from agent.cli.guided.recording import record_repetition
 from agent.cli.guided.steps import StepError
 from agent.cli.ui.terminal import ProgressLine, print_error, print_line
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
 from agent.system.operation_lock import EVERYTHING, find_holders
 from agent.system.operation_record import REQUESTER
+from agent.system.run_record import RECORD_VARIABLE
+from agent.system.text import PROGRESS_VARIABLE
 
 PREFIX = "kagemusha-resume"
 REPETITION_VARIABLE = "KAGE_REPETITION"  # The repeated command finds the ID of the killed run here.
@@ -61,6 +64,8 @@ class Outage(ExitStack):
         paths = (f"--socket={socket}", f"--state-dir={state_dir}")
         command = shlex.join((*system.kage_command(), *self._arguments, *paths, "--yes"))
         script = f"(flock 0 <{lock.name} && rm {lock.name}) 2>/dev/null && exec {command} || true"
+        reporting = [name for name in (RECORD_VARIABLE, PROGRESS_VARIABLE) if name in os.environ]
+        record_repetition(f"{Path(lock.name).name}.service")
         system.run(
             *("systemd-run", "--collect", f"--unit={Path(lock.name).name}"),
             *(
@@ -68,6 +73,7 @@ class Outage(ExitStack):
                 f"--setenv={REPETITION_VARIABLE}={REQUESTER.get() or UNKNOWN_RUN}",
             ),
             f"--setenv=SUDO_USER={local_user()}",
+            *(f"--setenv={name}={os.environ[name]}" for name in reporting),
             f"--description=Repetition of kage {self._arguments[0]} in case it is killed",
             *("sh", "-c", script.replace("$", "$$")),  # systemd expands variables.
         )

@@ -23,8 +23,12 @@ from typing import Literal
 
 from agent.api.errors import ApiError
 from agent.cli import exits
+from agent.cli.guided import recording
+from agent.cli.ui.sentences import Paragraph, Sentence, to_line, to_lines
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
+from agent.core.phrases import message
 from agent.system.pinned_plan import pin_plan
+from agent.system.run_record import StepRecord
 from agent.system.text import sanitize
 
 _SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)
@@ -32,11 +36,15 @@ _REPEAT_HINT = "fix the cause and run the same command again; it skips the steps
 
 
 class StepError(Exception):
-    """A step cannot be planned or applied. `hint` is the next step for the operator."""
+    """A step cannot be planned or applied. `hint` is the next step for the operator.
 
-    def __init__(self, text: str, hint: str = "", code: int = exits.REFUSED) -> None:
+    `field` names the entry of the console's form that is at fault.
+    """
+
+    def __init__(self, text: str, hint: str = "", code: int = exits.REFUSED, *, field: str = "") -> None:
         super().__init__(text)
         self.text, self.hint, self.code = text, hint, code
+        self.field = field
 
     def report(self) -> int:
         """Print the error to stderr, and return the exit code."""
@@ -69,6 +77,7 @@ def run_plan(
     steps: Sequence[Step],
     options: Namespace,
     *,
+    notes: Sequence[str] = (),
     roll_back: Callable[[], Sequence[str]] | None = None,
     on_confirmed: Callable[[], object] = tuple,
 ) -> Outcome:
@@ -80,13 +89,15 @@ def run_plan(
     the first step, and its failure is not rolled back.
     """
     pending = [step for step in steps if not step.done]
-    _show_plan(title, steps, json=options.json)
+    _show_plan("\n".join([*(f"Note: {note}" for note in notes), title]), steps, json=options.json)
+    recording.record_plan(notes, [_describe(step) for step in steps])
     texts, disks = [f"{step.summary}\n{step.detail}" for step in pending], (step.formats for step in pending)
     if not pin_plan(texts, dict(chain(*disks)), dry_run=options.dry_run):
         raise StepError(
-            "these steps were not in the confirmed plan, so they were not applied",
-            "repeat the run to review them",
+            Sentence(message("guided-plan-changed")), Sentence(message("guided-plan-changed-hint"))
         )
+    if options.dry_run:
+        recording.record_end("planned")
     if options.dry_run or not pending:
         if not options.json:
             print_line("Dry run: nothing was changed." if pending else "Nothing needs to be changed.")
@@ -103,13 +114,60 @@ def run_plan(
 
 
 @contextmanager
+def recording_cause() -> Iterator[None]:
+    """Record an error of the block for the console, before a caller rewords it for a terminal."""
+    try:
+        yield
+    except StepError as error:
+        recording.record_cause(error.text, error.hint, error.field)
+        raise
+    except ApiError as error:
+        recording.record_cause(error.text, error.hint)
+        raise
+    except OSError as error:
+        recording.record_cause(_describe_os_error(error))
+        raise
+    except KeyboardInterrupt:
+        recording.record_cause(Sentence(message("guided-interrupted")))
+        raise
+
+
+@contextmanager
+def recording_failure(problems: Callable[[], Sequence[str]] = tuple) -> Iterator[None]:
+    """End the console's record of a command if the block fails. `problems` returns what else is wrong."""
+    try:
+        with recording_cause():
+            yield
+    except (ApiError, KeyboardInterrupt, OSError, StepError) as error:
+        has_signal = isinstance(error, StepError) and error.code == exits.INTERRUPTED
+        is_interrupted = has_signal or isinstance(error, KeyboardInterrupt)
+        recording.record_end("interrupted" if is_interrupted else "failed", problems())
+        raise
+
+
+def describe_copy(directory: object, share: float) -> str:
+    """Return the progress line for the copy of a directory."""
+    return Sentence(message("progress-copying", place=str(directory), percent=f"{share:.0%}"))
+
+
+def _describe(step: Step) -> StepRecord:
+    if step.done:
+        return StepRecord(summary=to_line(step.summary), state="already-done")
+    toml = to_line(step.detail.toml).text if isinstance(step.detail, Paragraph) else ""
+    details = to_lines(step.detail)
+    return StepRecord(summary=to_line(step.summary), state="pending", details=details, toml=toml)
+
+
+@contextmanager
 def _transaction(roll_back: Callable[[], Sequence[str]]) -> Iterator[None]:
     with interrupt_on_signals():
         try:
             yield
         except (ApiError, KeyboardInterrupt, OSError, StepError) as error:
             ignore_signals()
-            text = "\n  ".join([str(error) or "interrupted", *roll_back()])
+            result = roll_back()
+            recording.record_rollback(result)
+            text = "\n  ".join([str(error) or "interrupted", *result])
             if isinstance(error, ApiError):
                 raise type(error)(text, error.hint) from error
             if isinstance(error, StepError):
@@ -178,13 +236,17 @@ def _confirm() -> None:
 
 def _apply(step: Step) -> None:
     try:
-        step.apply()
+        with recording.recording_step(), recording_cause():
+            step.apply()
     except KeyboardInterrupt as error:
         hint = "run the same command again to continue"
         raise StepError(f"{step.summary}: interrupted", hint, exits.INTERRUPTED) from error
     except StepError as error:
         raise StepError(f"{step.summary}: {error.text}", error.hint or _REPEAT_HINT, error.code) from error
     except OSError as error:
-        reason = ": ".join(str(part) for part in (error.filename, error.strerror or error) if part)
         hint = "use sudo" if isinstance(error, PermissionError) else _REPEAT_HINT
-        raise StepError(f"{step.summary}: {reason}", hint) from error
+        raise StepError(f"{step.summary}: {_describe_os_error(error)}", hint) from error
+
+
+def _describe_os_error(error: OSError) -> str:
+    return ": ".join(str(part) for part in (error.filename, error.strerror or error) if part)

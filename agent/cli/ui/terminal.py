@@ -50,8 +50,15 @@ def print_text(text: str, *, json: bool) -> int:
 
 def print_json_line(report: object) -> None:
     """Print a report to stdout as a single line of JSON, and flush."""
-    sys.stdout.write(escape_json(msgspec.json.encode(report).decode()) + "\n")
+    sys.stdout.write(escape_json(msgspec.json.encode(report, enc_hook=_encode_sentence).decode()) + "\n")
     sys.stdout.flush()
+
+
+def _encode_sentence(value: object) -> str:
+    """Convert an instance of a subclass of `str`, which msgspec does not encode itself."""
+    if not isinstance(value, str):
+        raise NotImplementedError
+    return str(value)
 
 
 def print_error(text: str, hint: str = "") -> None:
@@ -120,7 +127,12 @@ class ProgressLine:
 
 def _publish_progress(text: str) -> None:
     if path := os.environ.get(PROGRESS_VARIABLE):
+        # Only a command that the console has started needs the message catalogues here.
+        from agent.cli.ui.sentences import to_line  # noqa: PLC0415
+        from agent.system.run_record import PHRASE_SUFFIX  # noqa: PLC0415
+
         with suppress(OSError):  # The command must not fail for lack of a progress report.
+            Path(path + PHRASE_SUFFIX).write_bytes(msgspec.json.encode(to_line(text)))
             Path(path).write_bytes(one_line(text).encode(errors="replace"))
 
 

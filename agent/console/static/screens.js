@@ -7,6 +7,7 @@ import { Configuration, fetchReport } from "./configuration.js";
 import { Events } from "./events.js";
 import { Form } from "./form.js";
 import { isReachable, pathState } from "./health.js";
+import { toRejection } from "./mistakes.js";
 import { CommandResult } from "./overview.js";
 import { NodeLoss, Upgrade } from "./plan.js";
 import { Workers } from "./instances.js";
@@ -48,10 +49,25 @@ function Leg({ model, tag, leg, state, text }) {
 
 const diskName = (mirror, node) => [node, mirror.nodes[node].details?.disk.path].filter(Boolean).join(":");
 
-/** Confirm the wipe of a replica. A wipe is irreversible, so the administrator must type the names of the node and the disk. */
+const CONFIRMATION_VERSION = 6; // An agent with an earlier protocol version rejects the field `confirmation`.
+
+/** Render the form of a subcommand that erases a disk. The administrator types the names of the node and the disk, which the agent checks. */
+function EraseForm({ model, mirror, node, verb, fields: others = [], toBody = () => ({}), children }) {
+  const disk = diskName(mirror, node);
+  const fields = [...others, { key: "confirmation", value: "", required: true, label: t("type", { word: disk }) }];
+  const submit = async ({ confirmation, ...values }) => {
+    const agentChecks = model.status.protocol_version >= CONFIRMATION_VERSION;
+    if (!agentChecks && confirmation.trim() !== disk) return { errors: { confirmation: t("field-invalid") } };
+    const body = { node, ...toBody(values), ...(agentChecks && { confirmation }) };
+    const { accepted, text, error, mistakes } = await fetchReport(model, `/v1/mirrors/${encodeURIComponent(mirror.tag)}/${verb}`, body);
+    if (mistakes) return toRejection(mistakes, fields);
+    return accepted ? model.showResult(text) : { error: error ?? text };
+  };
+  return html`<${Form} model=${model} heading=${t(`${verb}-it`, { tag: mirror.tag, node })} fields=${fields} submit=${submit} confirm=${{ text: t(verb) }}>${children}<//>`;
+}
+
 function Wipe({ model, mirror, node }) {
-  const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(mirror.tag)}/wipe`, { node });
-  return html`<${Dialog} model=${model} heading=${t("wipe-it", { tag: mirror.tag, node })} confirm=${{ text: t("wipe"), submit, requiredText: diskName(mirror, node) }} cancelLabel=${t("close")}>
+  return html`<${EraseForm} model=${model} mirror=${mirror} node=${node} verb="wipe">
     <p class="lead">${t("wipe-means", { node })}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage mirror wipe ${mirror.tag} ${node}`} /><//>`;
 }
 
@@ -66,11 +82,7 @@ function Force({ model, mirror, node }) {
 /** Create the first replica of a mirror. The agent refuses a disk that is not blank. */
 function Create({ model, mirror, node }) {
   const fields = [{ key: "mkfs", label: t("filesystem"), help: t("filesystem-help"), value: "xfs", choices: ["xfs", "ext4"] }];
-  const submit = async ({ mkfs }) => {
-    const { accepted, text, error } = await fetchReport(model, `/v1/mirrors/${encodeURIComponent(mirror.tag)}/create`, { node, mkfs: mkfs || null });
-    return accepted ? model.showResult(text) : { error: error ?? text };
-  };
-  return html`<${Form} model=${model} heading=${t("create-it", { tag: mirror.tag, node })} fields=${fields} submit=${submit} confirm=${{ text: t("create"), requiredText: diskName(mirror, node) }}>
+  return html`<${EraseForm} model=${model} mirror=${mirror} node=${node} verb="create" fields=${fields} toBody=${({ mkfs }) => ({ mkfs: mkfs || null })}>
     <p class="lead">${t("create-means", { node, disk: mirror.nodes[node].details?.disk.path })}</p><//>`;
 }
 

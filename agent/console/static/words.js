@@ -47,6 +47,12 @@ export function eventText(event) {
   }
   return { lang: "en", text: event.text };
 }
+/** Return a line of a run's record with its language. It starts with a capital unless it starts with a name. */
+export function sentence(line) {
+  const { lang, text } = eventText(line);
+  const lead = (phrase) => catalogue.texts.phrase[phrase?.id]?.replace(/^{(\w+)}.*/s, (_, key) => lead(phrase[key])) ?? "";
+  return { lang, text: lang === "en" && /^[a-z]/.test(lead(line.phrase)) ? text[0].toUpperCase() + text.slice(1) : text };
+}
 /** Return the fact that an event of this kind reports, such as "db-02 took over groupware".
  * Return "" if the catalogue has no such text, or the event lacks one of its values. */
 export function eventFact(kind, event) {

@@ -82,7 +82,12 @@ def _survey(request: ListDisks | Survey | Measure) -> HostReport:
     disks = mirror_setup.list_free_disks()
     if isinstance(request, ListDisks):
         return HostReport(free_disks=disks)
-    return HostReport(free_disks=disks, unit_names=system.list_services(), devices=list_devices())
+    return HostReport(
+        free_disks=disks,
+        unit_names=system.list_services(),
+        running_units=system.list_running_services(),
+        devices=list_devices(),
+    )
 
 
 def _inspect(request: Inspect, state_dir: Path) -> HostReport:

@@ -14,11 +14,15 @@ import shlex
 import shutil
 import threading
 import time
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
+from agent.config.toml.spelling import trim
 from agent.decoding import decode_json
 from agent.services.hosts import detached, system
 from agent.services.hosts.messages import (
@@ -32,9 +36,13 @@ from agent.services.hosts.messages import (
 )
 from agent.system.atomic_file import replace_file
 from agent.system.pinned_plan import PLAN_VARIABLE, load_plan
+from agent.system.run_record import PHRASE_SUFFIX, RECORD_VARIABLE, Line, RunRecord, load_record
 from agent.system.text import PROGRESS_VARIABLE
 
 _PLAN, _RUN = "guided-plan", "guided-run"
+_State = Literal["running", "done", "failed", "interrupted"]
+# Released clients take "done" to mean that nothing is left to do.
+_STATES: dict[str, _State] = {"planned": "done", "completed": "done", "interrupted": "interrupted"}
 _KILLED = 128  # The shell adds this to the number of the signal that has ended a command.
 _lock = threading.Lock()  # Without it, a run whose unit is about to start would appear to be interrupted.
 
@@ -47,6 +55,8 @@ def build_arguments(command: Protect | Unprotect) -> list[str]:
     values = [("name", command.name), *(("data", path) for path in command.data), ("mirror", disks)]
     values += [("vip", command.vip), ("check", command.check), *(("accept", path) for path in command.accept)]
     values += [*(("export", entry) for entry in command.export), ("mirror-path", command.mirror_path)]
+    values += [("backup-every", command.backup_every or None)]
+    values += [("copy-backups-to", command.copy_backups_to or None)]
     options = [f"--{name}={value}" for name, value in values if value] + ["--no-vip"] * command.no_vip
     if command.use_local_data:
         options.append("--use-local-data")
@@ -73,7 +83,21 @@ def execute(request: GuidedRequest, state_dir: Path) -> list[GuidedRun]:
             for path in plan_dir.glob("kage.*"):
                 path.unlink()
             _start(plan_dir.rename(run_dir), request, command)
-        return list(filter(None, map(_describe, (plan_dir, run_dir))))
+        return [_for_any_release(run) for run in map(_describe, (plan_dir, run_dir)) if run]
+
+
+def find_mistyped_disks(plan: GuidedRun, typed: Mapping[str, str]) -> dict[str, str]:
+    """Return each node's disk that a plan formats, unless the user has typed its name."""
+    return {node: disk for node, disk in plan.disks.items() if trim(typed.get(node, "")) != trim(disk)}
+
+
+def _for_any_release(run: GuidedRun) -> GuidedRun:
+    if isinstance(run.command, Unprotect):
+        return run
+    later = run.command.later_fields
+    return replace(
+        run, command=replace(run.command, **dict.fromkeys(later, msgspec.UNSET)), later_fields=later
+    )
 
 
 def _require_idle(state_dir: Path) -> None:
@@ -86,9 +110,8 @@ def _require_idle(state_dir: Path) -> None:
 def _find_confirmed(request: ConfirmPlan, plan: GuidedRun | None) -> Protect | Unprotect:
     if plan is None or plan.id != request.id or plan.state != "done":
         raise HostError("this plan has failed, or has been replaced or used", "review the plan again")
-    for node, disk in plan.disks.items():
-        if request.disks.get(node) != disk:
-            raise HostError(f"the plan formats {disk} on {node}", "type the name of that disk to confirm")
+    for node, disk in find_mistyped_disks(plan, request.disks).items():
+        raise HostError(f"the plan formats {disk} on {node}", "type the name of that disk to confirm")
     return plan.command
 
 
@@ -102,7 +125,10 @@ def _start(directory: Path, request: StartPlan | ConfirmPlan, command: Protect |
     run = GuidedRun(id=request.id, user=request.user, time=time.time(), command=command, is_plan=is_plan)
     replace_file(directory / "kage.json", msgspec.json.encode(run))
     _progress_path(directory).write_bytes(b"")
+    if record := load_record(directory / "record.json"):  # The run starts with the steps of its plan.
+        replace_file(directory / "record.json", msgspec.json.encode(replace(record, outcome="")))
     files = {PLAN_VARIABLE: str(directory / "plan.json"), PROGRESS_VARIABLE: str(_progress_path(directory))}
+    files[RECORD_VARIABLE] = str(directory / "record.json")
     arguments = [verb, "--dry-run" if is_plan else "--yes", *arguments]
     detached.start(_unit(directory), directory / "kage", arguments, {"SUDO_USER": request.user, **files})
 
@@ -112,19 +138,43 @@ def _describe(directory: Path) -> GuidedRun | None:
         run = decode_json((directory / "kage.json").read_bytes(), type=GuidedRun)
     except (FileNotFoundError, msgspec.DecodeError):  # A later release may have written the file.
         return None
-    base, progress = directory / "kage", _progress_path(directory)
-    if detached.read_exit_code(base) is None and system.is_running(_unit(directory)):
-        run = replace(run, progress=progress.read_text(errors="replace") if progress.exists() else "")
-    elif (code := detached.read_exit_code(base)) is None or code > _KILLED:
-        run = replace(run, state="interrupted")
-    else:
-        run = replace(run, state="failed" if code else "done")
+    base = directory / "kage"
+    state, record = _find_state(directory)
+    if state == "running":
+        run = _with_progress(run, _progress_path(directory))
     return replace(
         run,
+        state=state,
+        record=record,
         command_line=shlex.join(["kage", *build_arguments(run.command)]),
         output=detached.read_output(base) or "",
         disks=load_plan(directory / "plan.json").disks,
     )
+
+
+def _find_state(directory: Path) -> tuple[_State, RunRecord | None]:
+    """Return the state of a run, and its record. Each process is checked before its record is read."""
+    base, path = directory / "kage", directory / "record.json"
+    if detached.read_exit_code(base) is None and system.is_running(_unit(directory)):
+        return "running", load_record(path)
+    record = load_record(path)
+    if record and record.repetition_unit and not record.outcome:
+        if system.is_running(record.repetition_unit):
+            return "running", record
+        record = load_record(path)
+    if record and record.outcome:
+        return _STATES.get(record.outcome, "failed"), record
+    # The command has crashed, or belongs to a release without records.
+    if (code := detached.read_exit_code(base)) is None or code > _KILLED:
+        return "interrupted", record
+    return "failed" if code else "done", record
+
+
+def _with_progress(run: GuidedRun, path: Path) -> GuidedRun:
+    with suppress(FileNotFoundError, msgspec.DecodeError):  # The command may be rewriting a file.
+        run = replace(run, progress=path.read_text(errors="replace"))
+        run = replace(run, progress_line=decode_json(Path(f"{path}{PHRASE_SUFFIX}").read_bytes(), type=Line))
+    return run
 
 
 def _unit(directory: Path) -> str:

@@ -7,9 +7,11 @@ Invariants:
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
+
+from agent.system.run_record import Line, RunRecord
 
 TIMEOUT_S = 900.0  # A request may have to stop a database, or to rebuild the initramfs.
 
@@ -107,8 +109,16 @@ class Protect(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field
     accept: list[AbsolutePath] = []
     export: list[AbsolutePath] = []  # Each is DIRECTORY=NETWORK,NETWORK.
     mirror_path: Name | None = None
-    use_local_data: bool | msgspec.UnsetType = msgspec.UNSET  # An agent before 0.6.0 rejects the field.
-    follow: bool | msgspec.UnsetType = msgspec.UNSET  # An agent before 0.6.0 rejects the field.
+    use_local_data: bool | msgspec.UnsetType = msgspec.UNSET
+    follow: bool | msgspec.UnsetType = msgspec.UNSET
+    backup_every: Name | msgspec.UnsetType = msgspec.UNSET
+    copy_backups_to: Name | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def later_fields(self) -> dict[str, Any]:
+        """Return the fields that are set, and that an agent before 0.6.0 rejects."""
+        names = ("use_local_data", "follow", "backup_every", "copy_backups_to")
+        return {name: value for name in names if (value := getattr(self, name)) is not msgspec.UNSET}
 
 
 class Unprotect(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="verb", tag="unprotect"):
@@ -166,6 +176,10 @@ class GuidedRun(msgspec.Struct, frozen=True, kw_only=True):
     output: str = ""
     progress: str = ""  # The text that a terminal would show on the progress line.
     disks: dict[str, str] = {}  # The disk that the plan formats on each node.
+    # An agent before 0.6.0 reports none of the following.
+    record: RunRecord | None = None
+    progress_line: Line | None = None
+    later_fields: dict[str, Any] = {}  # A report moves these out of `command`, so that any agent can read it.
 
 
 class UnitState(msgspec.Struct, frozen=True, kw_only=True):
@@ -215,6 +229,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     sizes: dict[str, DataSize] = {}  # The result of `Measure`, by directory.
     free_disks: list[DiskState] = []  # The result of `ListDisks` and `Survey`.
     unit_names: list[str] = []  # The applications' services, for `Survey`.
+    running_units: list[str] = []  # Those of `unit_names` that run. An agent before 0.6.0 reports none.
     devices: dict[str, list[str]] = {}  # The IP addresses of each network device, for `Survey`.
     # The path to which `Prepare` would move each inspected directory. An agent of 0.4.0 reports none.
     places: dict[str, str] = {}

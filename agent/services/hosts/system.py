@@ -29,6 +29,11 @@ _SYSTEM_UNIT = re.compile(
     r"(kagemusha(-(apps|shutdown|softdog))?|systemd-(journald|logind|networkd|resolved|udevd)|dbus|sshd?"
     r"|networking|NetworkManager)\.(service|socket)|(basic|default|multi-user|network|sysinit)\.target"
 )
+# These services run on most hosts, and are unlikely to be the application that the operator looks for.
+_INFRASTRUCTURE = re.compile(
+    r"kagemusha|systemd-|user@|(serial-|console-|container-)?getty|(snap\.)?amazon-ssm-agent"
+    r"|(auditd|chronyd?|crond?|dbus-broker|irqbalance|polkit|rsyslog|unattended-upgrades)\.service"
+)
 _PROPERTIES = (
     "Id",
     "LoadState",
@@ -100,6 +105,19 @@ def list_services() -> list[str]:
             output = systemctl(command, "--type=service", "--all", "--plain", "--no-legend")
             names.update(re.findall(r"(?m)^(\S*[^@\s]\.service) +(?!not-found|masked)\S", output))
     return sorted(name for name in names if not is_system_unit(name))[:MAX_UNITS]
+
+
+def list_running_services() -> list[str]:
+    """Return the applications' running services, beginning with those that the operator has written."""
+    units = list[dict[str, str]]()
+    with suppress(HostError):
+        output = systemctl("show", "--property=Id,SubState,FragmentPath", "--", "*.service")
+        units = [
+            dict(line.partition("=")[::2] for line in block.splitlines()) for block in output.split("\n\n")
+        ]
+    running = [unit for unit in units if unit.get("SubState") == "running" and not is_system_unit(unit["Id"])]
+    running.sort(key=lambda unit: (not unit.get("FragmentPath", "").startswith("/etc/"), unit["Id"]))
+    return [unit["Id"] for unit in running if not _INFRASTRUCTURE.match(unit["Id"])][:MAX_UNITS]
 
 
 def is_running(unit: str) -> bool:

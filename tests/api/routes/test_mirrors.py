@@ -392,3 +392,11 @@ def test_remark_names_the_disk_once_if_the_reason_starts_with_it(
     assert fetch_remarks(agent, client, BOTH, db_01=source_details(**IN_SYNC), db_02=refused) == [
         f"db-02: {why}"
     ]
+
+
+@pytest.mark.parametrize("verb", ["create", "wipe"])
+def test_mistyped_disk_name_reaches_no_kit(agent, client, verb):
+    agent.details = {"db-01": source_details(**IN_SYNC), "db-02": target_details()}
+    with pytest.raises(ApiError, match=r"confirmation: this is not the name of the disk. Type db-02:/dev/"):
+        client.ask_mirror(TAG, verb, {"node": "db-02", "confirmation": "db-02:/dev/other"})
+    assert verb not in [command.verb for command in agent.commands]

@@ -62,6 +62,7 @@ from agent.system.condition_view import ConditionView
 from agent.system.operation_lock import Holder
 from agent.system.operation_record import OperationRecord
 from agent.system.pinned_plan import PinnedPlan
+from agent.system.run_record import RunRecord
 from recovery_kits.container.kit import MainProcess
 from recovery_kits.haproxy import runtime_state
 from recovery_kits.haproxy.discovery import DiscoveredBackend
@@ -202,6 +203,7 @@ FORMATS: dict[str, Any] = {
     "host record": HostRecord,
     "guided run": GuidedRun,
     "pinned plan": PinnedPlan,
+    "run record": RunRecord,
     "AWS set-up record": list[RecordedItem],
     "protect journal": Journal,
     "moved database": Server,

@@ -14,7 +14,9 @@ from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.neighbors import find_holder
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.model import Address
+from agent.core.phrases import message
 from agent.system.devices import AUTO, device_with_address
 
 
@@ -44,13 +46,16 @@ def plan_address(cluster: Cluster, name: str, *service_tags: str, may_join: bool
     """
     options, own = cluster.options, list(configured_addresses(cluster, name))
     if own and options.vip not in {None, *own}:
+        cli = "omit --vip, or change the address with `kage config apply`"
         raise StepError(
-            f"{name} already has the virtual IP address {own[0]}",
-            "omit --vip, or change the address with `kage config apply`",
+            Sentence(message("mistake-has-vip", name=name, address=str(own[0]))),
+            Sentence(message("hint-leave-empty"), cli=cli),
             exits.USAGE,
+            field="vip",
         )
     if own:
-        return VirtualAddress(own[0], (Step(f"virtual IP address {own[0]}", lambda: None, done=True),))
+        summary = Sentence(message("step-vip", address=str(own[0])))
+        return VirtualAddress(own[0], (Step(summary, lambda: None, done=True),))
     vip = None if options.no_vip else options.vip or conventions.recorded_vip(cluster.text)
     if vip is None:
         return VirtualAddress(None)
@@ -58,30 +63,35 @@ def plan_address(cluster: Cluster, name: str, *service_tags: str, may_join: bool
         if options.vip is None and requested(options):
             return VirtualAddress(None)
         joining = f"add --name {other} to run it together with {other} at that address, " * may_join
-        raise StepError(
-            f"the virtual IP address {vip} belongs to {other}, and can be on only one node at a time",
+        cli = (
             f"add --vip ADDRESS to give {options.service} its own address, {joining}"
-            "or add --no-vip if clients do not connect to it",
+            "or add --no-vip if clients do not connect to it"
+        )
+        raise StepError(
+            Sentence(message("mistake-vip-taken", address=str(vip), name=other)),
+            Sentence(message("hint-other-vip"), cli=cli),
             exits.USAGE,
+            field="vip",
         )
     has_route = conventions.is_on_aws(cluster.text) if options.route is None else options.route
     if not (has_route or conventions.is_on_aws(cluster.text)):  # A VPC answers ARP requests itself.
         _require_unused(cluster, vip)
     new_tables = _render(cluster, name, service_tags, vip, has_route=has_route)
     add = partial(add_resources, cluster, name, new_tables, [f"{name}-route", f"{name}-ip"])
-    summary = f"virtual IP address {vip}" + (" and its VPC route" if has_route else "")
-    return VirtualAddress(vip, (Step(summary, add, detail=new_tables.lstrip()),), new_tables)
+    summary = Sentence(message("step-vip-route" if has_route else "step-vip", address=str(vip)))
+    return VirtualAddress(vip, (Step(summary, add, detail=Paragraph(toml=new_tables)),), new_tables)
 
 
 def _require_unused(cluster: Cluster, vip: Address) -> None:
     """Raise StepError if another host has the address, because its announcement would cut that host off."""
     device = device_with_address(str(node_address(cluster, cluster.me)))
     if device and device != "lo" and (mac := find_holder(vip, device)):
-        raise StepError(
-            f"another host ({mac}) already answers for {vip} on {device}",
+        text = Sentence(message("mistake-vip-in-use", mac=mac, address=str(vip), device=device))
+        cli = (
             "choose an unused address with --vip, or remove it from that host. If a router answers by proxy "
-            "ARP, add --no-vip, and configure the address with `kage config edit`",
+            "ARP, add --no-vip, and configure the address with `kage config edit`"
         )
+        raise StepError(text, Sentence(message("hint-other-vip"), cli=cli), field="vip")
 
 
 def describe_unwatched_interface(cluster: Cluster, name: str) -> list[str]:

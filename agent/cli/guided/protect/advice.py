@@ -12,6 +12,8 @@ from itertools import islice
 from pathlib import Path
 
 from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.executor.data_placement import resolve
 from agent.runtime.comparison.links import find_named_paths
 from agent.runtime.comparison.packaged_data import find_packaged_files, find_spellings
@@ -91,7 +93,8 @@ class CodeProposals:
             f"{self._name} uses code or content in {', '.join(map(str, found))} that no package installs, so "
             f"you must deploy each change to every node. To replicate it instead, add {options}."
         )
-        return [note]
+        places = list(map(str, found))
+        return [Sentence(message("note-unpackaged-code", name=self._name, paths=places), cli=note)]
 
     def _find_directories(self, entries: Collection[str]) -> list[Path]:
         scope = self._scope

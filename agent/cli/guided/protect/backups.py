@@ -13,17 +13,15 @@ from agent.cli.guided.steps import Step, StepError
 from agent.cli.operate.snapshot_catalogue import mirror_tags, read_catalogue
 from agent.cli.operate.snapshot_policy import BILLING
 from agent.cli.operate.snapshot_volumes import configured_volumes, open_session
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.load import parse
 from agent.config.model import Config
 from agent.config.tables import DAY_MS, BackupTable
 from agent.config.toml.durations import format_duration, parse_duration
 from agent.config.toml.editor import TomlEditor
 from agent.core.ids import Tag
+from agent.core.phrases import Phrase, message
 from recovery_kits.registry import kits
-
-_ADVICE = (
-    "To reach further back or to test the backups, set keep_days or test_every in [hierarchy.{name}.backup]."
-)
 
 
 def plan_steps(cluster: Cluster, name: str, *, adds_mirror: bool) -> list[Step]:
@@ -32,26 +30,42 @@ def plan_steps(cluster: Cluster, name: str, *, adds_mirror: bool) -> list[Step]:
     if not (every_ms or region):
         return []
     if not (adds_mirror or cluster.resources("mirror", of=name)):
-        raise StepError(f"{name} has no mirror, so it has nothing to back up", "add --mirror", exits.USAGE)
+        raise StepError(
+            Sentence(message("mistake-nothing-to-back-up", name=name)),
+            Sentence(message("hint-data-and-disks"), cli="add --mirror"),
+            exits.USAGE,
+            field="backup_every" if every_ms else "copy_backups_to",
+        )
+    if region and region == cluster.values.get("aws", {}).get("region"):
+        raise _own_region_error(region)
     current = (cluster.hierarchy(name) or {}).get("backup", {})
     every = format_duration(every_ms) if every_ms else current.get("every", "24h")
     keys = {"every": every} | ({"copy_to": region} if region else {})
     keep = current.get("keep", BackupTable.keep)
     # Just after a backup, the oldest of `keep` is one interval younger than it can become.
     reach_ms = max((keep - 1) * parse_duration(every), current.get("keep_days", 0) * DAY_MS)
-    summary = f"a backup every {every}, keeping {keep}, which reach back {_describe_reach(reach_ms)}"
-    summary += f", copied to {region}" if region else ""
+    summary = message("step-backup", every=every, keep=keep, reach=_describe_reach(reach_ms))
+    if region:
+        summary = message("step-backup-copied", step=summary, region=region)
     apply = partial(_apply, cluster, name, keys)
-    detail = f"{BILLING}\n{_ADVICE.format(name=name)}"
-    return [Step(summary, apply, detail=detail, done=keys.items() <= current.items())]
+    detail = Paragraph(
+        Sentence(message("step-backup-billing"), cli=BILLING),
+        Sentence(message("step-backup-keys", name=name)),
+    )
+    return [Step(Sentence(summary), apply, detail=detail, done=keys.items() <= current.items())]
 
 
-def _describe_reach(reach_ms: int) -> str:
+def _own_region_error(region: str) -> StepError:
+    text = Sentence(message("mistake-own-region", region=region))
+    return StepError(text, Sentence(message("hint-other-region")), exits.USAGE, field="copy_backups_to")
+
+
+def _describe_reach(reach_ms: int) -> Phrase:
     if not reach_ms:
-        return "only to the last one"
+        return message("step-backup-last")
     if reach_ms < 2 * DAY_MS:
-        return f"{reach_ms / 3_600_000:.4g} h"
-    return f"{reach_ms // DAY_MS} days"
+        return message("step-backup-hours", n=f"{reach_ms / 3_600_000:.4g}")
+    return message("step-backup-days", n=reach_ms // DAY_MS)
 
 
 def _apply(cluster: Cluster, name: str, keys: dict[str, str]) -> None:
@@ -65,7 +79,9 @@ def _apply(cluster: Cluster, name: str, keys: dict[str, str]) -> None:
     for tag in mirror_tags(config, name):
         if configured_volumes(config, tag).keys() != config.resources[Tag(tag)].parameters.keys():
             hint = "name each disk by its link in /dev/disk/by-id, with `kage config edit`"
-            raise StepError(f"cannot back up {tag}: its disks are not known to be EBS volumes", hint)
+            raise StepError(
+                f"cannot back up {tag}: its disks are not known to be EBS volumes", hint, field="backup_every"
+            )
     try:
         asyncio.run(_verify_access(config, name, region))
     except AwsError as error:
@@ -78,6 +94,6 @@ def _apply(cluster: Cluster, name: str, keys: dict[str, str]) -> None:
 async def _verify_access(config: Config, name: str, second: str | None) -> None:
     with open_session(config.aws.region) as home, open_session(second) as remote:
         if (await read_catalogue(home, config, name)).region == second:
-            raise StepError(f"the cluster itself is in {second}", "name another region", exits.USAGE)
+            raise _own_region_error(str(second))
         if second:
             await read_catalogue(remote, config, name)

@@ -18,9 +18,11 @@ from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.protect.discovery import Discovery
 from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.protect.result import report_result
-from agent.cli.guided.steps import Outcome, StepError, run_plan
+from agent.cli.guided.steps import Outcome, StepError, recording_cause, recording_failure, run_plan
+from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.terminal import print_line
 from agent.config.toml.editor import ConfigEditError
+from agent.core.phrases import message
 from agent.system.instance_lock import share_directory
 from agent.system.operation_record import ADD_DIRECTORY, PROTECT
 
@@ -30,12 +32,15 @@ _Planned = TypeVar("_Planned")
 def protect(options: Namespace) -> int:
     """Run `kage protect`: show the plan, apply it, and wait until a standby is ready to take over."""
     try:
-        return _run(options)
+        with recording_failure():
+            try:
+                return _run(options)
+            except (ConfigEditError, TOMLDecodeError) as error:
+                cli = "choose another name with --name, or add the resources with `kage config apply FILE`"
+                hint = Sentence(message("guided-other-name"), cli=cli)
+                raise StepError(f"cannot extend the configuration: {error}", hint, field="name") from error
     except StepError as error:
         return error.report()
-    except (ConfigEditError, TOMLDecodeError) as error:
-        hint = "choose another name with --name, or add the resources with `kage config apply FILE`"
-        return StepError(f"cannot extend the configuration: {error}", hint).report()
 
 
 @host.step_errors()
@@ -98,7 +103,8 @@ def _plan_and_apply(cluster: Cluster, claim: Claim, services: str) -> tuple[Plan
 
 def _plan(planner: Callable[[Cluster], _Planned], cluster: Cluster) -> _Planned:
     try:
-        return planner(cluster)
+        with recording_cause():
+            return planner(cluster)
     except StepError as error:
         first, newline, rest = error.text.partition("\n")
         raise StepError(
@@ -116,6 +122,6 @@ def _apply(cluster: Cluster, claim: Claim, plan: Plan, services: str) -> Outcome
 
     options = cluster.options
     notes = [*plan.notes, *([takeover.TEST_NOTE] if options.test else [])]
-    title = "\n".join([*(f"Note: {note}" for note in notes), f"Protect {services}:"])
+    title = f"Protect {services}:"
     with cluster.outage:
-        return run_plan(title, plan.steps, options, roll_back=plan.roll_back, on_confirmed=begin)
+        return run_plan(title, plan.steps, options, notes=notes, roll_back=plan.roll_back, on_confirmed=begin)

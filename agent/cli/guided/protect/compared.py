@@ -8,6 +8,8 @@ from pathlib import Path
 
 from agent.cli.guided.protect.application import Application
 from agent.cli.guided.steps import StepError
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.executor.data_placement import links_of
 from agent.runtime.comparison.discovery import discover, discover_by_data
 from agent.runtime.comparison.packages import PackageDatabase
@@ -47,17 +49,16 @@ def find_usage(
     files = observer.files()
     usage, notes = classify(files, Scope(moving=list(map(Path, moving)))), list[str]()
     if observer.gap:
-        notes.append(f"not all files that {name} uses were observed, because {observer.gap}.")
+        notes.append(Sentence(message("note-unobserved", name=name, why=observer.gap)))
     elif not files and application.units:
-        notes.append(
-            f"{name} was not seen to read any file, so only the files that its units and packages declare "
-            "must match on a standby. List any others in `uses`."
-        )
+        notes.append(Sentence(message("note-reads-nothing", name=name)))
     if usage.uncovered:
-        notes.append(
-            f"{name} also reads files in {', '.join(map(str, usage.uncovered))}, which are neither "
+        places = ", ".join(map(str, usage.uncovered))
+        cli = (
+            f"{name} also reads files in {places}, which are neither "
             "replicated nor compared. Data there needs --data, and settings need an entry in `uses`."
         )
+        notes.append(Sentence(message("note-uncovered", name=name, paths=places), cli=cli))
     names = {*application.uses, *map(str, usage.entries), *asyncio.run(_own_programs(usage.programs))}
     required = {entry for entry in names if is_required(Path(entry))}
     entries = [entry for entry in names if not selects([*application.compare, *(required - {entry})], entry)]

@@ -21,7 +21,9 @@ from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.engines import ENGINES, Engine, Server
 from agent.cli.guided.protect.move import Move, load_record
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.cli.ui.terminal import ProgressLine, print_error, print_line
+from agent.core.phrases import message
 from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import pending_settings_path
 from agent.system.atomic_file import replace_file
@@ -53,9 +55,11 @@ def find_hierarchy(cluster: Cluster, engine: Engine, service: str) -> str | None
     managers = {unit: managing_hierarchy(cluster, unit) for unit in engines.find_units(engine, service)}
     for unit, manager in managers.items():
         if manager is None and host.is_running(unit):
+            cli = "to protect that one too, add --name with a new name; to stop it, use --standby"
             raise StepError(
                 f"{protected[0]} already has a database, and {unit} runs another one on {cluster.me}",
-                "to protect that one too, add --name with a new name; to stop it, use --standby",
+                Sentence(message("guided-other-name"), cli=cli),
+                field="name",
             )
     return next((name for name in managers.values() if name in protected), protected[0])
 
@@ -90,11 +94,7 @@ def is_confined(unit: str) -> bool:
 def describe_lost_confinement(unit: str) -> list[str]:
     """Return the plan's note for a standalone server that SELinux confines while `unit` runs it."""
     domain = selinux.is_enforcing() and selinux.find_confining_domain(host.show_unit(unit)["MainPID"])
-    note = (
-        f"SELinux confines the server as {domain} only while {unit} runs it. The agent will start the server "
-        "without that unit, so it will run unconfined."
-    )
-    return [note] if domain else []
+    return [Sentence(message("note-unconfined", domain=domain, name=unit))] if domain else []
 
 
 def is_move_committed(cluster: Cluster, name: str) -> bool:
@@ -109,10 +109,15 @@ def standalone_step(
     """Return the step that moves a standalone server, and adds its `table` to the configuration."""
     move = _new_move(cluster, disks.name, server)
     return Step(
-        f"{ENGINES[server.kit].title} moved from {server.data} to {move.target}",
+        Sentence(
+            message(
+                "step-move-database", name=ENGINES[server.kit].title, old=server.data, new=str(move.target)
+            ),
+            "source",
+        ),
         partial(_move, cluster, disks, move, table, widens=widens),
         mark="~",
-        detail=f"{storage.describe_downtime([server.data], is_copied=move.is_committed)}\n{table}",
+        detail=Paragraph(storage.describe_downtime([server.data], is_copied=move.is_committed), toml=table),
     )
 
 
@@ -142,7 +147,7 @@ def settings_steps(cluster: Cluster, name: str, directories: Sequence[str]) -> l
         # The service still needs its address, and the readiness check reports any file that differs.
         print_error("; ".join(errors), f"copy the files with `kage ready {name} --copy`")
 
-    summary = f"differing files in {', '.join(directories)} copied to the standbys"
+    summary = Sentence(message("step-copy-settings", paths=directories))
     return [Step(summary, copy, mark="~")] if directories else []
 
 
@@ -215,7 +220,7 @@ def _move(cluster: Cluster, disks: storage.Storage, move: Move, table: str, *, w
 
 def _disabling_step(server: Server) -> Step:
     return Step(
-        f"{server.unit} disabled at boot, because the cluster starts the database",
+        Sentence(message("step-disable-at-boot", name=server.unit)),
         partial(engines.disable, server.unit),
         done=not engines.starts_at_boot(server.unit),
         mark="~",

@@ -20,14 +20,14 @@ from agent.cli.guided.protect.compared import compare_entries, data_entries
 from agent.cli.guided.protect.engines import ENGINES, Server, find_engine
 from agent.cli.guided.protect.graph import UnitGraph
 from agent.cli.guided.steps import StepError
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.services.hosts import system
 from agent.services.hosts.directories import mounts_in
 from agent.services.hosts.mirror_setup import mount_point
 from agent.system.manual import page
 from agent.system.text import shell_word
 from recovery_kits.systemd.guard import GUARDABLE, MAX_UNIT_LENGTH
-
-_EDIT_HINT = "change the configuration with `kage config edit`"
 
 
 class Discovery:
@@ -36,6 +36,7 @@ class Discovery:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._graph, options = cluster, UnitGraph(), cluster.options
         self._tags = set(cluster.tags())
+        self.notes = list[str]()  # The translatable notes of the application that `describe` has returned.
         self._managed = {
             table["unit"]: (name, tag, table)
             for name, tag, table in cluster.resources("systemd", *ENGINES)
@@ -51,7 +52,12 @@ class Discovery:
         self._checked = min(plain, key=lambda unit: not unit.endswith(".service"), default=None)
         self.names_only_databases = not plain
         if self.check and not plain:
-            raise StepError("a database is checked with a query", "omit --check", exits.USAGE)
+            raise StepError(
+                Sentence(message("mistake-check-database")),
+                Sentence(message("hint-leave-empty"), cli="omit --check"),
+                exits.USAGE,
+                field="check",
+            )
         self._homes = {service: home for service in self.named if (home := self._find_home(service))}
         engine = find_engine(self.named[0])
         default = (
@@ -91,13 +97,16 @@ class Discovery:
             for unit, before in order.items()
         ]
         if self.check and self._checked in new and self._checked not in order:
-            raise StepError(f"{self._checked} is a job, so --check cannot pass", "name the server first")
+            cli = f"{self._checked} is a job, so --check cannot pass"
+            text = Sentence(message("mistake-check-job", name=self._checked), cli=cli)
+            raise StepError(text, Sentence(message("hint-server-first")), field="check")
         main = next((unit.server.data for unit in units if unit.server and unit.tag.endswith("-server")), "")
         directories = (
             [] if is_standalone else [self._place(path, is_main=str(path) == main) for path in paths]
         )
-        notes = list(self._notes(reasons, paths))
-        notes += database.describe_lost_confinement(units[0].name) if is_standalone else []
+        self.notes = list(self._notes(reasons, paths))
+        self.notes += database.describe_lost_confinement(units[0].name) if is_standalone else []
+        notes = list(map(str, self.notes))  # The journal stores plain text.
         guarded = [unit.name for unit in units if unit.guarded]
         moving = [*paths, *self._replicated()]
         compare = compare_entries(guarded, moving) if guarded else []
@@ -142,14 +151,18 @@ class Discovery:
             if home != name or (
                 service == self._checked and self.check not in (None, table.get("health-check"))
             ):
-                text = f"{service} is already protected in the hierarchy {home}, with other settings"
-                raise StepError(text, _EDIT_HINT)
+                text = Sentence(message("mistake-protected", service=service, name=home))
+                raise StepError(text, Sentence(message("hint-edit")), field="units")
         is_chosen = cluster.options.hierarchy or self._homes
         if not is_chosen and cluster.hierarchy(name) and not cluster.has_only_storage(name):
             raise StepError(
-                f"the hierarchy {name} already exists, and does not contain {self.named[0]}",
-                f"add --name {name} to join it, or --name with a new name",
+                Sentence(message("mistake-name-taken", name=name, service=self.named[0])),
+                Sentence(
+                    message("hint-name-taken", name=name),
+                    cli=f"add --name {name} to join it, or --name with a new name",
+                ),
                 exits.USAGE,
+                field="name",
             )
 
     def _find_servers(self, services: Sequence[str]) -> dict[str, Server]:
@@ -171,7 +184,12 @@ class Discovery:
         paths = sorted(path for path in wanted if not _is_in(path, [*wanted - {path}, *self._replicated()]))
         for path in paths:
             if not path.is_dir():
-                raise StepError(f"{path} is not a directory on {cluster.me}", "correct --data", exits.USAGE)
+                raise StepError(
+                    Sentence(message("mistake-no-directory", place=str(path), node=cluster.me)),
+                    Sentence(message("hint-correct"), cli="correct --data"),
+                    exits.USAGE,
+                    field="data",
+                )
         return paths
 
     def _find_paths(self, servers: Mapping[str, Server], *, has_units: bool) -> list[Path]:
@@ -182,20 +200,25 @@ class Discovery:
         if paths and (self._homes or not has_units):
             raise StepError(
                 f"{paths[0]} cannot move while the cluster manages {', '.join(self._homes)}",
-                f"name either only new units, with --name {self.name}, or only protected ones"
+                Sentence(
+                    message("hint-new-or-protected", name=self.name),
+                    cli=f"name either only new units, with --name {self.name}, or only protected ones",
+                )
                 if has_mirror and has_units
                 else f"run `kage unprotect {self.name} --keep-address`, and protect the whole application",
+                field="data",
             )
         if paths and not options.mirror and not has_mirror:
-            raise StepError(
-                f"the data in {paths[0]} is not replicated, so a failover would serve the other node's stale "
-                "or empty copy",
+            cli = (
                 "attach a blank disk to every node, and add --mirror DISK; for shared storage, see "
-                f"{page('docs/how-to/choose-kits.md')}" + storage.describe_free_disks(cluster),
+                f"{page('docs/how-to/choose-kits.md')}" + storage.describe_free_disks(cluster)
             )
+            text = Sentence(message("mistake-no-mirror", place=str(paths[0])))
+            raise StepError(text, Sentence(message("hint-blank-volume"), cli=cli), field="disks")
         if options.mirror and has_units and not paths and not has_mirror:
-            hint = "add --data DIRECTORY, or name the application's database too"
-            raise StepError("--mirror has no data to move", hint, exits.USAGE)
+            cli = "add --data DIRECTORY, or name the application's database too"
+            text = Sentence(message("mistake-no-data"), cli="--mirror has no data to move")
+            raise StepError(text, Sentence(message("hint-enter-data"), cli=cli), exits.USAGE, field="data")
         return paths
 
     def _is_standalone(
@@ -228,11 +251,13 @@ class Discovery:
             raise StepError(
                 f"{unit} is a transient unit, which systemd deletes when it stops",
                 "stop it, or replace it with a unit file on every node",
+                field="units",
             )
         if len(unit) > MAX_UNIT_LENGTH and unit.endswith(GUARDABLE):
             raise StepError(
                 f"the name of {unit} is too long for its start guard",
                 f"give the unit a name of at most {MAX_UNIT_LENGTH} characters",
+                field="units",
             )
 
     def _require_compatible(self, unit: str, paths: Sequence[Path]) -> None:
@@ -241,12 +266,19 @@ class Discovery:
         for other, (home, _, _) in self._managed.items():
             if home != self.name and required & set(graph.with_wrapper(other)):
                 text = f"{unit} requires {other}, which runs only on the active node of {home}"
-                raise StepError(text, f"add --name {home}, so that they move together")
+                hint = Sentence(
+                    message("hint-join", name=home), cli=f"add --name {home}, so that they move together"
+                )
+                raise StepError(text, hint, field="name")
             if set(graph.with_wrapper(unit)) & set(graph.requirements(other)) and (
                 paths or home != self.name
             ):
                 text = f"{other} in the hierarchy {home} requires {unit}, and would stop with it"
-                raise StepError(text, f"run `kage unprotect {home}`, and then protect both with one command")
+                raise StepError(
+                    text,
+                    f"run `kage unprotect {home}`, and then protect both with one command",
+                    field="units",
+                )
         for other in sorted(required - self._managed.keys()):
             if (engine := find_engine(other)) and not graph.is_running(other):
                 for _, tag, table in self._cluster.resources(engine.kit):
@@ -290,7 +322,8 @@ class Discovery:
                     yield f"{unit} uses {other}, whose data is not replicated unless you name it too."
             for state in graph.values(unit, "StateDirectory"):
                 if not _is_in((path := Path("/var/lib", state)).resolve(), [*paths, *self._replicated()]):
-                    yield f"{unit} stores data in {path}, which is replicated only with --data {path}."
+                    cli = f"{unit} stores data in {path}, which is replicated only with --data {path}."
+                    yield Sentence(message("note-state-directory", name=unit, place=str(path)), cli=cli)
 
 
 def _require_unit_file_outside(unit: str, paths: Sequence[Path]) -> None:

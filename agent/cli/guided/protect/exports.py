@@ -18,7 +18,9 @@ from agent.cli.guided.protect import address, tables
 from agent.cli.guided.protect.application import Application
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.errors import BadParameter
+from agent.core.phrases import message
 from agent.services.hosts.messages import Inspect
 from agent.services.hosts.mirror_setup import mount_point
 from recovery_kits.nfs.call import PORT
@@ -50,12 +52,17 @@ class Exports:
         for home, tag, table in cluster.resources("nfs"):
             if home != name:
                 text = f"{tag} in the hierarchy {home} already runs an NFS server, and a node has only one"
-                raise StepError(text, f"add --name {home}, so that they move together", exits.USAGE)
+                hint = Sentence(
+                    message("hint-join", name=home), cli=f"add --name {home}, so that they move together"
+                )
+                raise StepError(text, hint, exits.USAGE, field="name")
             self.tags, self._present = [tag], table.get("exports", [])
         self._ip = address.plan_address(cluster, name, may_join=False).ip
         if self._ip is None:
-            text = "--export needs a virtual IP address, because NFS clients never change servers"
-            raise StepError(text, "add --vip ADDRESS", exits.USAGE)
+            cli = "--export needs a virtual IP address, because NFS clients never change servers"
+            text = Sentence(message("mistake-export-needs-vip"), cli=cli)
+            hint = Sentence(message("hint-enter-vip"), cli="add --vip ADDRESS")
+            raise StepError(text, hint, exits.USAGE, field="vip")
         self._mounts = self._find_mounts(application)
         present = self._parse(self._present)
         lines = dict.fromkeys(f"{path} {client}" for path, client in self._requested)
@@ -86,16 +93,31 @@ class Exports:
         for _, tag, table in cluster.resources("filesystem", of=self._name):
             mounts[tag] = table.get("mount_point", "")
         if volume not in mounts and not application.directories:
-            hint = f"add --data DIRECTORY and --mirror DISK, or {_EDIT_HINT}"
-            raise StepError(f"--export needs the filesystem {volume} on a mirror", hint, exits.USAGE)
+            raise StepError(
+                Sentence(
+                    message("mistake-export-needs-mirror"),
+                    cli=f"--export needs the filesystem {volume} on a mirror",
+                ),
+                Sentence(
+                    message("hint-data-and-disks"),
+                    cli=f"add --data DIRECTORY and --mirror DISK, or {_EDIT_HINT}",
+                ),
+                exits.USAGE,
+                field="export",
+            )
         needed = [volume]
         for path, _ in self._requested:
             covering = [tag for tag, point in mounts.items() if point and path.is_relative_to(point)]
             if not covering:
-                raise StepError(f"{path} is not replicated", f"add --data {path}", exits.USAGE)
+                raise StepError(
+                    Sentence(message("mistake-not-replicated", place=str(path))),
+                    Sentence(message("hint-add-data", place=str(path)), cli=f"add --data {path}"),
+                    exits.USAGE,
+                    field="export",
+                )
             if self._state.is_relative_to(path):
                 text = f"{path} will contain the NFS server's own records"
-                raise StepError(text, "export a directory below it", exits.USAGE)
+                raise StepError(text, "export a directory below it", exits.USAGE, field="export")
             needed += covering
         return list(dict.fromkeys(needed))
 
@@ -103,8 +125,9 @@ class Exports:
         try:
             return NfsParameters(exports=tuple(lines), state=self._state).each_export()
         except BadParameter as error:
-            hint = "correct --export" + f", or {_EDIT_HINT}" * bool(self._present)
-            raise StepError(f"cannot export: {error.message}", hint, exits.USAGE) from error
+            cli = "correct --export" + f", or {_EDIT_HINT}" * bool(self._present)
+            hint = Sentence(message("hint-correct"), cli=cli)
+            raise StepError(f"cannot export: {error.message}", hint, exits.USAGE, field="export") from error
 
     def verify(self, nodes: Sequence[str], *, is_moving: bool = False) -> None:
         """Raise StepError unless the new exports can start. The kit checks its own prerequisites.
@@ -116,10 +139,17 @@ class Exports:
             return
         if not is_moving and ((view := cluster.view(name)) is None or view.owner != cluster.me):
             hint = f"run this command on the active node, or first run: kage start {name} --node {cluster.me}"
-            raise StepError(f"--export needs {name} in service on {cluster.me}", hint)
+            cli = f"--export needs {name} in service on {cluster.me}"
+            text: str = Sentence(message("mistake-export-needs-owner", name=name, node=cluster.me), cli=cli)
+            raise StepError(text, Sentence(message("hint-choose-owner"), cli=hint), field="node")
         for path, _ in self._requested:
             if not path.is_dir():
-                raise StepError(f"{path} is not a directory on {cluster.me}", "correct --export", exits.USAGE)
+                raise StepError(
+                    Sentence(message("mistake-no-directory", place=str(path), node=cluster.me)),
+                    Sentence(message("hint-correct"), cli="correct --export"),
+                    exits.USAGE,
+                    field="export",
+                )
         if lines := list(read_host_exports()):
             text = f"{cluster.me} has exports of its own, but the cluster needs its only NFS server"
             raise StepError(
@@ -146,8 +176,15 @@ class Exports:
             return []
         paths = ", ".join(dict.fromkeys(str(path) for path, _ in self._requested))
         done = not self._missing and self._below_address(self._cluster.text) == self._cluster.text
-        detail = self.tables.lstrip() or "\n".join(self._missing)
-        return [Step(f"NFS export of {paths}", lambda: self._add(nodes), done=done, detail=detail)]
+        detail = Paragraph(toml=self.tables) or Paragraph(*self._missing)
+        return [
+            Step(
+                Sentence(message("step-export", paths=paths)),
+                lambda: self._add(nodes),
+                done=done,
+                detail=detail,
+            )
+        ]
 
     def notes(self) -> list[str]:
         """Return the instructions for the clients of the new exports."""

@@ -17,8 +17,10 @@ from agent.cli import exits
 from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.terminal import print_line, read_line
 from agent.config.toml.editor import TomlEditor
+from agent.core.phrases import message
 from agent.runtime.comparison.scope import TREE, always_differs
 from agent.runtime.comparison.usage import RENEWED_LINKS, is_required
 from agent.runtime.fingerprint import is_credential
@@ -27,18 +29,19 @@ from agent.runtime.fingerprint import is_credential
 def plan_steps(cluster: Cluster, name: str) -> list[Step]:
     """Return the step for `--follow` or `--no-follow`. Raise StepError if a node does not know the key."""
     if cluster.options.follow is False and (cluster.hierarchy(name) or {}).get("follow"):
-        summary = f"changed settings of {name} no longer follow to the standbys"
+        summary = Sentence(message("step-no-follow", name=name))
         return [Step(summary, partial(_disable, cluster, name))]
     if not cluster.options.follow:
         return []
     if not _is_supported(cluster):
-        hint = "upgrade every node, or omit --follow"
-        raise StepError("--follow needs release 0.6.0 on every node", hint, exits.USAGE)
+        text = Sentence(message("mistake-needs-upgrade"), cli="--follow needs release 0.6.0 on every node")
+        hint = Sentence(message("hint-upgrade"), cli="upgrade every node, or omit --follow")
+        raise StepError(text, hint, exits.USAGE, field="follow")
     table = cluster.hierarchy(name) or {}
     proposed = propose_entries(table)
-    detail = f"Also adds {', '.join(proposed) or 'the certificates that it is seen to use'} to `compare`."
+    detail = Sentence(message("step-follow-adds", files=proposed or message("step-follow-certificates")))
     is_done = bool(table.get("follow")) and not proposed
-    summary = f"changed settings of {name} follow to the standbys"
+    summary = Sentence(message("step-follow", name=name))
     return [Step(summary, partial(_enable, cluster, name), detail=detail, done=is_done)]
 
 

@@ -8,6 +8,8 @@ from graphlib import TopologicalSorter
 from agent.cli.guided import host
 from agent.cli.guided.protect.engines import find_engine
 from agent.cli.guided.steps import StepError
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.services.hosts.system import is_system_unit
 from recovery_kits.systemd.unit import split_list
 
@@ -38,8 +40,9 @@ class UnitGraph:
         unit = given if given.rpartition(".")[2] in _UNIT_TYPES else f"{given}.service"
         if self.values(unit, "LoadState") in ([], ["not-found"]):
             raise StepError(
-                f"the unit {unit} does not exist on {node}",
-                "install the service on every node; `systemctl list-unit-files` lists the units",
+                Sentence(message("mistake-no-unit", name=unit, node=node)),
+                Sentence(message("hint-install")),
+                field="units",
             )
         return self.values(unit, "Id")[0]
 

@@ -41,9 +41,11 @@ from agent.cli.guided.protect.source_check import require_plausible_source
 from agent.cli.guided.protect.standby import describe_moves
 from agent.cli.guided.protect.tree_copy import measure
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.cli.ui.terminal import ProgressLine, print_line
 from agent.core.enums import GROWTH_REASON
 from agent.core.legacy_text import is_growth_reason
+from agent.core.phrases import message
 from agent.services.hosts import directories
 from agent.services.hosts.messages import HostError, HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
@@ -119,16 +121,16 @@ class Growth:
                 application.paths, is_copied=journal.is_copied, is_sealed=journal.is_sealed
             )
         ]
-        lines.append(f"Until this step ends, no standby starts the units, because only {me} has the files.")
-        lines.append(f"During the downtime, {self._name} is in maintenance mode and does not fail over.")
+        lines.append(Sentence(message("step-confines", node=me)))
+        lines.append(Sentence(message("step-maintenance", name=self._name), "downtime"))
         lines += [
-            f"On {node}: {line}"
+            Sentence(message("step-on-node", node=node, line=line))
             for node, report in reports.items()
             if node in self._standbys
             for line in describe_moves(application.paths, report)
         ]
-        summary = f"{', '.join(application.paths)} moved to the mirror of {self._name}"
-        step = Step(summary, self._run, mark="~", detail="\n".join(lines) + application.mount_tables())
+        summary = Sentence(message("step-grow", paths=application.paths, name=self._name))
+        step = Step(summary, self._run, mark="~", detail=Paragraph(*lines, toml=application.mount_tables()))
         return Plan(
             hierarchy=self._name,
             steps=[step],

@@ -10,8 +10,10 @@ from agent.cli.common import client_interface
 from agent.cli.guided.protect.address import add_resources, describe_unwatched_interface
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import Step
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.load import parse
 from agent.core.ids import NodeId
+from agent.core.phrases import message
 from recovery_kits.registry import kits
 
 _COMMENT = "# Moves the service if its node loses this comm path, and no longer reaches these hosts either."
@@ -32,4 +34,4 @@ def plan_link(cluster: Cluster, name: str) -> tuple[list[Step], list[str]]:
         return [], [client_interface.describe_missing_link(name, path, targets)]
     table = f"\n{_COMMENT}\n{client_interface.render_table(name, path, targets)}"
     add = partial(add_resources, cluster, name, table, [tag])
-    return [Step("failover after the loss of the clients' interface", add, detail=table.lstrip())], []
+    return [Step(Sentence(message("step-link")), add, detail=Paragraph(toml=table))], []

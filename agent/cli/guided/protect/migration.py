@@ -40,7 +40,9 @@ from agent.cli.guided.protect.tree_copy import (
     measure,
     total_bytes,
 )
-from agent.cli.guided.steps import StepError
+from agent.cli.guided.steps import StepError, describe_copy
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.decoding import decode_json
 from agent.services.hosts import directories, system
 from agent.services.hosts.mirror_setup import mount_point
@@ -89,11 +91,10 @@ def describe_originals(cluster: Cluster, application: Application, *, is_copied:
     """Return the notes that say where this node's originals are once the move is complete."""
     moved = load_record(cluster.options.state_dir, application.name).originals if is_copied else {}
     places = [Path(moved.get(path) or directories.original_place(Path(path))) for path in application.paths]
-    return [
-        f"{place if leftovers.enclosing_directory(place) else leftovers.private_path(place)} keeps the "
-        "original, which is no longer updated. Only root can reach it."
-        for place in places
+    places = [
+        place if leftovers.enclosing_directory(place) else leftovers.private_path(place) for place in places
     ]
+    return [Sentence(message("note-original", place=str(place))) for place in places]
 
 
 def require_room(root: Path, usages: Mapping[str, Usage]) -> None:
@@ -111,7 +112,8 @@ def require_room(root: Path, usages: Mapping[str, Usage]) -> None:
         lack = f"{inodes:,} inodes are needed, and {free_inodes:,} are free"
     else:
         return
-    hint = "enlarge the mirror with `kage mirror grow`, or use --name and --mirror for a mirror of its own"
+    cli = "enlarge the mirror with `kage mirror grow`, or use --name and --mirror for a mirror of its own"
+    hint: str = Sentence(message("hint-grow"), cli=cli)
     if (root / KEPT_DIRECTORY).exists():
         hint = f"delete the copies of earlier attempts in {root / KEPT_DIRECTORY}, or {hint}"
     raise StepError(f"{root} has no room for {', '.join(usages)}: {lack}", hint)
@@ -145,7 +147,7 @@ class Migration:
                 if original := self._original(path):
                     directories.secure(original)
         stopped_at_s = time.monotonic() if self.journal.is_copied else self._copy(on_progress)
-        on_progress("mounting the copies")
+        on_progress(Sentence(message("progress-mounting")))
         for directory in application.directories:
             if not (copy := Path(directory.copy)).exists():
                 copy.parent.mkdir(mode=0o700, exist_ok=True)  # The original's parent may be private.
@@ -161,7 +163,7 @@ class Migration:
             guard.allow_start(unit.name, unit.jobs)
         for data in self._widened:
             engines.set_listen_everywhere(data, enabled=True)
-        on_progress(f"starting {', '.join(application.unit_names)}")
+        on_progress(Sentence(message("progress-starting", units=application.unit_names)))
         trial.start_and_verify(cluster, application.units)
         self.has_failed = False
         return time.monotonic() - stopped_at_s
@@ -290,7 +292,7 @@ class Migration:
             return TreeCopy(
                 Path(directory.path),
                 self._staging(directory),
-                lambda share: on_progress(f"copying {directory.path} ({share:.0%})"),
+                lambda share: on_progress(describe_copy(directory.path, share)),
                 home=Path(directory.path),
             )
 
@@ -309,7 +311,7 @@ class Migration:
             [unit.name for unit in self._guarded], [self._root, *map(Path, application.paths)]
         )
         stopped_at_s = time.monotonic()
-        on_progress(f"stopping {', '.join(application.unit_names)}")
+        on_progress(Sentence(message("progress-stopping", units=application.unit_names)))
         system.stop_units(application.unit_names)
         for copy, original in zip(copies, self._seal(), strict=True):
             copy.follow_source(original)

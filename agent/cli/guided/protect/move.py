@@ -30,7 +30,9 @@ from agent.cli.guided import host
 from agent.cli.guided.protect.cluster import RejectedError
 from agent.cli.guided.protect.engines import ENGINES, Server
 from agent.cli.guided.protect.tree_copy import TreeCopy
-from agent.cli.guided.steps import StepError, ignore_signals, interrupt_on_signals
+from agent.cli.guided.steps import StepError, describe_copy, ignore_signals, interrupt_on_signals
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
 from recovery_kits.databases.server import DatabaseServer
@@ -130,7 +132,7 @@ class Move:
                 )
         device = self.target.parent.stat().st_dev
         replace_file(self.record, msgspec.json.encode(self.server))
-        copy = TreeCopy(data, self.staging, lambda share: on_progress(f"copying {data} ({share:.0%})"))
+        copy = TreeCopy(data, self.staging, lambda share: on_progress(describe_copy(data, share)))
         try:
             copy.copy_live(self._mapped_files())
             adapt(self.staging)
@@ -138,7 +140,7 @@ class Move:
             _flush(self.staging)  # This shortens the flush during the outage.
             self.before_stop()
             stopped_at_s = time.monotonic()
-            on_progress(f"stopping {unit}")
+            on_progress(Sentence(message("progress-stopping", units=unit)))
             host.systemctl("stop", "--", unit)
             self._require_stopped()
             copy.copy_idle()

@@ -14,6 +14,8 @@ from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.migration import require_room
 from agent.cli.guided.protect.tree_copy import Usage
 from agent.cli.guided.steps import StepError
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.services.hosts import directories, system
 from agent.services.hosts.messages import HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
@@ -28,16 +30,22 @@ def inspect_host(cluster: Cluster, application: Application, node: str) -> HostR
     for unit in application.units:
         if not report.units[unit.name].exists:
             raise StepError(
-                f"{node}: {unit.tag}: the unit {unit.name} does not exist, or is masked or invalid",
-                "install the application on every node, and run the same command again",
+                Sentence(message("mistake-unit-unusable", node=node, tag=unit.tag, name=unit.name)),
+                Sentence(
+                    message("hint-install"),
+                    cli="install the application on every node, and run the same command again",
+                ),
+                field="units",
             )
     services = [unit for unit in application.units if unit.name.endswith(".service")]
     running = [unit.name for unit in services if report.units[unit.name].running]
     is_elsewhere = node != cluster.me and running and not any(unit.state.running for unit in services)
     if application.directories and is_elsewhere:
+        cli = f"run this command on {node}; if {cluster.me} has the current data, stop the unit on {node}"
         raise StepError(
-            f"{running[0]} runs on {node} and not on {cluster.me}, whose data may be outdated",
-            f"run this command on {node}; if {cluster.me} has the current data, stop the unit on {node}",
+            Sentence(message("mistake-runs-elsewhere", name=running[0], other=node, node=cluster.me)),
+            Sentence(message("hint-choose-node", node=node), cli=cli),
+            field="node",
         )
     return report
 
@@ -54,6 +62,7 @@ def require_working(cluster: Cluster, application: Application, active: str | No
             raise StepError(
                 f"{unit.name} is on {cluster.me}, but {name} is not, so joining it would stop the service",
                 f"first run: kage start {name} --node {cluster.me}",
+                field="node",
             )
         if unit.server:
             moved = list(map(Path, application.paths))
@@ -62,10 +71,12 @@ def require_working(cluster: Cluster, application: Application, active: str | No
             with trial.observing(cluster, application.units):
                 fault = trial.find_fault(cluster, unit)
             if fault:
-                raise StepError(
-                    fault,
+                cli = (
                     f"correct --check or repair {unit.name}; the cluster would restart a service "
-                    "that fails its check",
+                    "that fails its check"
+                )
+                raise StepError(
+                    fault, Sentence(message("hint-check-fails", name=unit.name), cli=cli), field="check"
                 )
     if application.directories and not Path("/proc/self/ns/mnt").samefile("/proc/1/ns/mnt"):
         raise StepError(
@@ -123,8 +134,8 @@ def describe_missing_votes(cluster: Cluster) -> list[str]:
     votes = len(status.nodes) + bool(status.arbiter)
     if status.quorum != "majority" or 2 * (votes - len(absent) - 1) > votes:
         return []
-    remedy = f"Start the agent on {', '.join(absent)}" if absent else "Add a witness or an arbiter"
-    return [f"no standby will be ready, because it would have no quorum if {cluster.me} failed. {remedy}."]
+    remedy = message("hint-start-agents", nodes=absent) if absent else message("hint-add-vote")
+    return [Sentence(message("note-no-quorum", node=cluster.me, remedy=remedy))]
 
 
 def _find_owners(paths: list[str]) -> dict[str, int]:

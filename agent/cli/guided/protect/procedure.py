@@ -55,8 +55,10 @@ from agent.cli.guided.protect.source_check import require_plausible_source
 from agent.cli.guided.protect.standby import describe_moves
 from agent.cli.guided.protect.tree_copy import measure
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.cli.ui.terminal import ProgressLine, print_line
 from agent.config.edit import with_nodes
+from agent.core.phrases import message
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError, HostReport
 from agent.system.text import shell_word
@@ -129,7 +131,9 @@ class Procedure:
         ]
         if not self._storage:
             done = self._nodes == self._all_nodes
-            steps.append(Step(f"standby {', '.join(standbys)}", self._add_standbys, done=done))
+            steps.append(
+                Step(Sentence(message("step-standbys", nodes=standbys)), self._add_standbys, done=done)
+            )
         steps += following.plan_steps(cluster, self._name)
         steps += backups.plan_steps(cluster, self._name, adds_mirror=self._storage is not None)
         check, self._result_notes = self._discovery.check, self._closing_notes() + self._exports.notes()
@@ -244,7 +248,7 @@ class Procedure:
             return []
         text = tables.with_entries(tables.append(cluster.text, self._unit_tables()), name, "uses", entries)
         if (report := cluster.preview(text)).accepted:
-            self._result_notes.append(f"`kage ready` also compares what {name} uses: {', '.join(entries)}.")
+            self._result_notes.append(Sentence(message("note-compares-used", name=name, files=entries)))
             return entries
         self._result_notes.append(
             f"{name} also uses {', '.join(entries)}, which you can add to `compare`. The cluster has "
@@ -259,7 +263,7 @@ class Procedure:
         cluster = self._cluster
         if accepted := cluster.options.accept:
             done = self._existing is not None and self._with_accepted(cluster.text) == cluster.text
-            summary = f"{', '.join(map(str, accepted))} allowed to differ between nodes"
+            summary = Sentence(message("step-accept", files=list(map(str, accepted))))
             yield Step(summary, partial(cluster.change, self._with_accepted), done=done)
         yield from database.settings_steps(cluster, self._name, self._settings_directories())
 
@@ -269,15 +273,18 @@ class Procedure:
 
     def _standby_step(self, node: str, report: HostReport) -> Step:
         running = [unit for unit, state in report.units.items() if state.running]
-        lines = [f"Stops {', '.join(running)} on {node}."] if running else []
-        lines += ["Keeps the units from starting there while it is a standby."]
+        lines = list[str]()
+        if running:
+            lines.append(Sentence(message("step-stops", units=running, node=node), "downtime"))
+        lines.append(Sentence(message("step-guards")))
         lines += describe_moves(self._application.paths, report)
-        return Step(f"{node} prepared", partial(self._prepare, node), mark="~", detail="\n".join(lines))
+        summary = Sentence(message("step-prepare", node=node))
+        return Step(summary, partial(self._prepare, node), mark="~", detail=Paragraph(*lines))
 
     def _unit_steps(self) -> Iterator[Step]:
         cluster, application = self._cluster, self._application
-        summary = (
-            f"{', '.join(application.unit_names or self._discovery.named)} in the hierarchy {self._name}"
+        summary = message(
+            "step-units", units=application.unit_names or self._discovery.named, name=self._name
         )
         if self._storage and (server := application.standalone_server):
             yield database.standalone_step(
@@ -290,16 +297,17 @@ class Procedure:
                 self._data, is_copied=journal.is_copied, is_sealed=journal.is_sealed
             )
             yield Step(
-                f"{', '.join(application.paths)} moved to the mirror",
+                Sentence(message("step-move", paths=application.paths)),
                 partial(self._migrate, self._storage, self._migration),
                 mark="~",
                 detail=downtime,
             )
         elif stopped := [unit.name for unit in application.units if not unit.state.running]:
-            summary += f", which starts {', '.join(stopped)}"
+            summary = message("step-units-started", step=summary, units=stopped)
         elif application.units:
-            summary += ", adopted without a restart"
-        yield Step(summary, self._commit, done=not application.units, detail=self._unit_tables().lstrip())
+            summary = message("step-units-adopted", step=summary)
+        detail = Paragraph(toml=self._unit_tables())
+        yield Step(Sentence(summary), self._commit, done=not application.units, detail=detail)
 
     def _prepare(self, node: str) -> None:
         self._changed_hosts.append(node)
@@ -348,18 +356,20 @@ class Procedure:
     def _roll_back(self) -> list[str]:
         """Undo what can be undone safely, and return sentences that describe the resulting state."""
         cluster, migration, name = self._cluster, self._migration, self._name
-        resume = f"To resume, run: {tables.command_line(cluster.options)}"
+        resume = Sentence(
+            message("rollback-resume"), cli=f"To resume, run: {tables.command_line(cluster.options)}"
+        )
         if self._is_committed and journal_path(cluster, name).exists():  # The commit was not confirmed.
-            return [f"The data is on the mirror. Until you resume, {name} may not start at boot.", resume]
+            return [Sentence(message("rollback-unconfirmed", name=name)), resume]
         if self._is_committed or (
             self._application.standalone_server and database.is_move_committed(cluster, name)
         ):
             return [
-                f"The completed steps were kept, and `kage status` shows the state of {name}.",
+                Sentence(message("rollback-kept", name=name)),
                 *self._describe_missing_address(),
                 resume,
             ]
-        on_mirror = f"The newest data is on the mirror. Until you resume, {name} does not start at boot."
+        on_mirror = Sentence(message("rollback-on-mirror", name=name))
         if migration and migration.journal.is_copied and not migration.has_failed:
             return [on_mirror, *self._describe_missing_address(), resume]
         try:
@@ -374,8 +384,8 @@ class Procedure:
                 lines.append(f"Cannot restore {node}, so its own instance may stay stopped: {error}")
         if self._storage and cluster.has_only_storage(name):
             lines += [
-                f"The service is not protected: in `kage status`, {name} is only its unused mirror.",
-                f"The mirror is kept for the next attempt; `kage unprotect {name}` removes it.",
+                Sentence(message("rollback-unprotected", name=name)),
+                Sentence(message("rollback-mirror-kept", name=name)),
             ]
         return lines
 
@@ -399,7 +409,7 @@ class Procedure:
         if self._storage:
             trial.start_and_verify(cluster, [unit for unit in application.units if unit.state.running])
         return [
-            f"The service runs and boots on {cluster.me} as it did before.",
+            Sentence(message("rollback-as-before", node=cluster.me)),
             *(f"{path} had changed on the mirror, and was copied back." for path in copied_back),
             *(f"Note: {note}" for note in (self._migration.notes if self._migration else ())),
         ]
@@ -413,19 +423,22 @@ class Procedure:
 
     def _notes(self) -> Iterator[str]:
         application, options = self._application, self._cluster.options
-        yield from (*application.notes, *self._findings)
+        yield from (*(self._discovery.notes or application.notes), *self._findings)
         yield from self._storage.notes() if self._storage else ()
         if application.compare:
-            yield f"each standby must have the same {', '.join(application.compare)}; see --accept."
+            cli = f"each standby must have the same {', '.join(application.compare)}; see --accept."
+            yield Sentence(message("note-same-files", files=application.compare), cli=cli)
         yield from describe_unmatched(options.accept)
         if not self._exposed:
             yield self._describe_data()
         if not self._exposed and not options.check:
-            yield "without --check, a service that hangs counts as healthy."
+            yield Sentence(
+                message("note-no-check"), cli="without --check, a service that hangs counts as healthy."
+            )
         if not self._has_clients and not options.no_vip:
-            yield "the service gets no virtual IP address; see --vip."
+            yield Sentence(message("note-no-vip"), cli="the service gets no virtual IP address; see --vip.")
         if self._widens:
-            yield "the server will listen on all addresses. pg_hba.conf still decides who may connect."
+            yield Sentence(message("note-listens"))
         elif self._is_hidden:
             place = self._address.ip or "the server"
             yield f"clients cannot reach {place} until you set bind-address = * on every node."
@@ -440,7 +453,5 @@ class Procedure:
     def _describe_data(self) -> str:
         mounts = self._cluster.resources("filesystem", of=self._name)
         if paths := dict.fromkeys([*(str(table.get("mount_point")) for _, _, table in mounts), *self._data]):
-            return (
-                f"only the files in {', '.join(paths)} move with {self._name}. Other data is not replicated."
-            )
-        return f"the data of {self._name} is not replicated. Each node uses its own files."
+            return Sentence(message("note-replicated", paths=list(paths), name=self._name), "source")
+        return Sentence(message("note-not-replicated", name=self._name), "source")

@@ -27,7 +27,9 @@ from agent.cli.guided.protect.cluster import Cluster, Plan, Table
 from agent.cli.guided.protect.engines import ENGINES
 from agent.cli.guided.protect.graph import UnitGraph
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Sentence
 from agent.config.tables import ORIGINAL_DEFAULTS
+from agent.core.phrases import message
 from agent.runtime.comparison.links import find_deployment
 from agent.runtime.comparison.scope import Scope, selects
 from agent.runtime.comparison.usage import is_required
@@ -62,7 +64,7 @@ def extend_plan(cluster: Cluster, plan: Plan) -> Plan:
     if not (_may_change(cluster.options, table) and cluster.preview(edit(cluster.text)).accepted):
         notes.append(f"{name} also uses {listing}, which you can add to `uses` with `kage config edit`.")
         return replace(plan, notes=[*plan.notes, *notes])
-    step = Step(f"{listing} added to the files that {name} uses", partial(cluster.change, edit))
+    step = Step(Sentence(message("step-uses", files=entries, name=name)), partial(cluster.change, edit))
     return replace(plan, steps=[*plan.steps, step], notes=[*plan.notes, *notes])
 
 

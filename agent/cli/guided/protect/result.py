@@ -21,9 +21,12 @@ from agent.cli.guided.protect.takeover import (
     describe_stranded_files,
     find_host_named_data,
 )
+from agent.cli.guided.recording import record_result
 from agent.cli.guided.steps import StepError
+from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.model import Address
+from agent.core.phrases import Phrase, message
 from agent.executor.port_checks import require_open_port
 from agent.system.readiness_checks import CheckId, effect_of
 from agent.system.text import shell_word
@@ -35,7 +38,6 @@ CONNECT_TIMEOUT_S = 5.0
 FIRST_PROBE_S = SystemdKit.default_check_interval_ms / 2_000 + 3.0
 # A standby may need this long for its next probe, or for an extended lease to end.
 SETTLE_S = 60.0
-_READINESS = {True: "ready", False: "not ready", None: "not known to be ready"}
 _STRAY = "the service also runs on this standby"
 
 
@@ -70,16 +72,19 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
         if not (is_ready_for_trial(standby) if options.test else standby.ready)
     ]
     problems = [*faults, *([resync] if resync else _describe_standbys(unready))]
-    problems += [] if standbys else [f"{name} has no standby; add one with `kage extend {name} NODE`"]
-    place = f"runs on {owner}" if faults else f"is healthy on {owner}" + (f" at {address}" if address else "")
-    states = [f"{standby.node} is {_READINESS[standby.ready]}" for standby in standbys]
-    text = "; ".join([f"{name} {place}", *states]) + "."
+    problems += [] if standbys else [Sentence(message("result-no-standby", name=name))]
+    place = (
+        message("result-runs", name=name, node=owner) if faults else _describe_health(name, owner, address)
+    )
+    verdict = Sentence(message("result", clauses=[place, *map(_describe_readiness, standbys)]))
+    text = str(verdict)
     text += "" if problems or options.test else f" Test it: kage switchover {name}"
     notes = [*plan.closing_notes, *find_host_named_data(cluster, view).describe()]
     notes += describe_firewalls(cluster, view, plan.port)
     notes += describe_stranded_files(cluster, name)
     if any(not step.done for step in plan.steps) and cluster.resources("filesystem", of=name):
         notes += describe_exposed_originals(cluster, name, list(view.nodes))
+    record_result([verdict], problems, notes)
     if options.json:
         result = {"hierarchy": name, "owner": owner, "address": address and str(address), "text": text}
         print_json_line({**result, "ready": not problems, "problems": problems, "notes": notes})
@@ -95,6 +100,17 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
         hint = "fix this, then run the same command again"
     print_error("\n  ".join([f"{name} is not fully protected yet", *problems]), hint)
     return exits.TIMED_OUT if resync else exits.REFUSED
+
+
+def _describe_health(name: str, owner: str, address: Address | None) -> Phrase:
+    state = message("result-healthy", name=name, node=owner)
+    return message("result-address", state=state, address=str(address)) if address else state
+
+
+def _describe_readiness(standby: StandbyView) -> Phrase:
+    if standby.ready is None:
+        return message("result-unknown", node=standby.node)
+    return message("result-ready" if standby.ready else "result-not-ready", node=standby.node)
 
 
 def _await_standbys(cluster: Cluster, name: str, *, is_repeated: bool) -> tuple[list[StandbyView], str]:
@@ -113,7 +129,7 @@ def _await_standbys(cluster: Cluster, name: str, *, is_repeated: bool) -> tuple[
         if resync:
             return Observation(text=resync, active=True)
         is_final = not any(_may_become_ready(item, is_repeated=is_repeated) for item in standbys)
-        return Observation(reached=is_final, text="waiting until the standbys are ready")
+        return Observation(reached=is_final, text=Sentence(message("progress-standbys")))
 
     waiter = Waiter(
         timeout_s=cluster.options.timeout / 1_000,
@@ -167,11 +183,12 @@ def _describe_resync(cluster: Cluster, name: str) -> str:
         for node in mirror.nodes
         if mirror.hierarchy == name
     ]
-    return "; ".join(
-        f"the data is being copied to {leg.node} ({leg.percent or 0:.0f} %)"
+    copies = [
+        message("progress-resync", node=leg.node, percent=f"{leg.percent or 0:.0f}")
         for leg in legs
         if leg is not None and leg.state in {"copying", "queued"}
-    )
+    ]
+    return Sentence(message("clauses", clauses=copies))
 
 
 def _describe_standbys(standbys: Sequence[StandbyView]) -> Iterator[str]:

@@ -13,7 +13,9 @@ from collections.abc import Mapping, Sequence
 from agent.api.errors import ApiError
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
+from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.units import format_bytes
+from agent.core.phrases import Phrase, Text, message
 from agent.services.hosts.messages import DataSize, Measure
 
 # A standby has far more data if it exceeds the source by both a factor and a number of bytes. Two fresh
@@ -36,20 +38,21 @@ def require_plausible_source(
                 sizes[node] = cluster.change_host(node, request).sizes
         except (ApiError, StepError) as error:
             warnings.append(
-                f"make sure that {me} has the current data, because that of {node} cannot be measured, which "
-                f"needs 0.6.0 or later ({error.text})."
+                Sentence(message("note-unmeasured", node=me, other=node, why=error.text), "source")
             )
     notes = list[str]()
     for path in paths:
         copies = {node: by_path[path] for node, by_path in sizes.items()}
         largest = max(copies, key=lambda node: copies[node].size_bytes)
         if _is_far_smaller(copies[me], copies[largest]) and not cluster.options.use_local_data:
-            raise StepError(
-                f"{largest} has far more data in {path} than {me}, whose copy would be used{_list(copies)}",
+            text = message("mistake-less-data", other=largest, place=path, node=me, copies=_list(copies))
+            cli = (
                 f"run this command on {largest}, with the service running there. If {me} has the current "
-                "data, add --use-local-data",
+                "data, add --use-local-data"
             )
-        notes.append(f"every node will use the data that {me} has in {path}.{_list(copies)}")
+            hint = Sentence(message("hint-less-data", other=largest, node=me), cli=cli)
+            raise StepError(Sentence(text), hint, field="node")
+        notes.append(Sentence(message("note-source", node=me, place=path, copies=_list(copies)), "source"))
     return notes + warnings
 
 
@@ -60,13 +63,20 @@ def _is_far_smaller(source: DataSize, other: DataSize) -> bool:
     )
 
 
-def _list(copies: Mapping[str, DataSize]) -> str:
-    return "".join(f"\n  {node}: {_describe(size)}" for node, size in copies.items())
+def _list(copies: Mapping[str, DataSize]) -> Text:
+    lines: Text = ""
+    for node, size in copies.items():
+        lines = message("data-copy", earlier=lines, node=node, content=_describe(size))
+    return lines
 
 
-def _describe(size: DataSize) -> str:
-    amount = f"{format_bytes(size.size_bytes)} in {size.files:,} {'file' if size.files == 1 else 'files'}"
+def _describe(size: DataSize) -> Phrase:
+    amount = message(
+        "data-one-file" if size.files == 1 else "data-files",
+        size=format_bytes(size.size_bytes),
+        n=f"{size.files:,}",
+    )
     changed = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(size.modified_time, _LATEST_TIME)))
     if not size.is_complete:
-        return f"at least {amount}, last changed {changed} or later"
-    return f"{amount}, last changed {changed}" if size.files else "no files"
+        return message("data-at-least", amount=amount, time=changed)
+    return message("data-changed", amount=amount, time=changed) if size.files else message("data-none")

@@ -14,6 +14,8 @@ from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.graph import UnitGraph
 from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.services.hosts.directories import ORIGINAL_SUFFIX
 from agent.services.hosts.messages import HostReport, Inspect
 from agent.system.leftovers import enclosing_directory
@@ -56,7 +58,7 @@ def plan_standby(cluster: Cluster) -> list[Step]:
 def describe_moves(paths: Sequence[str], report: HostReport) -> list[str]:
     """Return the lines of the plan that say where a standby puts its own directories."""
     return [
-        f"Moves its own {path} to {report.places[path]}."
+        Sentence(message("step-sets-aside", own=path, place=report.places[path]))
         if path in report.places
         else f"Renames its own {path} to {path}{ORIGINAL_SUFFIX}, where a web server may publish it. "
         "To prevent that, upgrade that node first."

@@ -26,13 +26,15 @@ from agent.cli.guided import host
 from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster, Table
 from agent.cli.guided.protect.tree_copy import total_bytes
-from agent.cli.guided.steps import Step, StepError
+from agent.cli.guided.steps import Step, StepError, recording_cause
 from agent.cli.operate import mirror_destructive
 from agent.cli.operate.mirror_new_disks import NEW_VOLUME_NOTE
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.toml.positions import show_key
+from agent.core.phrases import message
 from agent.services.hosts import mirror_setup
 from agent.services.hosts.directories import make_mount_point
-from agent.services.hosts.messages import HostReport, Inspect, ListDisks, PrepareMirror
+from agent.services.hosts.messages import DiskState, HostReport, Inspect, ListDisks, PrepareMirror
 from agent.services.hosts.mirror_setup import BLANK_DISK_HINT, mount_point
 from agent.system.manual import page
 from agent.system.programs import find_program
@@ -65,7 +67,11 @@ def require_first_node(cluster: Cluster, name: str) -> None:
     """Raise StepError if another node has begun to move its data to the hierarchy's mirror."""
     existing = cluster.hierarchy(name)
     if existing and cluster.has_only_storage(name) and (first := existing["nodes"][0]) != cluster.me:
-        raise StepError(f"the move of {name} was started on {first}", f"run this command on {first}")
+        raise StepError(
+            Sentence(message("mistake-move-elsewhere", name=name, node=first)),
+            Sentence(message("hint-choose-node", node=first), cli=f"run this command on {first}"),
+            field="node",
+        )
 
 
 def require_comm_path(cluster: Cluster, name: str, *, adds_mirror: bool) -> None:
@@ -73,12 +79,14 @@ def require_comm_path(cluster: Cluster, name: str, *, adds_mirror: bool) -> None
     if (path := cluster.options.mirror_path) is None:
         return
     if path not in (paths := cluster.values["comm_path"]):
-        hint = f"the comm paths are: {', '.join(paths)}. To add one, see {page('docs/tutorials/aws.md')}"
-        raise StepError(f"there is no comm path named {path}", hint, exits.USAGE)
+        hint = Sentence(message("hint-comm-paths", names=list(paths), page=page("docs/tutorials/aws.md")))
+        raise StepError(
+            Sentence(message("mistake-comm-path", name=path)), hint, exits.USAGE, field="mirror_path"
+        )
     used = [table.get("comm_path") for _, _, table in cluster.resources("mirror", of=name)]
     if path not in used and (used or not adds_mirror):
-        hint = "for an existing mirror, set `comm_path` with `kage config edit`"
-        raise StepError("--mirror-path applies only to a new mirror", hint, exits.USAGE)
+        text = Sentence(message("mistake-only-new-mirror"), cli="--mirror-path applies only to a new mirror")
+        raise StepError(text, Sentence(message("hint-set-comm-path")), exits.USAGE, field="mirror_path")
 
 
 def describe_free_disks(cluster: Cluster) -> str:
@@ -103,20 +111,21 @@ def describe_free_disks(cluster: Cluster) -> str:
 def describe_downtime(paths: Sequence[str], *, is_copied: bool, is_sealed: bool = False) -> str:
     """Return the plan's estimate of the downtime for moving directories to the mirror."""
     if is_copied:
-        return "An earlier run has copied the data. This step starts the service on the copy."
+        return Paragraph(Sentence(message("step-copied-earlier"), "source"))
     if is_sealed:  # The originals have left their paths, so their size is unknown.
-        return (
-            "An earlier run did not finish the copy. This step restarts the service, and copies again.\n"
-            "Downtime: the service then stops, and the files that have changed meanwhile are copied again."
+        return Paragraph(
+            Sentence(message("step-copies-again"), "source"), Sentence(message("step-final-copy"), "downtime")
         )
     data_bytes = sum(total_bytes(Path(path)) for path in paths)
     longest_s = RESTART_S + data_bytes / ASSUMED_BYTES_PER_S
-    return (
-        f"Copies {data_bytes / 1e6:,.0f} MB while the service is online, and keeps the original.\n"
-        "Downtime: the service then stops, and the files that have changed meanwhile are copied again.\n"
-        f"Expect about {RESTART_S} s, or {longest_s:,.0f} s if every file has changed "
-        f"(at {ASSUMED_BYTES_PER_S / 1e6:.0f} MB/s). All clients are disconnected.\n"
-        "A service that stops or starts slowly, or a busy host, can add minutes."
+    estimate = message(
+        "step-downtime", usual=RESTART_S, longest=f"{longest_s:,.0f}", rate=f"{ASSUMED_BYTES_PER_S / 1e6:.0f}"
+    )
+    return Paragraph(
+        Sentence(message("step-copies", mb=f"{data_bytes / 1e6:,.0f}")),
+        Sentence(message("step-final-copy")),
+        Sentence(estimate, "downtime"),
+        Sentence(message("step-downtime-varies"), "downtime"),
     )
 
 
@@ -131,10 +140,12 @@ class Storage:
         resources = existing.get("resource", {}) if existing else {}
         self.is_configured = existing is not None
         if existing and not {self._tag, self.filesystem_tag} <= resources.keys():
+            cli = "add --name with a new name; other services can join that hierarchy afterwards"
             raise StepError(
-                f"the hierarchy {name} already exists, but a new mirror needs its own",
-                "add --name with a new name; other services can join that hierarchy afterwards",
+                Sentence(message("mistake-mirror-needs-hierarchy", name=name)),
+                Sentence(message("guided-other-name"), cli=cli),
                 exits.USAGE,
+                field="name",
             )
         default_type = "xfs" if find_program("mkfs.xfs") else "ext4"
         self._type = resources.get(self.filesystem_tag, {}).get("type", default_type)
@@ -150,8 +161,12 @@ class Storage:
 
     def notes(self) -> list[str]:
         """Return the duration of a full resync, and a warning for each disk with an unstable name."""
+        advice = "Prefer --mirror NODE=/dev/disk/by-id/DISK,NODE=..."
         return self._estimates + [
-            f"{disk} may be another disk after a reboot. Prefer --mirror NODE=/dev/disk/by-id/DISK,NODE=..."
+            Sentence(
+                message("note-unstable-disk", disk=disk),
+                cli=f"{disk} may be another disk after a reboot. {advice}",
+            )
             for disk in dict.fromkeys(self._disks.values())
             if is_unstable_name(disk) and not self.is_configured
         ]
@@ -161,7 +176,8 @@ class Storage:
         if self.is_configured:
             return
         try:
-            self._require_usable_disks(data_bytes)
+            with recording_cause():  # The form offers the free disks itself.
+                self._require_usable_disks(data_bytes)
         except StepError as error:
             raise StepError(
                 error.text, error.hint + describe_free_disks(self._cluster), error.code
@@ -170,27 +186,38 @@ class Storage:
     def _require_usable_disks(self, data_bytes: int) -> None:
         disks = dict[str, DiskDetails]()
         for node in self._reachable_nodes():
-            request = Inspect(hierarchy=self.name, disk=self._disks[node])
-            if disk := self._cluster.change_host(node, request).disk:
+            if disk := self._describe_disk(node):
                 # An agent of 0.4.0 reveals the model only in the stable name.
                 is_ephemeral = disk.is_instance_store or INSTANCE_STORE_MODEL.replace(" ", "_") in disk.path
                 if is_ephemeral and not self._cluster.options.use_instance_store:
+                    text = f"{self._disks[node]} on {node} {INSTANCE_STORE_RISK}"
+                    hint = "use an EBS volume, or add --use-instance-store if the data may be lost when all "
+                    hint += "nodes stop"
                     raise StepError(
-                        f"{self._disks[node]} on {node} {INSTANCE_STORE_RISK}",
-                        "use an EBS volume, or add --use-instance-store if the data may be lost when all "
-                        "nodes stop",
+                        Sentence(message("mistake-instance-store", disk=self._disks[node]), cli=text),
+                        Sentence(message("hint-blank-volume"), cli=hint),
+                        field=f"disks.{node}",
                     )
                 self._disks[node], state = disk.path, "blank" if disk.is_blank else "unrecognised"
                 disks[node] = DiskDetails(path=disk.path, size_bytes=disk.size_bytes, state=state)
                 if data_bytes > USABLE_SHARE * disk.size_bytes:
+                    size_mb = f"{data_bytes / 1e6:,.0f}"
                     raise StepError(
-                        f"{disk.path} on {node} is too small for {data_bytes / 1e6:,.0f} MB of data",
-                        "choose a larger disk on every node",
+                        Sentence(message("mistake-disk-small", disk=disk.path, node=node, mb=size_mb)),
+                        Sentence(message("hint-larger-disk")),
+                        field=f"disks.{node}",
                     )
         self._require_blank_disks(disks)
         size, region = disks[self._cluster.me].size_bytes, self._cluster.values.get("aws", {}).get("region")
         estimate = describe_full_resync(self._tag, size or 0, self._disks.values(), region=region)
         self._estimates = [asyncio.run(estimate)]
+
+    def _describe_disk(self, node: str) -> DiskState | None:
+        try:
+            return self._cluster.change_host(node, Inspect(hierarchy=self.name, disk=self._disks[node])).disk
+        except StepError as error:
+            hint = Sentence(message("hint-blank-volume"), cli=error.hint) if error.hint else ""
+            raise StepError(error.text, hint, error.code, field=f"disks.{node}") from error
 
     def _reachable_nodes(self) -> list[str]:
         """Return the nodes that take host requests. The mirror's kit checks the others later."""
@@ -207,14 +234,17 @@ class Storage:
     def step(self) -> Step:
         """Return the step that prepares the hosts, and configures and creates the mirror."""
         is_created = self.is_configured and self._is_created()
-        disks = ", ".join(f"{disk} on {node}" for node, disk in self._disks.items())
-        detail = f"Formats {disks}, unless one of them holds data.\n"
-        detail += "Disables mdadm's automatic assembly and monthly check on these nodes.\n"
+        disks = [message("step-disk", disk=disk, node=node) for node, disk in self._disks.items()]
+        detail = Paragraph(
+            Sentence(message("step-formats", disks=disks), "erased"),
+            Sentence(message("step-mdadm")),
+            toml="" if self.is_configured else self.tables,
+        )
         return Step(
-            f"mirror with an {self._type} filesystem at {mount_point(self.name)}",
+            Sentence(message("step-mirror", type=self._type, place=str(mount_point(self.name)))),
             self._create,
             done=is_created,
-            detail=detail + ("" if self.is_configured else self.tables),
+            detail=detail,
             formats=tuple(self._disks.items()),
         )
 
@@ -243,10 +273,12 @@ class Storage:
         for node, disk in named.items():
             # The first run has replaced an unstable name, which may denote another disk by now.
             if (configured := self._disks.get(node)) != disk and not is_unstable_name(disk):
+                cli = "name that disk in --mirror, or change the mirror with `kage config apply`"
                 raise StepError(
-                    f"{self._tag} already uses {configured} on {node}",
-                    "name that disk in --mirror, or change the mirror with `kage config apply`",
+                    Sentence(message("mistake-other-disk", tag=self._tag, disk=str(configured), node=node)),
+                    Sentence(message("hint-same-disk"), cli=cli),
                     exits.USAGE,
+                    field=f"disks.{node}",
                 )
 
     def _create(self) -> None:
@@ -282,18 +314,26 @@ class Storage:
         for node, disk in disks.items():
             if disk.state == "unrecognised" and not (will_prompt or node in confirmed):
                 nodes = ",".join(node for node, disk in disks.items() if disk.state == "unrecognised")
+                text = f"{disk.path} on {node} has unrecognised content. {NEW_VOLUME_NOTE}"
+                hint = f"if the disks hold nothing that you need, add --erase-unrecognised {nodes}"
                 raise StepError(
-                    f"{disk.path} on {node} has unrecognised content. {NEW_VOLUME_NOTE}",
-                    f"if the disks hold nothing that you need, add --erase-unrecognised {nodes}",
+                    Sentence(message("mistake-unrecognised", disk=disk.path, node=node), cli=text),
+                    Sentence(message("hint-erase"), cli=hint),
+                    field="erase_unrecognised",
                 )
             # This node's disk is "ok" if an interrupted run has already created the first replica.
             if disk.state not in {"blank", "unrecognised"} and (node, disk.state) != (self._cluster.me, "ok"):
                 problem = disk.why or f"{disk.path} is not blank"
-                raise StepError(f"{node}: {problem}; no disk was changed", BLANK_DISK_HINT)
+                raise StepError(
+                    f"{node}: {problem}; no disk was changed", BLANK_DISK_HINT, field=f"disks.{node}"
+                )
             if disk.size_bytes is not None and disk.size_bytes < own_bytes:
                 raise StepError(
-                    f"{disk.path} on {node} is smaller than the disk on {self._cluster.me}",
-                    "choose disks of the same size",
+                    Sentence(
+                        message("mistake-disk-smaller", disk=disk.path, node=node, other=self._cluster.me)
+                    ),
+                    Sentence(message("hint-same-size")),
+                    field=f"disks.{node}",
                 )
 
     def _inspect_disks(self) -> dict[str, DiskDetails]:

@@ -17,10 +17,12 @@ from urllib.parse import urlsplit
 from agent.cli import exits
 from agent.cli.guided.entry_points.lookup import requested
 from agent.cli.guided.steps import StepError
+from agent.cli.ui.sentences import Sentence
 from agent.config.deletion import without_comments
 from agent.config.toml.durations import format_duration
 from agent.config.toml.editor import TomlEditor
 from agent.config.toml.positions import quoted, show_key
+from agent.core.phrases import message
 from agent.system.manual import page
 
 MAX_TAG_LENGTH = 63
@@ -118,12 +120,18 @@ def parse_check(url: str) -> dict[str, object]:
     if not (is_tcp or parts.scheme in _DEFAULT_PORTS) or not port or not parts.netloc or "@" in parts.netloc:
         raise _invalid_check(url)
     if address is not None and not address.is_loopback:
+        cli = f"--check {url} names one host, but every node must check its own instance of the service"
         raise StepError(
-            f"--check {url} names one host, but every node must check its own instance of the service",
-            f"omit the host, as in {parts.scheme}://:{port}/; "
-            f"{page('docs/how-to/health-checks.md')} shows how to set "
-            "an address for each node",
+            Sentence(message("mistake-check-host", url=url), cli=cli),
+            Sentence(
+                message(
+                    "hint-check-host",
+                    url=f"{parts.scheme}://:{port}/",
+                    page=page("docs/how-to/health-checks.md"),
+                )
+            ),
             exits.USAGE,
+            field="check",
         )
     keys: dict[str, object] = {"check": parts.scheme, "address": address and str(address), "port": port}
     return {key: value for key, value in keys.items() if value} | ({} if is_tcp else {"path": path})
@@ -135,20 +143,28 @@ def parse_disks(argument: str, nodes: Sequence[str]) -> dict[str, str]:
         return dict.fromkeys(nodes, argument)
     pairs = [item.partition("=")[::2] for item in argument.split(",")]
     if sorted(node for node, _ in pairs) != sorted(nodes) or not all(disk[:1] == "/" for _, disk in pairs):
+        example = ",".join(f"{node}=/dev/disk/by-id/DISK" for node in nodes)
         raise StepError(
-            f"--mirror {argument} does not name one disk for each node",
-            "use one absolute path for all nodes, or --mirror "
-            + ",".join(f"{node}=/dev/disk/by-id/DISK" for node in nodes),
+            Sentence(
+                message("mistake-disk-missing"),
+                cli=f"--mirror {argument} does not name one disk for each node",
+            ),
+            Sentence(
+                message("hint-blank-volume"),
+                cli=f"use one absolute path for all nodes, or --mirror {example}",
+            ),
             exits.USAGE,
+            field=next((f"disks.{node}" for node in nodes if node not in dict(pairs)), "disks"),
         )
     return {node: dict(pairs)[node] for node in nodes}
 
 
 def _invalid_check(url: str) -> StepError:
     return StepError(
-        f"--check {url} is not a valid health check",
-        "use http://:PORT/PATH, https://:PORT/PATH or tcp://:PORT",
+        Sentence(message("mistake-check", url=url), cli=f"--check {url} is not a valid health check"),
+        Sentence(message("hint-check")),
         exits.USAGE,
+        field="check",
     )
 
 

@@ -10,15 +10,17 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 
 from agent.cli import exits
-from agent.cli.guided import host
+from agent.cli.guided import host, recording
 from agent.cli.guided.exclusion import lock_host
-from agent.cli.guided.steps import Outcome, Step, StepError, interrupt_on_signals, run_plan
+from agent.cli.guided.steps import Outcome, Step, StepError, interrupt_on_signals, recording_failure, run_plan
 from agent.cli.guided.unprotect import destruction
 from agent.cli.guided.unprotect.claims import Claims
 from agent.cli.guided.unprotect.report import Report
 from agent.cli.guided.unprotect.service import Planner
+from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.toml.editor import ConfigEditError
+from agent.core.phrases import message
 from agent.system.operation_lock import EVERYTHING
 
 
@@ -28,7 +30,7 @@ def unprotect(options: Namespace) -> int:
     def plan(report: Report, claims: Claims) -> list[Step]:
         planner = Planner(options, report, claims)
         steps = planner.plan(options.name)
-        report.text = f"{options.name} is no longer protected; systemd manages it on {planner.keeper}."
+        report.text = Sentence(message("guided-unprotected", name=options.name, node=planner.keeper))
         return steps
 
     return _run(f"Unprotect {options.name}:", plan, options, options.name)
@@ -43,23 +45,27 @@ def destroy(options: Namespace) -> int:
 def _run(title: str, plan: Callable[[Report, Claims], list[Step]], options: Namespace, name: str) -> int:
     report = Report()
     try:
-        with host.step_errors(), _exclusive(options, name) as claims:
+        with (
+            recording_failure(lambda: report.problems),
+            host.step_errors(),
+            _exclusive(options, name) as claims,
+        ):
             steps = plan(report, claims)
             shown = list(report.notes)
-            outcome = run_plan(
-                "\n".join([*(f"Note: {note}" for note in shown), title]),
-                steps,
-                options,
-                on_confirmed=claims.begin,
-            )
+            outcome = run_plan(title, steps, options, notes=shown, on_confirmed=claims.begin)
     except StepError as error:
         for problem in report.problems:
             print_error(problem)
         return error.report()
     except ConfigEditError as error:
+        recording.record_cause(str(error))
+        recording.record_end("failed")
         return StepError(str(error)).report()
     report.notes = list(dict.fromkeys(report.notes))
     report.text = "" if outcome is Outcome.DRY_RUN else report.text
+    if outcome is not Outcome.DRY_RUN:
+        new_notes = [note for note in report.notes if note not in shown]
+        recording.record_result([report.text], report.problems, new_notes)
     if options.json:
         print_json_line(report)
     elif report.text:

@@ -24,7 +24,7 @@ from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided import host
 from agent.cli.guided.protect import writers
 from agent.cli.guided.protect.tree_copy import TreeCopy, measure
-from agent.cli.guided.steps import StepError
+from agent.cli.guided.steps import StepError, describe_copy
 from agent.cli.guided.unprotect.moved_database import BACKUP_SUFFIX, restore_postgresql_config
 from agent.cli.guided.unprotect.records import Directory
 from agent.executor.restore_gate import MARKER
@@ -140,7 +140,7 @@ class StagedCopy:
             return TreeCopy(
                 Path(directory.source),
                 staging_path(directory),
-                lambda share: on_progress(f"copying {directory.target} ({share:.0%})"),
+                lambda share: on_progress(describe_copy(directory.target, share)),
                 skip=[Path(name) for name in directory.skip],
                 private=True,
                 home=Path(directory.target),

@@ -13,9 +13,11 @@ from agent.cli.guided.protect.tree_copy import scan
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect import boot, moved_database
 from agent.cli.guided.unprotect.records import Directory, Handover, Receipt
+from agent.cli.ui.sentences import Sentence
 from agent.config.local_node import local_device
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.phrases import message
 from agent.executor.restore_gate import WORK_DIRECTORY
 from agent.system.manual import page
 from recovery_kits.filesystem.kit import PROBE_FILE
@@ -107,7 +109,7 @@ class Inventory:
         addresses = {
             str(ip.address): self._device_name(ip.device) for ip in self.select("ip").values() if keep_address
         }
-        notes = tuple(self._describe_effects(keep_address=keep_address))
+        notes = tuple(map(str, self.describe_effects(keep_address=keep_address)))
         return Handover(
             receipt=receipt, directories=tuple(directories), addresses=addresses, notes=notes, exports=exports
         )
@@ -160,18 +162,23 @@ class Inventory:
                 remedy = "assign the address to one node" if resource.is_address else "write a unit for it"
                 yield f"{tag}: only the agent runs the {kit} kit, so {remedy}"
 
-    def _describe_effects(self, *, keep_address: bool) -> Iterator[str]:
+    def describe_effects(self, *, keep_address: bool) -> Iterator[str]:
+        """Yield a note for each resource that ends with the hierarchy."""
         own = next(path.addresses[self._me] for path in self._config.paths if self._me in path.addresses)
         for ip in self.select("ip").values():
-            yield (
-                f"{self._me} keeps the virtual IP address {ip.address.ip}, also after a reboot."
-                if keep_address
-                else f"the virtual IP address {ip.address.ip} is removed, unless you add --keep-address. "
+            address = str(ip.address.ip)
+            if keep_address:
+                yield Sentence(message("note-vip-kept", node=self._me, address=address))
+                continue
+            cli = (
+                f"the virtual IP address {address} is removed, unless you add --keep-address. "
                 f"Clients must connect to {self._me} ({own})."
             )
+            phrase = message("note-vip-removed", address=address, node=self._me, own=str(own))
+            yield Sentence(phrase, "downtime", cli=cli)
         for kit, text in _DROPPED.items():
             yield from (text.format(tag=tag, node=self._me) for tag in self.select(kit) if text)
         for tag in self.select("mirror"):
             replicas = self._config.resources[tag].parameters.items()
-            disks = ", ".join(f"{mirror.disk} on {node}" for node, mirror in replicas)
-            yield f"the disks of {tag} ({disks}) keep their contents, but are no longer used."
+            disks = [message("step-disk", disk=str(mirror.disk), node=node) for node, mirror in replicas]
+            yield Sentence(message("note-disks-kept", tag=tag, disks=disks))

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import msgspec
 
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.services.hosts.messages import HostReport
 from agent.system.leftovers import enclosing_directory
 
@@ -21,7 +23,7 @@ class Report(msgspec.Struct, kw_only=True):
     def add_leftovers(self, node: str, host: HostReport) -> None:
         """Add a note for each kind of file that remains on a node."""
         if originals := list(filter(None, host.record.originals.values())):
-            self.notes.append(f"{node} keeps its data from before `kage protect` in {', '.join(originals)}.")
+            self.notes.append(Sentence(message("note-original-kept", node=node, paths=originals)))
         if exposed := [path for path in originals if not enclosing_directory(Path(path))]:
             self.notes.append(
                 f"move {', '.join(exposed)} on {node}, where a web server may publish the files."
@@ -32,9 +34,6 @@ class Report(msgspec.Struct, kw_only=True):
                 "part of the service's data; copy those that you need."
             )
         if host.record.files:
-            self.notes.append(f"{node} keeps the changes for the mirror: {', '.join(host.record.files)}.")
+            self.notes.append(Sentence(message("note-mirror-files", node=node, files=host.record.files)))
         if host.guards:
-            self.notes.append(
-                f"start guards keep {node} from running a second or outdated instance. To reuse the units "
-                f"there, delete {shlex.join(host.guards)} and run `systemctl daemon-reload`."
-            )
+            self.notes.append(Sentence(message("note-guards", node=node, files=shlex.join(host.guards))))

@@ -24,10 +24,12 @@ from agent.cli.guided.unprotect.inventory import Inventory
 from agent.cli.guided.unprotect.records import Handover, Receipt
 from agent.cli.guided.unprotect.report import Report
 from agent.cli.guided.unprotect.withdrawal import Withdrawal
+from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.cli.ui.status import describe_failure
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.phrases import Text, message
 from agent.services.hosts import removal
 from agent.services.hosts.messages import Delegate, HostError, HostReport, Inspect, Retire
 from agent.system.manual import page
@@ -76,19 +78,20 @@ class Planner:
     def plan_removed(self, name: str) -> list[Step]:
         """Return this node's steps for a service that has a receipt instead of a hierarchy."""
         handover, receipt = records.load_handover(self.options.state_dir, name), self.receipts[name]
-        steps = [Step(f"removal of {name} from the cluster", lambda: None, done=True)]
+        steps = [Step(Sentence(message("step-removal", name=name)), lambda: None, done=True)]
         if self._is_protected_again(receipt):
             return steps
         if handover is not None and handover.receipt.id == receipt.id:
             self._claims.add_local(name)
-            return self._plan_handover(handover, partial(self._start, name), "It has left the cluster.")
+            self.report.notes += handover.notes
+            return self._plan_handover(handover, partial(self._start, name), Sentence(message("step-left")))
         if handover is not None:  # Another node has taken over since this node's attempt.
-            summary = f"unfinished copy on {self.me} deleted"
+            summary = Sentence(message("step-discard", node=self.me), "erased")
             steps.append(Step(summary, partial(self._discard, handover), mark="~"))
         for record in self.status.operations:  # The agent may have missed the end of an earlier run.
             if (record.hierarchy, record.kind, record.node) == (name, UNPROTECT, self.me):
                 self._claims.add_local(name)
-                summary = "earlier run recorded as finished"
+                summary = Sentence(message("step-finish-record"))
                 steps.append(Step(summary, partial(self._claims.end, name), mark="~"))
         return [*steps, self.standby_step(receipt)] if self.me in receipt.standbys else steps
 
@@ -96,7 +99,7 @@ class Planner:
         """Return the step that disables a service on this node."""
         state_dir = self.options.state_dir
         return Step(
-            f"{', '.join(receipt.units) or 'no unit'} disabled on {self.me}",
+            Sentence(message("step-disable", units=_list_units(receipt), node=self.me)),
             lambda: self.report.add_leftovers(self.me, removal.retire(_retirement(receipt), state_dir)),
             done=removal.is_retired(state_dir, receipt.name, receipt.id),
             mark="~",
@@ -125,9 +128,9 @@ class Planner:
         cluster.text = self.config.text  # The commit compares the hierarchy with the source of the plan.
         handover = self._describe_handover(view, inventory, earlier)
         self._require_removable(cluster, handover, is_stopped=view.owner is None)
-        detail = "The units keep running."
+        detail: str = Sentence(message("step-keep-running"))
         if unit := handover.receipt.unreleasable_unit:
-            detail = f"Downtime: the units are restarted, because the cluster must stop {unit}."
+            detail = Sentence(message("step-restarts", name=unit), "downtime")
         if handover.directories:
             if view.nodes[self.me].phase == "starting" and (failure := describe_failure(view)):
                 raise StepError(
@@ -144,11 +147,15 @@ class Planner:
                 f"mount. Those files will be in {left.copy} on {self.me}."
                 for left in cluster.find_detached(name)
             )
-            amount = f"{size / 1e6:,.0f} MB" if view.owner else "the data"
-            detail = (
-                f"Copies {amount} from the mirror to the local disk while the service runs.\n"
-                "Downtime: the service then stops, and the files that have changed are copied again."
+            amount = f"{size / 1e6:,.0f} MB" if view.owner else message("step-the-data")
+            detail = Paragraph(
+                Sentence(message("step-copies-back", amount=amount), "source"),
+                Sentence(message("step-final-copy-back"), "downtime"),
             )
+        if handover is earlier:
+            self.report.notes += handover.notes
+        else:  # A handover stores the same notes as plain text, which the console cannot translate.
+            self.report.notes += inventory.describe_effects(keep_address=options.keep_address)
         withdrawal = Withdrawal(cluster, inventory, handover)
         return self._plan_handover(handover, partial(withdrawal.run, partial(self._start, name)), detail)
 
@@ -250,8 +257,7 @@ class Planner:
     def _plan_handover(self, handover: Handover, hand_over: Callable[[], None], detail: str) -> list[Step]:
         """Return this node's steps. The whole outage is in the first, so that no output can prolong it."""
         receipt, lines = handover.receipt, [detail]
-        units = ", ".join(receipt.units) or "no unit"
-        self.report.notes += handover.notes
+        units = _list_units(receipt)
         self.report.notes += [
             f"{node} is not reachable, and cannot start {receipt.name} when it returns. Then run "
             f"`sudo kage unprotect {receipt.name}` there, which disables its units."
@@ -259,18 +265,32 @@ class Planner:
             if node in self.absent
         ]
         if targets := ", ".join(directory.target for directory in handover.directories):
-            lines.append(f"Puts the data in {targets}. Older files there are renamed and kept.")
+            lines.append(Sentence(message("step-installs", paths=targets), "source"))
         if handover.addresses:
-            lines.append(f"Creates {boot.address_unit(receipt.name)} for {', '.join(handover.addresses)}.")
+            lines.append(
+                Sentence(
+                    message(
+                        "step-address-unit",
+                        name=boot.address_unit(receipt.name),
+                        addresses=list(handover.addresses),
+                    )
+                )
+            )
         if handover.exports:
-            lines.append(f"Writes the NFS exports to {boot.exports_path(receipt.name)}.")
-        steps = [Step(_describe_step(receipt), hand_over, mark="~", detail="\n".join(lines))]
+            lines.append(Sentence(message("step-writes-exports", place=str(boot.exports_path(receipt.name)))))
+        summary = Sentence(message("step-handover", name=receipt.name, node=receipt.node))
+        steps = [Step(summary, hand_over, mark="~", detail=Paragraph(*lines))]
         steps += [
-            Step(f"{units} disabled on {node}", partial(self._retire_on, node, receipt), mark="~")
+            Step(
+                Sentence(message("step-disable", units=units, node=node)),
+                partial(self._retire_on, node, receipt),
+                mark="~",
+            )
             for node in receipt.standbys
             if node not in self.absent
         ]
-        return [*steps, Step(f"{units} enabled on {self.me}", partial(self._enable, receipt), mark="~")]
+        summary = Sentence(message("step-enable", units=units, node=self.me))
+        return [*steps, Step(summary, partial(self._enable, receipt), mark="~")]
 
     def _start(self, name: str) -> None:
         """Put the data and the addresses in place, and start the units. This is idempotent."""
@@ -279,10 +299,7 @@ class Planner:
         for directory in handover.directories:
             self.report.problems += data.install(directory)
         if backups := data.list_backups(handover.directories):
-            self.report.notes.append(
-                f"the files that the data has replaced are kept in {', '.join(backups)}. Before you delete "
-                "them, check whether a job has written any while the mirror was not mounted."
-            )
+            self.report.notes.append(Sentence(message("note-replaced-files", paths=backups)))
         self.report.notes += [
             f"move that backup out of {directory.target}, where the server may take it for a database."
             for directory in handover.directories
@@ -334,12 +351,12 @@ class Planner:
 
         steps = run(dry_run=True)
         detail = "\n".join(f"~ {step.summary}\n{indent(step.detail, '    ')}".rstrip() for step in steps)
-        summary = f"steps for {name} on {node}, through its agent"
+        summary = Sentence(message("step-remote", name=name, node=node), "downtime")
         return Step(summary, run, done=not steps, mark="~", detail=detail)
 
 
-def _describe_step(receipt: Receipt) -> str:
-    return f"handover of {receipt.name} from the cluster to systemd on {receipt.node}"
+def _list_units(receipt: Receipt) -> Text:
+    return ", ".join(receipt.units) or message("step-no-unit")
 
 
 def _retirement(receipt: Receipt) -> Retire:

@@ -1,0 +1,66 @@
+"""Strings that a terminal prints as they are, and that keep their structure for the console."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, Self
+
+from agent.core.phrases import Phrase, map_values
+from agent.i18n import in_english
+from agent.system.run_record import Line
+from agent.system.text import sanitize
+
+Topic = Literal["", "source", "downtime", "erased"]
+
+
+class Sentence(str):
+    """The English text of a phrase. `cli` replaces it if a terminal needs options in place of form fields.
+
+    Any string operation returns a plain string, which the console cannot translate.
+    """
+
+    __slots__ = ("phrase", "topic")
+    phrase: Phrase
+    topic: Topic
+
+    def __new__(cls, phrase: Phrase, topic: Topic = "", *, cli: str = "") -> Self:
+        """Render the phrase."""
+        sentence = super().__new__(cls, cli or in_english(phrase))
+        sentence.phrase = map_values(phrase, _embed)
+        sentence.topic = topic
+        return sentence
+
+
+class Paragraph(str):
+    """Several lines, which may be sentences or paragraphs, and the TOML tables that follow them."""
+
+    __slots__ = ("lines", "toml")
+    lines: list[str]
+    toml: str
+
+    def __new__(cls, *lines: str, toml: str = "") -> Self:
+        """Join the lines and the tables."""
+        text = "\n".join(filter(None, [*lines, toml])) if lines else toml.lstrip()
+        paragraph = super().__new__(cls, text)
+        paragraph.lines = list(filter(None, lines))
+        paragraph.toml = toml.strip()
+        return paragraph
+
+
+def to_line(text: str) -> Line:
+    """Convert any string."""
+    if isinstance(text, Sentence):
+        return Line(text=in_english(text.phrase), phrase=text.phrase, topic=text.topic)
+    return Line(text=sanitize(text))
+
+
+def to_lines(*texts: str) -> list[Line]:
+    """Convert strings, and each line of a paragraph separately."""
+    lines = list[Line]()
+    for text in filter(None, texts):
+        lines += to_lines(*text.lines) if isinstance(text, Paragraph) else [to_line(text)]
+    return lines
+
+
+def _embed(value: str) -> Any:
+    """Return a placeholder's value for JSON, which cannot hold the undecodable bytes of a file name."""
+    return value.phrase if isinstance(value, Sentence) else sanitize(value)
