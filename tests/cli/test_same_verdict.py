@@ -181,6 +181,10 @@ def test_other_options_accept_pasted_and_full_width_text(command, option, text):
     assert plain == typed
 
 
+def test_address_of_a_backend_is_normalized():
+    assert parse_arguments(["drain", spellings("10.0.3.21:8080")[1]]).member == "10.0.3.21:8080"
+
+
 def test_duration_without_a_unit_is_refused_with_valid_examples():
     with pytest.raises(ArgumentTypeError, match=r"from 15min to 31d, such as 1h or 24h$"):
         values.backup_interval("24")

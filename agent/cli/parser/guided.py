@@ -23,7 +23,7 @@ def _init(commands: CommandGroup) -> None:
         "guided.init:init",
         "create a cluster on this host, start its agent, and invite the other nodes",
     )
-    parser.add_argument("name", metavar="CLUSTER", help="the name of the new cluster")
+    parser.add_argument("name", type=values.folded, metavar="CLUSTER", help="the name of the new cluster")
     parser.add_argument(
         "--peer",
         dest="peers",

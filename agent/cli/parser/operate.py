@@ -14,7 +14,7 @@ from agent.cli.parser.builder import (
     add_state_dir,
     add_wait_options,
 )
-from agent.cli.parser.values import duration_ms, task_number
+from agent.cli.parser.values import duration_ms, folded, task_number
 
 _STOP_ALL_HELP = "stop all pools and hierarchies, in reverse dependency order"
 
@@ -259,6 +259,7 @@ def _drain(commands: CommandGroup) -> None:
     )
     parser.add_argument(
         "member",
+        type=folded,
         metavar="MEMBER",
         help="the backend's address, or address and port, as shown by `kage pools`",
     )
