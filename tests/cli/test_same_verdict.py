@@ -225,3 +225,10 @@ def test_region_of_the_host_counts_unless_the_file_names_one():
 
 def test_form_refuses_copies_to_the_own_region():
     assert in_form(TEXT, HIERARCHY, "backup.copy_to", "ap-northeast-1") is None
+
+
+@pytest.mark.parametrize(
+    ("arguments", "files"), [("", None), ("--copy", []), ("--copy /a --copy /b /c", ["/a", "/b", "/c"])]
+)
+def test_repeated_copy_option_keeps_every_file(arguments, files):
+    assert parse_arguments(["ready", "app", *arguments.split()]).copy == files

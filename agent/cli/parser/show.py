@@ -131,6 +131,7 @@ def _ready(commands: CommandGroup) -> None:
         "--copy",
         metavar="PATH",
         nargs="*",
+        action="extend",
         type=absolute_path,
         help="show the differences in these files or directories, or in the application's configuration, "
         "and copy the owner's versions to the standbys",
