@@ -49,7 +49,7 @@ class Discovery:
         self.arguments = sorted([*self.named, *(str(path.resolve()) for path in options.data)])
         self.check = tables.parse_check(options.check) if options.check else None
         plain = [unit for unit in self.named if not find_engine(unit)]
-        self._checked = min(plain, key=lambda unit: not unit.endswith(".service"), default=None)
+        self.checked = min(plain, key=lambda unit: not unit.endswith(".service"), default=None)
         self.names_only_databases = not plain
         if self.check and not plain:
             raise StepError(
@@ -92,13 +92,13 @@ class Discovery:
                 guarded=unit.endswith(GUARDABLE) and not cluster.outdated and not is_standalone,
                 jobs=graph.values(unit, "Triggers", "ConsistsOf"),
                 server=servers.get(unit),
-                check=self.check if unit == self._checked else None,
+                check=self.check if unit == self.checked else None,
             )
             for unit, before in order.items()
         ]
-        if self.check and self._checked in new and self._checked not in order:
-            cli = f"{self._checked} is a job, so --check cannot pass"
-            text = Sentence(message("mistake-check-job", name=self._checked), cli=cli)
+        if self.check and self.checked in new and self.checked not in order:
+            cli = f"{self.checked} is a job, so --check cannot pass"
+            text = Sentence(message("mistake-check-job", name=self.checked), cli=cli)
             raise StepError(text, Sentence(message("hint-server-first")), field="check")
         main = next((unit.server.data for unit in units if unit.server and unit.tag.endswith("-server")), "")
         directories = (
@@ -147,10 +147,8 @@ class Discovery:
     def _require_same_settings(self) -> None:
         cluster, name = self._cluster, self.name
         for service, home in self._homes.items():
-            table = self._managed[service][2] if service in self._managed else {}
-            if home != name or (
-                service == self._checked and self.check not in (None, table.get("health-check"))
-            ):
+            is_checked_job = bool(self.check) and service == self.checked and service not in self._managed
+            if home != name or is_checked_job:
                 text = Sentence(message("mistake-protected", service=service, name=home))
                 raise StepError(text, Sentence(message("hint-edit")), field="units")
         is_chosen = cluster.options.hierarchy or self._homes

@@ -32,6 +32,7 @@ from agent.cli.guided.protect import (
     database,
     following,
     former_hold,
+    health_check,
     preflight,
     storage,
     tables,
@@ -134,6 +135,7 @@ class Procedure:
             steps.append(
                 Step(Sentence(message("step-standbys", nodes=standbys)), self._add_standbys, done=done)
             )
+        steps += health_check.plan_steps(cluster, self._name, self._discovery.checked, self._discovery.check)
         steps += following.plan_steps(cluster, self._name)
         steps += backups.plan_steps(cluster, self._name, adds_mirror=self._storage is not None)
         check, self._result_notes = self._discovery.check, self._closing_notes() + self._exports.notes()

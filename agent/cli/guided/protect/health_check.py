@@ -1,0 +1,59 @@
+"""Plans the change of a protected unit's health check to the one that `--check` names.
+
+Invariants:
+- A key that a URL cannot express, such as `interval`, is kept unless the new type of check has no use for it.
+- The check changes only while the unit runs, so that its owner can try it first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Sentence
+from agent.config.toml.editor import TomlEditor
+from agent.core.phrases import message
+
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+_URL_KEYS = ("check", "address", "port", "path", "command")
+_HTTP_KEYS = ("host", "body", "status", "expect")
+
+
+def plan_steps(cluster: Cluster, name: str, unit: str | None, wanted: Mapping[str, Any] | None) -> list[Step]:
+    """Return the step that gives the protected `unit` the check `wanted`, unless it already has it."""
+    resources = cluster.resources("systemd", of=name)
+    found = next(((tag, table) for _, tag, table in resources if table.get("unit") == unit), None)
+    if wanted is None or found is None:
+        return []
+    tag, table = found
+    if "health-check" in table and _find_target(table["health-check"]) == _find_target(wanted):
+        return []
+    if (view := cluster.view(name)) is None or view.owner is None:
+        text = Sentence(message("mistake-check-stopped", unit=table["unit"], name=name))
+        raise StepError(text, Sentence(message("hint-edit")), field="check")
+    edit = partial(_with_check, name=name, tag=tag, wanted=wanted)
+    summary = Sentence(message("step-check", url=cluster.options.check, unit=table["unit"]))
+    return [Step(summary, partial(cluster.change, edit))]
+
+
+def _find_target(keys: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return the type, address, port and path of a check, with their defaults."""
+    kind = keys.get("check", "command" if "command" in keys else "http")
+    port = keys.get("port", _DEFAULT_PORTS.get("https" if "tls_authority" in keys else kind))
+    return kind, keys.get("address", "127.0.0.1"), port, keys.get("path", "/")
+
+
+def _with_check(text: str, *, name: str, tag: str, wanted: Mapping[str, Any]) -> str:
+    editor = TomlEditor(text)
+    path = ("hierarchy", name, "resource", tag, "health-check")
+    present = list(editor.values["hierarchy"][name]["resource"][tag].get("health-check", ()))
+    for key, value in wanted.items():
+        editor.set((*path, key), value)
+    replaced = _URL_KEYS + (_HTTP_KEYS if wanted["check"] == "tcp" else ())
+    for key in present:
+        if key in replaced and key not in wanted:
+            editor.delete((*path, key))
+    return editor.text()
