@@ -3,6 +3,7 @@
   hosts: "{{ kagemusha_group | default('kagemusha') }}"
   become: true
   any_errors_fatal: true
+  strategy: linear
   gather_subset: ["!all", "!min", pkg_mgr]
   tasks:
     - name: Inspect the nodes
@@ -11,8 +12,10 @@
 
     - name: Check that the agent runs
       ansible.builtin.assert:
-        that: kagemusha_host.cluster is truthy
-        fail_msg: The agent does not respond. Run `systemctl start kagemusha`, and then repeat this playbook.
+        that: kagemusha_host.cluster is truthy or kagemusha_allow_degraded | default(false) | bool
+        fail_msg: >-
+          The agent does not respond. Run `systemctl start kagemusha`, and then repeat this playbook.
+          To repair a broken cluster regardless, add `-e kagemusha_allow_degraded=true`.
         quiet: true
 
     - name: Update the packages that own files in the data
@@ -34,6 +37,7 @@
   become: true
   any_errors_fatal: true
   gather_facts: false
+  strategy: linear
   serial: 1
   tasks:
     - name: Patch the node

@@ -8,14 +8,21 @@ has published.
 from __future__ import annotations
 
 import json
+import platform
 import re
 import shutil
+import signal
 import subprocess
 import textwrap
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from ipaddress import IPv4Interface
 from pathlib import Path
 
+import psutil
+
+from packages.deb import build_deb
+from packages.target import BuildTarget
 from tests.ansible.controller import TIMEOUT_S, Controller
 from tests.aws_server import REGION
 from tests.machines import cloud
@@ -23,6 +30,7 @@ from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.machines.network import Device, Network
 from tests.machines.reference import KAGE
 from tests.packaging import build_cache
+from tests.packaging.conftest import PYTHON
 from tests.systemd.systemd_container import SystemdContainer
 from tests.systemd.test_guided_setup import DROP_INS, GUARD
 
@@ -50,6 +58,7 @@ test -e "/proc/$pid/ns/pid" && exit $code || exit 255
 SETTINGS = """[defaults]
 remote_user = root
 interpreter_python = /usr/bin/python3
+internal_poll_interval = 0.01
 [ssh_connection]
 ssh_executable = {ssh}
 ssh_args =
@@ -132,8 +141,32 @@ class Site:
         """Override variables of the guide's inventory."""
         (self.controller.folder / "group_vars/kagemusha.json").write_text(json.dumps(variables))
 
-    def play(self, *arguments: str, succeeds: bool = True, stays_off: Collection[str] = ()) -> str:
-        """Run `ansible-playbook` and return its output. Meanwhile, boot each host that reboots."""
+    def set_package(self, package: Path) -> None:
+        """Replace the file that the guide's inventory names as the package."""
+        (link := self.controller.folder / "kagemusha.deb").unlink(missing_ok=True)
+        link.symlink_to(package)
+
+    def build_package(self, version: str, *, is_broken: bool = False) -> Path:
+        """Return the current package under another version. The agent of a broken one does not start."""
+        tree = shutil.copytree(build_cache.current() / "tree", self.folder / version, symlinks=True)
+        if is_broken:
+            (unit,) = tree.glob("**/system/kagemusha.service")
+            text = re.sub(r"(?m)^ExecStart=.*", "ExecStart=/bin/false", unit.read_text())
+            unit.write_text(re.sub(r"(?m)^RestartSec=.*", "RestartSec=5s", text))
+        target = BuildTarget(python=PYTHON, machine=platform.machine())
+        return build_deb(tree, version, target, epoch="0", out=self.folder)
+
+    def play(
+        self,
+        *arguments: str,
+        succeeds: bool = True,
+        stays_off: Collection[str] = (),
+        killed_when: Callable[[], bool] | None = None,
+    ) -> str:
+        """Run `ansible-playbook` and return its output. Meanwhile, boot each host that reboots.
+
+        As soon as `killed_when` holds, kill the playbook and the commands that it runs on the hosts.
+        """
         controller, log = self.controller, self.folder / "logs/ansible.log"
         with log.open("w") as output:
             process = subprocess.Popen(
@@ -146,6 +179,8 @@ class Site:
             )
 
         def has_ended() -> bool:
+            if killed_when and killed_when():
+                return True
             for name, box in self.boxes.items():
                 if not box.is_running and name not in stays_off:
                     self.reboots.append(name)
@@ -155,10 +190,15 @@ class Site:
         try:
             wait_until(has_ended, TIMEOUT_S, "the playbook has ended", 0.2)
         finally:
-            process.kill()
+            for member in _list_family(process):
+                with suppress(psutil.NoSuchProcess):
+                    member.kill()
             process.wait()
             print(f"$ ansible-playbook {' '.join(arguments)}\n{log.read_text()[-20_000:]}", flush=True)
-        assert (process.returncode == 0) == succeeds
+        if killed_when:
+            assert process.returncode == -signal.SIGKILL
+        else:
+            assert (process.returncode == 0) == succeeds
         return log.read_text()
 
     def _prepare_controller(self) -> None:
@@ -166,7 +206,7 @@ class Site:
         self.controller.install_archive()
         witness = f"witness ansible_host={ADDRESSES['witness']} kagemusha_witness=true"
         (folder / "group_vars").mkdir()
-        (folder / "kagemusha.deb").symlink_to(package)
+        self.set_package(package)
         for name, text in {
             "ssh": SSH,
             "ansible.cfg": SETTINGS.format(ssh=folder / "ssh"),
@@ -187,6 +227,14 @@ class Site:
             (tree / path).write_text(text)
         (tree / "usr/local/lib/guard").chmod(0o755)
         return tree
+
+
+def _list_family(process: subprocess.Popen[bytes]) -> list[psutil.Process]:
+    """Return a running process and its descendants. Ansible's workers have sessions of their own."""
+    if process.poll() is not None:
+        return []
+    parent = psutil.Process(process.pid)
+    return [parent, *parent.children(recursive=True)]
 
 
 def changed_hosts(output: str) -> set[str]:

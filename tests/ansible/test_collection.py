@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
+import hashlib
+import io
 import json
 import re
 import shutil
 import subprocess
+import time
+from contextlib import redirect_stdout
+from functools import cache
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from agent.api.reports import ReadyView, ShortfallView, StandbyView
+from agent.cli.parser import parse_arguments
 from packages.version import VERSION
 from tests.ansible.controller import COLLECTION, TIMEOUT_S, Controller
-from tests.support.capabilities import needs, program
+from tests.support.capabilities import installed, needs, program
 
-# It records its arguments, and prints the file that is named after its subcommand and first option.
+# It records its arguments, and prints the file that is named after its subcommand and first option. It
+# refuses the arguments that the file `refused` lists.
 KAGE = """#!/bin/sh
 [ /dev/stdin -ef /dev/null ] || exit 2
-cd "${0%/*}"; echo "$@" >>calls; cat "$2$3" 2>/dev/null || cat "$2"
+cd "${0%/*}"; echo "$@" >>calls
+[ "$2" != --help ] || exec cat help
+if [ -e refused ] && echo "$@" | grep -qf refused; then echo it differs >&2; exit 2; fi
+cat "$2$3" 2>/dev/null || cat "$2"
 """
 RESULT = {"ready": True, "problems": [], "notes": [], "text": "It is healthy."}
 MIRROR, STORAGE = {"mirror": "/dev/vdb"}, ["mirror", "filesystem"]
@@ -38,12 +48,25 @@ def controller(tmp_path_factory: pytest.TempPathFactory) -> Controller:
     return controller
 
 
+def write_program(path: Path, text: str) -> None:
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+@cache
+def protect_help() -> str:
+    with redirect_stdout(io.StringIO()) as output, pytest.raises(SystemExit):
+        parse_arguments(["protect", "--help"])
+    return output.getvalue()
+
+
 def run_module(controller: Controller, folder: Path, name: str, replies: dict, /, **parameters) -> dict:
     """Run a module on the node a, and return its result and, as "calls", the commands that it ran."""
     for command, reply in replies.items():
         (folder / command).write_bytes(msgspec.json.encode(reply))
-    (folder / "kage").write_text(KAGE)
-    (folder / "kage").chmod(0o755)
+    write_program(folder / "kage", KAGE)
+    (folder / "help").write_text(protect_help())
+    (folder / "calls").touch()
     done = subprocess.run(
         [
             controller.programs / "python",
@@ -65,7 +88,16 @@ def run_module(controller: Controller, folder: Path, name: str, replies: dict, /
 def status(owner: str | None = "a", kits: list[str] | None = None) -> dict:
     view = {"name": "app", "owner": owner, "verdict": {"tone": "ok"}}
     hierarchies = [{**view, "resources": [{"kit": kit} for kit in kits]}] if kits else []
-    return {"node": "a", "nodes": [], "arbiter": None, "hierarchies": hierarchies}
+    return {"node": "a", "version": "0.6.0", "nodes": [], "arbiter": None, "hierarchies": hierarchies}
+
+
+def three_nodes(*, owner="a", absent="", not_voting="", **fields) -> dict:
+    """Return the status on the node a. `absent` and `not_voting` have a letter for each such node."""
+    report = status(owner, ["systemd"])
+    report["nodes"] = [{"name": node, "standing": "left" if node in absent else "alive"} for node in "abc"]
+    votes = {node: {"candidate": owner} for node in "abc" if node not in not_voting}
+    report["hierarchies"][0]["authority"] = {"votes": votes}
+    return report | fields
 
 
 @pytest.mark.quick
@@ -148,3 +180,215 @@ def test_wait_needs_evidence_of_a_ready_standby(controller, tmp_path, owner, rea
     }
     result = run_module(controller, tmp_path, "wait", replies, until=until, timeout=0)
     assert ("failed" not in result, "--wait-in-sync" in result["calls"]) == (passes, True)
+
+
+VOTE_MISSING = [{"kind": "votes-missing", "node": "a", "text": "c is leaving"}]
+
+
+@needs(program("git"))
+@pytest.mark.parametrize(
+    ("until", "report", "reason"),
+    [
+        ("votes", three_nodes(), ""),
+        ("votes", status("a", ["systemd"]), ""),  # A single node has no other voter.
+        ("votes", three_nodes(absent="c"), "c is not reachable"),
+        ("votes", three_nodes(owner="b", absent="c"), "c is not reachable"),
+        ("votes", three_nodes(not_voting="b"), "b does not vote"),
+        ("handover", three_nodes(not_voting="b"), "b does not vote"),
+        ("votes", three_nodes(conditions=VOTE_MISSING), "c is leaving"),
+        ("votes", three_nodes(conditions=VOTE_MISSING, departing=True), ""),
+        ("votes", three_nodes(arbiter={"trouble": "denied"}), "arbiter is unavailable"),
+        ("repair", three_nodes(absent="bc"), ""),
+        ("repair", three_nodes(owner="b", absent="b"), ""),
+        ("repair", three_nodes(owner="b", absent="bc"), "b may still run"),
+        ("repair", three_nodes(owner="b", absent="b", arbiter={"trouble": "denied"}), "b may still run"),
+    ],
+)
+def test_node_may_stop_only_while_the_others_vote(controller, tmp_path, until, report, reason) -> None:
+    result = run_module(controller, tmp_path, "wait", {"status": report}, until=until, timeout=0)
+    assert ("failed" in result) == bool(reason)
+    assert not reason or re.search(f"{reason}.*kagemusha_allow_degraded=true", result["msg"])
+
+
+@needs(program("git"))
+def test_override_waits_for_a_standby_but_not_for_a_lost_voter(controller, tmp_path) -> None:
+    view = ReadyView(hierarchy="app", owner="b", standbys=[StandbyView(node="a", ready=None)])
+    replies = {"status": three_nodes(owner="b", absent="c"), "ready": [view]}
+    given = {"until": "takeover", "timeout": 0, "allow_degraded": True}
+    result = run_module(controller, tmp_path, "wait", replies, **given)
+    assert ("failed" in result, "a is not ready" in str(result["warnings"])) == (False, True)
+
+
+@needs(program("git"))
+@pytest.mark.parametrize(
+    ("options", "arguments"),
+    [
+        ({"route": False, "follow": "no", "vip": False}, "--no-route --no-follow --no-vip"),
+        ({"route": "True", "test": "false", "no-vip": False, "check": False}, "--route"),
+        ({"backup_every": 0, "check": " no "}, "--backup-every=0 --check= no "),
+        (
+            {"erase_unrecognised": ["a", "b"], "data": ["/a", "/b"]},
+            "--erase-unrecognised=a,b --data=/a --data=/b",
+        ),
+    ],
+)
+def test_protect_negates_flags_and_passes_values_as_typed(controller, tmp_path, options, arguments) -> None:
+    replies = {"status": status(), "protect": {"steps": []}, "ready": []}
+    given = {"name": "app", "units": ["app"], "has_data": True, "options": options}
+    assert (
+        f"--name=app {arguments} -- app"
+        in run_module(controller, tmp_path, "protect", replies, **given)["calls"]
+    )
+
+
+@needs(program("git"))
+@pytest.mark.parametrize(
+    ("option", "kits", "version", "fails"),
+    [
+        ("vip", ["systemd", "ip"], "0.6.0", False),
+        ("vip", ["systemd"], "0.6.0", True),
+        ("check", ["systemd", "ip"], "0.6.0", True),
+        ("check", ["systemd", "ip"], "0.5.0", False),
+    ],
+)
+def test_protect_warns_of_a_resource_that_was_changed_elsewhere(
+    controller, tmp_path, option, kits, version, fails
+):
+    (tmp_path / "refused").write_text(f"--{option}=\n")
+    replies = {"status": status(kits=kits) | {"version": version}, "protect": {"steps": []}, "ready": []}
+    given = {"name": "app", "units": ["app"], "has_data": True, "options": {"vip": "x", "check": "y"}}
+    result = run_module(controller, tmp_path, "protect", replies, **given)
+    assert ("failed" in result, "it differs" in str(result["msg" if fails else "warnings"])) == (fails, True)
+
+
+@needs(program("git"))
+@pytest.mark.parametrize(
+    ("given", "active", "outcome"),
+    [
+        ("a=1\nb=1\n", "a=1\nb=2\n", "they were kept"),
+        ("a=2\nb=1\n", "a=1\nb=2\n", "+a=2\n b=2"),
+        ("a=2\nb=1\n", "a=2\nb=2\n", "they were kept"),  # The run that applied the file was interrupted.
+        ("a=1\nb=3\n", "a=1\nb=2\n", "conflicts"),
+    ],
+)
+def test_config_keeps_a_change_that_was_made_elsewhere(controller, tmp_path, given, active, outcome) -> None:
+    base = "a=1\nb=1\n"
+    replies = {
+        "configshow": {"text": active},
+        "confighistory": [{"number": 1, "text": base}, {"number": 2, "text": active}],
+        "configapply": {"text": "accepted"},
+        "plan": {"hierarchies": []},
+    }
+    records = [{"digest": hashlib.sha256(base.encode()).hexdigest(), "time": 1}]
+    parameters = {"action": "apply", "content": given, "records": records, "_ansible_diff": True}
+    result = run_module(controller, tmp_path, "config", replies, **parameters)
+    assert outcome in result.get("diff", {}).get("prepared", str(result))
+    assert ("--instead-of=2" in result["calls"], "failed" in result) == (
+        "+" in outcome,
+        outcome == "conflicts",
+    )
+
+
+@needs(program("git"))
+def test_config_refuses_an_interruption_without_predicted_downtime(controller, tmp_path) -> None:
+    replies = {
+        "configshow": {"text": "old"},
+        "confighistory": [{"number": 1, "text": "old"}],
+        "configapply": {"text": "accepted"},
+        "plan": {"hierarchies": [], "interruptions": [{"name": "app", "text": "Connections break."}]},
+    }
+    records = [{"digest": hashlib.sha256(b"old").hexdigest(), "time": 1}]
+    result = run_module(
+        controller, tmp_path, "config", replies, action="apply", content="new", records=records
+    )
+    assert re.search("(?s)would interrupt app.*Connections break", result["msg"])
+
+
+@needs(program("git"), installed("/var/lib/dpkg/info/base-files.md5sums"))
+@pytest.mark.parametrize(("held", "packages"), [("other", ["base-files"]), ("base-files:amd64", [])])
+def test_held_package_with_files_in_the_data_is_left_alone(controller, tmp_path, held, packages) -> None:
+    write_program(tmp_path / "apt-mark", f"#!/bin/sh\necho {held}\n")
+    write_program(tmp_path / "mountpoint", "#!/bin/sh\n")
+    replies = {"config": {"text": 'mount_point = "/usr/share/base-files"'}}
+    result = run_module(controller, tmp_path, "data_packages", replies)
+    assert (result["packages"], result["live"]) == (packages, packages)
+
+
+@needs(program("git"))
+@pytest.mark.parametrize(
+    ("system", "chosen", "packages", "field"),
+    [
+        ("amzn", "", ["*"], "msg"),
+        ("amzn", "", ["shop"], "warnings"),
+        ("amzn", "2023.6.20241031\n", ["*"], "warnings"),
+        ("amzn", "latest\n", ["*"], None),
+        ("rhel", "", ["*"], None),
+    ],
+)
+def test_locked_host_never_passes_silently(controller, tmp_path, system, chosen, packages, field) -> None:
+    (tmp_path / "etc/dnf/vars").mkdir(parents=True)
+    (tmp_path / "etc/os-release").write_text(f'ID="{system}"\nID_LIKE="fedora"\nVERSION_ID="2023"\n')
+    if chosen:
+        (tmp_path / "etc/dnf/vars/releasever").write_text(chosen)
+    result = run_module(controller, tmp_path, "release_lock", {}, packages=packages, root=str(tmp_path))
+    reported = [key for key in ("msg", "warnings") if "kagemusha_patch_releasever" in str(result.get(key))]
+    assert (reported, "failed" in result) == ([field] if field else [], field == "msg")
+
+
+@needs(program("git"))
+def test_core_rpm_that_is_newer_than_the_boot_needs_a_reboot(controller, tmp_path) -> None:
+    def needs_reboot(installed_time: float) -> bool:
+        output = f"package kernel-rt is not installed\n{installed_time:.0f}"
+        write_program(tmp_path / "rpm", f"#!/bin/sh\necho '{output}'; exit 1\n")
+        return run_module(controller, tmp_path, "info", {"status": status()})["needs_reboot"]
+
+    host_needs_one = run_module(controller, tmp_path, "info", {"status": status()})["needs_reboot"]
+    assert (needs_reboot(1), needs_reboot(time.time())) == (host_needs_one, True)
+
+
+def play_locally(controller: Controller, folder: Path, play: dict, *arguments: str) -> str:
+    """Run a play in check mode on the hosts a and b, whose `kage` and dnf module are stand-ins."""
+    write_program(folder / "kage", KAGE)
+    (folder / "status").write_text(json.dumps(status()))
+    (folder / "library").mkdir()
+    (folder / "library/dnf").write_text(f'#!/bin/sh\n# WANT_JSON\ncat "$1" >>{folder}/dnf.calls; echo {{}}\n')
+    variables = {"ansible_python_interpreter": str(controller.programs / "python")}
+    play = {"hosts": "all", "gather_facts": False, "vars": variables, **play}
+    play["environment"] = {"PATH": f"{folder}:/usr/bin:/bin"}
+    play["pre_tasks"] = [{"set_fact": {"pkg_mgr": "dnf", "cacheable": True}}]
+    (folder / "play.yml").write_text(json.dumps([play]))
+    command = 'ansible-playbook --check --connection=local -i a,b, play.yml "$@" 2>&1 || echo FAILED'
+    return controller.run("sh", "-c", command, "sh", *arguments, cwd=folder)
+
+
+PATCH_TASKS = [{"import_role": {"name": "kagemusha.cluster.kagemusha", "tasks_from": "patch"}}]
+
+
+@needs(program("git"))
+@pytest.mark.parametrize("release", ["latest", ""])
+def test_patch_gives_dnf_the_release_version(controller, tmp_path, release) -> None:
+    arguments = ("--limit=a", f"--extra-vars=kagemusha_patch_releasever={release}")
+    assert "FAILED" not in play_locally(controller, tmp_path, {"tasks": PATCH_TASKS}, *arguments)
+    parameters = json.loads((tmp_path / "dnf.calls").read_text())
+    assert (parameters.get("releasever"), parameters["update_only"]) == (release or None, True)
+
+
+@needs(program("git"))
+@pytest.mark.parametrize(
+    ("play", "remedy"),
+    [
+        ({"tasks": PATCH_TASKS}, "serial: 1"),
+        ({"roles": ["kagemusha.cluster.kagemusha"], "strategy": "free"}, "strategy: linear"),
+        (
+            {"roles": ["kagemusha.cluster.kagemusha"], "strategy": "ansible.builtin.host_pinned"},
+            "strategy: linear",
+        ),
+    ],
+)
+def test_play_that_could_stop_two_nodes_at_once_is_refused(controller, tmp_path, play, remedy) -> None:
+    output = play_locally(controller, tmp_path, play)
+    assert (f"Add `{remedy}`" in output, "FAILED" in output, (tmp_path / "calls").exists()) == (
+        True,
+        True,
+        False,
+    )

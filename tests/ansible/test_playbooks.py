@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import json
-import platform
 import re
+import shutil
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from packages.deb import build_deb
-from packages.target import BuildTarget
-from tests.ansible.site import VIP, Site, changed_hosts
+from tests.ansible.site import ADDRESSES, PLAYBOOK, VIP, Site, changed_hosts
 from tests.machines.machine import wait_until
 from tests.packaging import build_cache
-from tests.packaging.conftest import PYTHON
 from tests.support.capabilities import CLONE, SYSTEMD, installed, needs, program
 from tests.systemd.systemd_container import TIMEOUT_S
 
@@ -26,6 +24,7 @@ pytestmark = [
 
 PATCH, REBOOT = "kagemusha.cluster.patch", "touch /run/reboot-required"
 CONFIG_FILE, DOWNTIME = "/etc/kagemusha/cluster.toml", "--extra-vars=kagemusha_allow_downtime=true"
+DEGRADED = "--extra-vars=kagemusha_allow_degraded=true"
 REDIS = {"name": "redis", "units": ["redis"], "host": "db-01", "options": {"check": "tcp://:6379"}}
 # The client prints each number whose write Redis has acknowledged.
 CLIENT = f"""n=0; while n=$((n + 1)); do
@@ -195,7 +194,13 @@ def test_given_file_is_applied_unless_that_loses_a_change_or_interrupts_the_serv
     assert owner.unit_property("store", "ActiveState") == "active"
 
     owner.run("sh", "-ec", f"sed s/7s/8s/ {CONFIG_FILE} >/tmp/new.toml; kage config apply /tmp/new.toml")
-    assert "has changed since Ansible applied it" in site.play("site.yml", succeeds=False)
+    output = site.play("site.yml")
+    assert ("they were kept" in output, changed_hosts(output)) == (True, set())
+    template.write_text(edited := template.read_text().replace("The shop's", "Our"))
+    site.play("site.yml")
+    assert re.search('(?s)# Our cluster.*"8s"', owner.run("cat", CONFIG_FILE))
+    template.write_text(edited.replace("7s", "9s"))
+    assert "conflicts with the file's edits" in site.play("site.yml", succeeds=False)
     for box in site.boxes.values():
         box.path("/var/lib/kagemusha/applied-by-ansible.json").unlink()
     assert "was not applied by Ansible" in site.play("site.yml", succeeds=False)
@@ -237,11 +242,8 @@ def test_upgrade_takes_the_owner_last_and_ends_at_the_first_failure(site: Site) 
     owner, standby, _ = site.boxes.values()
     site.set_variables(kagemusha_watchdog=False, kagemusha_applications=[REDIS], kagemusha_init_options=[])
     site.play("site.yml", DOWNTIME)
-    pid, package = owner.unit_property("redis", "MainPID"), site.controller.folder / "kagemusha.deb"
-    target = BuildTarget(python=PYTHON, machine=platform.machine())
-    newer = build_deb(build_cache.current() / "tree", "99.0.0", target, epoch="0", out=site.folder)
-    package.unlink()
-    package.symlink_to(newer)
+    pid = owner.unit_property("redis", "MainPID")
+    site.set_package(site.build_package("99.0.0"))
 
     def upgraded() -> list[bool]:
         return [
@@ -255,3 +257,137 @@ def test_upgrade_takes_the_owner_last_and_ends_at_the_first_failure(site: Site) 
     owner.path("/etc/dpkg/dpkg.cfg.d/fault").write_text("pre-invoke=false\n")
     site.play("site.yml", succeeds=False)
     assert (upgraded(), owner.unit_property("redis", "MainPID")) == ([False, True, True], pid)
+
+
+def package_versions(site: Site) -> list[str]:
+    query = ("dpkg-query", "--show", "--showformat=${Version}", "kagemusha")
+    return [".".join(box.run(*query).split(".")[:2]) for box in site.boxes.values()]
+
+
+def install(site: Site, packages: Path) -> None:
+    """Install the package from a build directory on every host, and start Redis on db-01."""
+    shutil.copyfile(next(packages.glob("*.deb")), site.folder / "disk/kagemusha.deb")
+    for box in site.boxes.values():
+        box.run("dpkg", "--install", "/mnt/disk/kagemusha.deb")
+    site.boxes["db-01"].run("systemctl", "start", "redis")
+
+
+def form_without_ansible(site: Site) -> None:
+    """Run Redis on db-01 with CONFIG, which the role could also have done, but more slowly."""
+    install(site, build_cache.current())
+    owner = site.boxes["db-01"]
+    owner.run("systemctl", "stop", "redis")
+    addresses = "".join(f'{node} = "{address}"\n' for node, address in ADDRESSES.items())
+    text = re.sub(r"(?s){% for.*endfor %}\n", addresses, CONFIG)
+    owner.path(CONFIG_FILE).write_text(text)
+    owner.run("kage", "keygen")
+    for box in list(site.boxes.values())[1:]:
+        for file in (CONFIG_FILE, "/etc/kagemusha/cluster.key"):
+            shutil.copy(owner.path(file), box.path(file))
+    for box in site.boxes.values():
+        box.run("systemctl", "enable", "--now", "kagemusha")
+    wait_until(lambda: owner.unit_property("redis", "ActiveState") == "active", TIMEOUT_S, "Redis runs", 0.5)
+
+
+def has_left(site: Site, node: str) -> bool:
+    """Return whether the node's update has begun, which follows its `kage leave`."""
+    return (site.folder / "disk" / f"updating-{node}").exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("site", [True], ids=["witness"], indirect=True)
+def test_killed_setup_continues_and_a_changed_check_keeps_tuned_settings(site: Site) -> None:
+    owner, standby, _ = site.boxes.values()
+    redis = {**REDIS, "options": {"check": "tcp://:6379", "vip": VIP, "route": False}}
+    variables = {"kagemusha_watchdog": False, "kagemusha_init_options": [], "kagemusha_package": ""}
+    site.set_variables(kagemusha_applications=[redis], **variables)
+    install(site, build_cache.current())
+    pid = owner.unit_property("redis", "MainPID")
+
+    site.play("site.yml", DOWNTIME, killed_when=owner.path(CONFIG_FILE).exists)
+    assert not standby.path(CONFIG_FILE).exists()
+    site.play("site.yml", DOWNTIME, killed_when=standby.path("/etc/systemd/system/redis.service.d").exists)
+    assert "redis is healthy on db-01" in site.play("site.yml", DOWNTIME)
+
+    tuned = re.sub("(?m)^(health-check = .*) }", r'\1, interval = "3s" }', owner.run("cat", CONFIG_FILE))
+    owner.path("/tmp/tuned.toml").write_text(tuned + "\n")
+    owner.run("kage", "config", "apply", "/tmp/tuned.toml")
+    redis["options"] |= {"check": "tcp://127.0.0.2:6379", "vip": "10.1.0.11"}
+    site.set_variables(kagemusha_applications=[redis], **variables)
+    assert "the option vip was not applied" in " ".join(site.play("site.yml").split())
+    table = tomllib.loads(standby.run("cat", CONFIG_FILE))["hierarchy"]["redis"]["resource"]["redis-service"]
+    assert table["health-check"] == {"check": "tcp", "address": "127.0.0.2", "port": 6379, "interval": "3s"}
+    assert owner.unit_property("redis", "MainPID") == pid
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("site", [True], ids=["witness"], indirect=True)
+def test_killed_patch_continues_and_reboots_no_node_while_a_voter_is_down(site: Site) -> None:
+    owner, standby, witness = site.boxes.values()
+    form_without_ansible(site)
+    pid = owner.unit_property("redis", "MainPID")
+    site.publish(2, f"{REBOOT}; touch /mnt/disk/updating-$(hostname)")
+
+    site.play(PATCH, "--limit=db-*", killed_when=lambda: has_left(site, "db-02"))
+    standby.run("dpkg", "--configure", "--pending")
+    witness.run("systemctl", "stop", "kagemusha")
+    output = site.play(PATCH, "--limit=db-02", "-e", "kagemusha_timeout=0", succeeds=False)
+    assert ("witness is not reachable" in output, DEGRADED.partition("=")[2] in output) == (True, True)
+    assert (site.reboots, owner.unit_property("redis", "MainPID")) == ([], pid)
+    witness.run("systemctl", "start", "kagemusha")
+
+    site.play(PATCH, "--limit=db-*", killed_when=lambda: not owner.is_running)
+    site.boot("db-01")
+    assert standby.unit_property("redis", "ActiveState") == "active"
+    site.play(PATCH, "--limit=db-*")
+    assert (site.reboots, versions(site)[:2], ownership(site)[0]) == (["db-02"], ["2", "2"], "db-02")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("site", [True], ids=["witness"], indirect=True)
+def test_killed_upgrade_of_the_previous_release_continues(site: Site) -> None:
+    owner, standby, _ = site.boxes.values()
+    install(site, build_cache.released("f90a3c59"))
+    site.set_variables(kagemusha_watchdog=False, kagemusha_applications=[REDIS], kagemusha_init_options=[])
+    site.play("site.yml", DOWNTIME, "--extra-vars=kagemusha_package=")
+    pid = owner.unit_property("redis", "MainPID")
+    assert package_versions(site) == ["0.5"] * 3
+
+    def is_half_upgraded() -> bool:
+        is_paused = standby.path("/run/kagemusha.was-running").exists()
+        return is_paused and standby.unit_property("kagemusha", "ActiveState") == "inactive"
+
+    site.play("site.yml", killed_when=is_half_upgraded)
+    output = site.play("site.yml", "--limit=db-01", "-e", "kagemusha_timeout=2", succeeds=False)
+    assert ("db-02 is not reachable" in output, package_versions(site)[0]) == (True, "0.5")
+    site.play("site.yml")
+    assert "0.5" not in package_versions(site)
+    assert changed_hosts(site.play("site.yml")) == set()
+    assert owner.unit_property("redis", "MainPID") == pid
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("site", [True], ids=["witness"], indirect=True)
+def test_package_that_breaks_a_standby_reaches_the_owner_only_with_the_override(site: Site) -> None:
+    owner, _, witness = site.boxes.values()
+    form_without_ansible(site)
+    before = package_versions(site)[0]
+    pids = [owner.unit_property(unit, "MainPID") for unit in ("redis", "kagemusha")]
+    site.set_variables(kagemusha_applications=[])
+    site.set_package(site.build_package("98.0.0", is_broken=True))
+    (site.controller.folder / "serial.yml").write_text(PLAYBOOK + "  serial: 1\n")
+
+    for playbook in ("serial.yml", "site.yml"):
+        assert "the agent failed to start" in site.play(playbook, succeeds=False)
+    assert package_versions(site) == [before, "98.0", before]
+    assert [owner.unit_property(unit, "MainPID") for unit in ("redis", "kagemusha")] == pids
+
+    site.set_package(site.build_package("99.0.0"))
+    owner.run("systemctl", "stop", "kagemusha")
+    output = site.play("site.yml", "--limit=db-01", "-e", "kagemusha_timeout=0", succeeds=False)
+    assert "db-01 may still run its services" in output
+    witness.run("systemctl", "stop", "kagemusha")
+    assert "No agent responds" in site.play("site.yml", "--limit=db-01", succeeds=False)
+    site.play("site.yml", "--limit=db-01", DEGRADED)
+    assert (package_versions(site)[0], owner.unit_property("redis", "MainPID")) == ("99.0", pids[0])
+    assert owner.unit_property("kagemusha", "ActiveState") == "active"

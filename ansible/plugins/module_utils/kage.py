@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from ansible.module_utils.basic import AnsibleModule
 
+CONFIG = Path("/etc/kagemusha/cluster.toml")
 OK, REFUSED, INVALID, NO_AGENT, TIMED_OUT = range(5)  # The exit codes of `kage`.
 # A command would otherwise inherit the terminal of SSH, and could wait there for an answer. Ansible's own
 # remedy, a pipe with data, fails with EPIPE if the command exits before the data is written.
@@ -36,6 +38,11 @@ def read_status(module: AnsibleModule) -> dict[str, Any] | None:
     """Return the cluster's status, or None if the agent does not respond."""
     result = run(module, "status", codes=(OK, REFUSED, NO_AGENT))
     return None if result.code == NO_AGENT or not result.documents else result.documents[-1]
+
+
+def find_absent_nodes(status: dict[str, Any]) -> list[str]:
+    """Return the nodes whose agents do not respond to the reporting node."""
+    return [node["name"] for node in status["nodes"] if node["standing"] not in {"self", "alive"}]
 
 
 def explain(result: Result) -> str:

@@ -1,8 +1,8 @@
-"""The module `config`, which applies a cluster.toml unless that would discard another change.
+"""The module `config`, which applies the edits of a cluster.toml without discarding another change.
 
 Invariants:
-- The active configuration is replaced only if it is the one that this module recorded last.
-- The record contains a digest, because the text may contain secrets.
+- The active configuration receives only the differences between the recorded text and the given one.
+- The module returns only the digest of the recorded text, which may contain secrets.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.kagemusha.cluster.plugins.module_utils import kage
+from ansible_collections.kagemusha.cluster.plugins.module_utils.merge import merge
 
 DOCUMENTATION = """
 module: config
@@ -29,9 +30,10 @@ options:
     description:
       - C(create) creates the file and the cluster key on the first host of a new cluster.
       - C(record) records that the text is active, if it is, and returns this node's record.
-      - C(apply) activates the text on every node.
+      - C(apply) activates the edits since the latest record on every node.
+      - C(commit) records the text after C(apply) has succeeded.
     type: str
-    choices: [create, record, apply]
+    choices: [create, record, apply, commit]
     required: true
   records:
     description: For C(apply), the record of each node.
@@ -48,11 +50,10 @@ EXAMPLES = """
 """
 RETURN = """
 record:
-  description: The digest of the text that was last found active, and the time. It is empty before that.
+  description: The digest of the text that was applied last, and the time. It is empty before that.
   returned: for the action record
   type: dict
 """
-CONFIG = Path("/etc/kagemusha/cluster.toml")
 RECORD = Path("/var/lib/kagemusha/applied-by-ansible.json")
 
 
@@ -78,81 +79,113 @@ def install(module: AnsibleModule, draft: str, path: Path) -> None:
 
 def create(module: AnsibleModule, text: str) -> None:
     """Create the cluster key, and then the configuration, which makes the host a member."""
-    if CONFIG.exists():
-        module.fail_json(msg=f"{CONFIG} already exists")
-    draft = write_draft(module, CONFIG.name, text)
+    if kage.CONFIG.exists():
+        module.fail_json(msg=f"{kage.CONFIG} already exists")
+    draft = write_draft(module, kage.CONFIG.name, text)
     (report,) = kage.run(module, "check", "--offline", draft, codes=(kage.OK, kage.INVALID)).documents
     if problems := [f"line {item['line']}: {item['key']}: {item['message']}" for item in report["problems"]]:
         module.fail_json(msg="\n".join(["The given cluster.toml is invalid.", *problems]))
     if not module.check_mode:
         # The command keeps an existing key. The invitation that follows reports a missing one.
         kage.run(module, "keygen", f"--config={draft}", codes=(kage.OK, kage.REFUSED))
-        install(module, draft, CONFIG)
+        install(module, draft, kage.CONFIG)
     module.exit_json(changed=True)
 
 
+def read_record() -> dict[str, Any]:
+    """Return this node's record. One that 0.5.0 has written has no text."""
+    return json.loads(RECORD.read_text()) if RECORD.exists() else {}
+
+
 def record(module: AnsibleModule, text: str) -> None:
-    """Record `text` if it is active, and return the latest record."""
-    latest = json.loads(RECORD.read_text()) if RECORD.exists() else {}
-    (active,) = kage.run(module, "config", "show").documents
-    if active["text"] == text and latest.get("digest") != digest_of(text):
-        latest = {"digest": digest_of(text), "time": time.time()}
+    """Record `text` if it is active or has just been applied, and return the latest record."""
+    latest = read_record()
+    is_applied = module.params["action"] == "commit"
+    is_applied = is_applied or kage.run(module, "config", "show").documents[-1]["text"] == text
+    if is_applied and latest.get("text") != text:
+        latest = {"digest": digest_of(text), "time": time.time(), "text": text}
         if not module.check_mode:
             install(module, write_draft(module, RECORD.name, json.dumps(latest)), RECORD)
-    module.exit_json(changed=False, record=latest)
+    module.exit_json(changed=False, record={key: latest[key] for key in latest.keys() - {"text"}})
 
 
-def describe_drift(active: str, records: list[dict[str, Any]]) -> str:
-    """Return why the active text must not be replaced, or "" if it is the one in the latest record."""
-    latest = max(filter(None, records), key=lambda item: item["time"], default=None)
-    if latest and latest["digest"] == digest_of(active):
-        return ""
-    cause = "has changed since Ansible applied it" if latest else "was not applied by Ansible"
-    undo = " Or undo the change with `kage config rollback`." if latest else ""
+def find_base(records: list[dict[str, Any]], candidates: list[str]) -> str | None:
+    """Return the text that was applied last, if it is this node's recorded text or one of `candidates`."""
+    latest = max(filter(None, records), key=lambda item: item["time"], default={})
+    texts = [read_record().get("text", ""), *candidates]
+    return next((text for text in texts if digest_of(text) == latest.get("digest")), None)
+
+
+def describe_differences(module: AnsibleModule, active: str, text: str) -> str:
+    """Return a unified diff with --diff, and otherwise "", because the lines may contain secrets."""
+    lines = difflib.unified_diff(active.splitlines(), text.splitlines(), "active", "given", lineterm="")
+    return "\n".join(lines) if module._diff else ""  # noqa: SLF001 (Ansible's documented attribute)
+
+
+def describe_conflict(*, has_record: bool) -> str:
+    """Return why the given text cannot be applied without discarding a change."""
+    cause = "was not applied by Ansible, and differs from the given file"
+    undo = ""
+    if has_record:
+        cause = "has changed since Ansible applied it, and that change conflicts with the file's edits"
+        undo = " Or undo the change with `kage config rollback`."
     return (
-        f"The active configuration {cause}, and differs from the given file, so nothing was changed. "
-        f"Replace the given file with a node's {CONFIG}, and run the playbook before you edit it.{undo} "
-        "--diff shows the differences."
+        f"The active configuration {cause}, so nothing was changed. Replace the given file with a node's "
+        f"{kage.CONFIG}, and run the playbook before you edit it.{undo} --diff shows the differences."
     )
 
 
 def find_interrupted(plan: dict[str, Any]) -> list[str]:
-    """Return the running hierarchies that the report of `kage plan` interrupts."""
-    return [
+    """Return the running services that the report of `kage plan` interrupts."""
+    names = [item["name"] for item in plan.get("interruptions") or ()]  # 0.5.0 does not report these.
+    names += [
         item["hierarchy"]
         for item in plan["hierarchies"]
         if item["before"] is not None and (item["after"] != item["before"] or item["out_ms"])
     ]
+    return list(dict.fromkeys(names))
 
 
-def apply(module: AnsibleModule, text: str) -> None:
-    """Activate `text` on every node."""
+def apply(module: AnsibleModule, given: str) -> None:
+    """Activate the edits of the text `given` on every node."""
     (versions,) = kage.run(module, "config", "history").documents
-    (active,) = kage.run(module, "config", "show").documents
-    if active["text"] == text:
+    active = kage.run(module, "config", "show").documents[-1]["text"]
+    if active == given:
         module.exit_json(changed=False)
-    lines = difflib.unified_diff(
-        active["text"].splitlines(), text.splitlines(), "active", "given", lineterm=""
-    )
-    differences = "\n".join(lines) if module._diff else ""  # noqa: SLF001 (Ansible's documented attribute)
-    if drift := describe_drift(active["text"], module.params["records"]):
-        module.fail_json(msg=f"{drift}\n{differences}".strip())  # Ansible prints no diff of a failed task.
-    draft = write_draft(module, CONFIG.name, text)
+    records = module.params["records"]
+    base = find_base(records, [given, active, *(version["text"] for version in versions)])
+    text = None if base is None else merge(base, given, active)
+    if text is None:  # Ansible prints no diff of a failed task.
+        differences = describe_differences(module, active, given)
+        module.fail_json(msg=f"{describe_conflict(has_record=any(records))}\n{differences}".strip())
+    if text != given:
+        module.warn(
+            "The active configuration has changes that the given file lacks, and they were kept. "
+            f"`kage config history` lists them. To adopt them, replace the file with a node's {kage.CONFIG}."
+        )
+    if text == active:
+        module.exit_json(changed=False)
+    draft = write_draft(module, kage.CONFIG.name, text)
     (preview,) = kage.run(module, "config", "apply", "--dry-run", draft).documents
     (plan,) = kage.run(module, "plan", "config", "apply", draft).documents
     if (names := find_interrupted(plan)) and not module.params["allow_downtime"]:
-        module.fail_json(
-            msg=f"The change would interrupt {', '.join(names)}, so nothing was changed. "
-            f"To accept that, add `-e kagemusha_allow_downtime=true`.\n{preview['text']}"
+        reasons = [
+            item["text"] for item in plan.get("interruptions") or () if item["text"] not in preview["text"]
+        ]
+        refusal = (
+            f"The change would interrupt {', '.join(names)}, so nothing was changed. "
+            "To accept that, add `-e kagemusha_allow_downtime=true`."
         )
+        module.fail_json(msg="\n".join([refusal, *reasons, preview["text"]]))
     if not module.check_mode:
         kage.run(module, "config", "apply", f"--instead-of={versions[-1]['number']}", draft)
+    differences = describe_differences(module, active, text)
     module.exit_json(changed=True, msg=preview["text"], diff={"prepared": differences})
 
 
 def main() -> None:
     """Run the module."""
-    actions = {"create": create, "record": record, "apply": apply}
+    actions = {"create": create, "record": record, "apply": apply, "commit": record}
     module = AnsibleModule(
         argument_spec={
             "content": {"type": "str", "required": True, "no_log": True},

@@ -63,7 +63,8 @@ def main() -> None:
         argument_spec={"patterns": {"type": "list", "elements": "str", "default": ["*"]}},
         supports_check_mode=True,
     )
-    text = kage.run(module, "config", "show").documents[-1]["text"]
+    active = kage.run(module, "config", "show", codes=(kage.OK, kage.NO_AGENT))
+    text = active.documents[-1]["text"] if active.code == kage.OK else kage.CONFIG.read_text(errors="replace")
     is_mounted = {
         os.path.realpath(path) + "/": module.run_command(["mountpoint", "-q", path])[0] == 0
         for _, path in MOUNT_POINT.findall(text)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.parsing.convert_bool import BOOLEANS_FALSE, BOOLEANS_TRUE
 from ansible_collections.kagemusha.cluster.plugins.module_utils import kage
 
 DOCUMENTATION = """
@@ -35,14 +37,90 @@ EXAMPLES = """
 """
 STORAGE_KITS = {"mirror", "filesystem"}
 RESERVED = {"name", "hierarchy", "standby", "dry_run", "yes", "json"}
+# `kage protect` refuses one of these options if the hierarchy has a different resource of that kit.
+KITS_BY_FIXED_OPTION = {
+    "vip": "ip",
+    "mirror_path": "mirror",
+    "export": "nfs",
+    "elastic_ip": "elastic-ip",
+    "dns_name": "route53",
+    "target_group": "target-group",
+}
+
+
+def list_flags(module: AnsibleModule) -> set[str]:
+    """Return the options without a value that the installed `kage protect` has, such as "no_route"."""
+    _, text, _ = module.run_command([*kage.WITHOUT_INPUT, "kage", "protect", "--help"], check_rc=True)
+    return {flag.replace("-", "_") for flag in re.findall(r"--([a-z-]+)(?=\]|\s+\|)", text)}
+
+
+def resolve_flags(options: dict[str, Any], flags: set[str]) -> dict[str, Any]:
+    """Return the options with each false one replaced by its opposite flag, if `kage` has one."""
+    resolved = {}
+    for key, value in options.items():
+        is_word = key in flags and isinstance(value, (str, int))  # INI inventories and -e give strings.
+        if value is False or (is_word and str(value).lower() in BOOLEANS_FALSE):
+            if f"no_{key}" in flags:
+                resolved[f"no_{key}"] = True
+        else:
+            resolved[key] = True if is_word and str(value).lower() in BOOLEANS_TRUE else value
+    return resolved
 
 
 def render_options(options: dict[str, Any]) -> Iterator[str]:
     """Yield the arguments for options that are flags, values or lists of values."""
     for key, value in options.items():
-        for item in value if isinstance(value, list) else [value]:
+        items = value if isinstance(value, list) else [value]
+        if key == "erase_unrecognised" and len(items) > 1:  # Only the last of repeated options would count.
+            items = [",".join(map(str, items))]
+        for item in items:
             if item is not None and item is not False:
                 yield f"--{key.replace('_', '-')}" + ("" if item is True else f"={item}")
+
+
+def run_protect(module: AnsibleModule, mode: str, options: dict[str, Any]) -> kage.Result:
+    """Run `kage protect` with the option `mode`, which is --dry-run or --yes."""
+    arguments = [f"--name={module.params['name']}", *render_options(options), "--", *module.params["units"]]
+    codes = (kage.OK, kage.REFUSED, kage.INVALID, kage.TIMED_OUT)
+    return kage.run(module, "protect", mode, *arguments, codes=codes)
+
+
+def drop_refused_options(module: AnsibleModule, options: dict[str, Any], fixed: list[str]) -> dict[str, Any]:
+    """Return the options without those in `fixed` that contradict the configuration, and warn of each."""
+    accepted = {key: value for key, value in options.items() if key not in fixed}
+    if accepted == options or run_protect(module, "--dry-run", accepted).code != kage.OK:
+        return options
+    for key in (key for key in fixed if key in options):
+        result = run_protect(module, "--dry-run", {**accepted, key: options[key]})
+        if result.code == kage.OK:
+            accepted[key] = options[key]
+        else:
+            module.warn(f"{module.params['name']}: the option {key} was not applied: {kage.explain(result)}")
+    return accepted
+
+
+def make_plan(
+    module: AnsibleModule, options: dict[str, Any], fixed: list[str]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the options that apply, and their plan. Fail the module if `kage` refuses them."""
+    result = run_protect(module, "--dry-run", options)
+    if result.code != kage.OK and (accepted := drop_refused_options(module, options, fixed)) != options:
+        options = accepted
+        result = run_protect(module, "--dry-run", options)
+    if result.code != kage.OK:
+        module.fail_json(msg=f"kage protect: {kage.explain(result)}", rc=result.code)
+    return options, result.documents[-1]
+
+
+def apply_plan(module: AnsibleModule, options: dict[str, Any]) -> list[str]:
+    """Protect the application, and return the lines of the result."""
+    result = run_protect(module, "--yes", options)
+    report = next((item for item in result.documents if "ready" in item), None)
+    if report is None or result.code not in {kage.OK, kage.TIMED_OUT}:
+        module.fail_json(msg=f"kage protect: {kage.explain(result)}", rc=result.code)
+    for problem in report["problems"]:  # The first resync continues.
+        module.warn(f"{module.params['name']}: {problem}")
+    return [*report["notes"], report["text"]]
 
 
 def find_needs(steps: list[dict[str, Any]], options: dict[str, Any], kits: set[str]) -> Iterator[str]:
@@ -74,8 +152,9 @@ def main() -> None:
         },
         supports_check_mode=True,
     )
-    name, options = module.params["name"], module.params["options"]
-    if reserved := sorted(key for key in options if key.replace("-", "_") in RESERVED):
+    name = module.params["name"]
+    options = {key.replace("-", "_"): value for key, value in module.params["options"].items()}
+    if reserved := sorted(RESERVED.intersection(options)):
         module.fail_json(msg=f"Remove {', '.join(reserved)} from the options of {name}.")
     if (status := kage.read_status(module)) is None:
         module.fail_json(msg="The agent does not respond. `journalctl --unit kagemusha` shows why.")
@@ -86,10 +165,15 @@ def main() -> None:
     if not (owner == status["node"] if owner else module.params["has_data"]):
         module.exit_json(changed=False)
 
+    options = resolve_flags(options, list_flags(module))
+    if "ip" in kits and options.get("no_route" if "route" in kits else "route"):
+        module.warn(f"{name}: `route` applies only to a new virtual IP address. Use `kage config edit`.")
     if options.get("mirror"):  # Without this option, a dry run expects that an operator will confirm.
         options = {"erase_unrecognised": "", **options}
-    arguments = [f"--name={name}", *render_options(options), "--", *module.params["units"]]
-    plan = kage.run(module, "protect", "--dry-run", *arguments).documents[-1]
+    fixed = [key for key, kit in KITS_BY_FIXED_OPTION.items() if kit in kits]
+    if "systemd" in kits and status["version"].startswith(("0.4.", "0.5.")):
+        fixed.append("check")  # These releases refuse a check that differs in any key.
+    options, plan = make_plan(module, options, fixed)
     if not (steps := [step for step in plan["steps"] if not step["done"]]):
         warn_of_standbys(module, name)
         module.exit_json(changed=False)
@@ -100,13 +184,7 @@ def main() -> None:
         variables = " ".join(f"-e kagemusha_{need}=true" for need in missing)
         module.fail_json(msg=f"Nothing was changed. To accept this plan, add `{variables}`.\n{text}")
     if not module.check_mode:
-        result = kage.run(module, "protect", "--yes", *arguments, codes=(kage.OK, kage.TIMED_OUT))
-        report = next((item for item in result.documents if "ready" in item), None)
-        if report is None:  # The command has timed out before the application was in service.
-            module.fail_json(msg=f"kage protect: {kage.explain(result)}", rc=result.code)
-        for problem in report["problems"]:  # The first resync continues.
-            module.warn(f"{name}: {problem}")
-        text = "\n".join([text, *report["notes"], report["text"]])
+        text = "\n".join([text, *apply_plan(module, options)])
     module.exit_json(changed=True, msg=text, diff={"prepared": text})
 
 

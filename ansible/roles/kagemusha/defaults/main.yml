@@ -11,5 +11,7 @@ kagemusha_init_options: []
 kagemusha_applications: []
 kagemusha_allow_downtime: false
 kagemusha_allow_erase: false
+kagemusha_allow_degraded: false
 kagemusha_patch_packages: ["*"]
+kagemusha_patch_releasever: ""
 kagemusha_timeout: 600

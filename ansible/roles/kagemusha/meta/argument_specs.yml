@@ -70,6 +70,12 @@ argument_specs:
         description: Whether C(kage protect) may format the disks of a new mirror.
         type: bool
         default: false
+      kagemusha_allow_degraded: &degraded
+        description:
+          - Whether a node may be upgraded or rebooted while another voter is down or no standby is ready.
+          - This is for the repair of a broken cluster. It may interrupt the services.
+        type: bool
+        default: false
       kagemusha_timeout: &timeout
         description: The seconds to wait for a node. A resync that makes progress does not count.
         type: int
@@ -83,11 +89,19 @@ argument_specs:
         type: list
         elements: str
         default: ["*"]
+      kagemusha_patch_releasever: &releasever
+        description:
+          - The release whose updates dnf installs, such as C(2023.6.20241031) or C(latest).
+          - Amazon Linux 2023 needs it, because a host is locked to its installed release.
+        type: str
+      kagemusha_allow_degraded: *degraded
       kagemusha_timeout: *timeout
   patch_data:
     short_description: Update the packages that own files in the data, on the standbys and then on the owners
     description: The playbook kagemusha.cluster.patch first runs this entry point on all nodes at once.
     options:
       kagemusha_patch_packages: *packages
+      kagemusha_patch_releasever: *releasever
+      kagemusha_allow_degraded: *degraded
       kagemusha_allow_downtime: *downtime
       kagemusha_timeout: *timeout

@@ -11,11 +11,9 @@
     content: "{{ kagemusha_config_text }}"
     records: "{{ ansible_play_batch | map('extract', hostvars, ['kagemusha_record', 'record']) | list }}"
     allow_downtime: "{{ kagemusha_allow_downtime }}"
-  register: kagemusha_change
   run_once: true # noqa: run-once[task]
 
-- name: Record the applied file # noqa: no-handler
+- name: Record the applied file
   kagemusha.cluster.config:
-    action: record
+    action: commit
     content: "{{ kagemusha_config_text }}"
-  when: kagemusha_change is changed

@@ -2,21 +2,27 @@
 - name: Copy the package
   ansible.builtin.copy:
     src: "{{ kagemusha_package }}"
-    dest: /var/cache/kagemusha.{{ kagemusha_package.rpartition('.')[2] }}
+    dest: "{{ kagemusha_package_copy }}"
     mode: "0644"
   diff: false
   register: kagemusha_copy
 
-- name: Install the package on the hosts without a running agent
+- name: Compare the new hosts' package with the given one
+  kagemusha.cluster.info:
+    package: "{{ kagemusha_package_copy }}"
+  register: kagemusha_new_host
+  when: not kagemusha_host.member
+
+- name: Install the package on the new hosts
   ansible.builtin.include_tasks: package.yml
   vars:
     kagemusha_target: "{{ inventory_hostname }}"
-  when: kagemusha_host.cluster is falsy
+  when: not kagemusha_host.member and kagemusha_new_host.needs_install
 
-# An upgrade restarts the agent. With `throttle`, the next node would be upgraded even after a failure.
-- name: Upgrade one running node at a time, the owners last
-  ansible.builtin.include_tasks: package.yml
+# The new package may be what such an agent needs to start.
+- name: Upgrade the members whose agents are down, one at a time
+  ansible.builtin.include_tasks: upgrade_node.yml
   run_once: true # noqa: run-once[task]
-  loop: "{{ (kagemusha_running | rejectattr('value.owned') | list + kagemusha_running | selectattr('value.owned') | list) | map(attribute='key') | list }}"
+  loop: "{{ kagemusha_members | reject('in', kagemusha_running | map(attribute='key') | list) | list }}"
   loop_control:
     loop_var: kagemusha_target

@@ -3,6 +3,9 @@
 - name: Set up the cluster
   any_errors_fatal: true
   block:
+    - name: Check the play's strategy
+      kagemusha.cluster.lockstep:
+
     - name: Check the variables
       ansible.builtin.assert:
         that: item.holds | bool
@@ -51,18 +54,21 @@
         name: kagemusha.service
         enabled: true
         state: started
-      register: kagemusha_agent
       when: kagemusha_host.member or not ansible_check_mode
+
+    - name: Upgrade the running nodes
+      ansible.builtin.include_tasks: upgrade.yml
+      when: kagemusha_package is truthy
 
     # Check mode has started no agent, and these tasks need one on every host.
     - name: Configure the cluster
       when: not ansible_check_mode or kagemusha_running == kagemusha_hosts
       block:
-        - name: Wait until every voter responds # noqa: no-handler
+        - name: Wait until every voter responds
           kagemusha.cluster.wait:
             until: members
             timeout: "{{ kagemusha_timeout }}"
-          when: kagemusha_agent is changed
+          when: kagemusha_host.cluster is falsy and not kagemusha_allow_degraded | bool
 
         - name: Apply the configuration
           ansible.builtin.include_tasks: configure.yml

@@ -10,17 +10,15 @@
       register: kagemusha_deb
       when: kagemusha_package.endswith('.deb')
 
+    # The apt module does nothing if the same version was left unconfigured.
+    - name: Finish an interrupted or failed installation
+      ansible.builtin.command:
+        argv: [dpkg, --install, /var/cache/kagemusha.deb]
+      changed_when: true
+      when: kagemusha_package.endswith('.deb') and kagemusha_deb is not changed
+
     - name: Install the RPM
       ansible.builtin.dnf:
         name: /var/cache/kagemusha.rpm
         disable_gpg_check: true # A release signs its list of checksums, not its packages.
-      register: kagemusha_rpm
       when: not kagemusha_package.endswith('.deb')
-
-    - name: Wait until the upgraded node has rejoined
-      kagemusha.cluster.wait:
-        until: members
-        timeout: "{{ kagemusha_timeout }}"
-      when:
-        - hostvars[kagemusha_target].kagemusha_host.cluster is truthy
-        - kagemusha_deb is changed or kagemusha_rpm is changed

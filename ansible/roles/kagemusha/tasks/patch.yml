@@ -1,4 +1,13 @@
 ---
+- name: Check that the play takes one node at a time
+  ansible.builtin.assert:
+    that: ansible_play_batch | length == 1
+    fail_msg: "Several nodes could stop at once, so nothing was changed. Add `serial: 1` to this play."
+    quiet: true
+
+- name: Check the host's release
+  ansible.builtin.import_tasks: release.yml
+
 - name: Refresh the package lists
   ansible.builtin.apt:
     update_cache: true
@@ -13,6 +22,7 @@
       force_apt_get: true
     ansible.builtin.dnf:
       update_only: true
+      releasever: "{{ kagemusha_patch_releasever or omit }}"
   block:
     - name: Look for updates
       ansible.builtin.package:
@@ -34,14 +44,12 @@
       block:
         - name: Wait until the cluster can spare the node
           kagemusha.cluster.wait:
-            until: handover
+            until: "{{ 'votes' if kagemusha_host.departing else 'handover' }}"
             timeout: "{{ kagemusha_timeout }}"
-          when: not kagemusha_host.departing
+          when: not kagemusha_allow_degraded | bool
 
-        - name: Hand over the node's hierarchies
-          ansible.builtin.command:
-            argv: [kage, leave, --require-handover, "--timeout={{ kagemusha_timeout }}s"]
-          changed_when: true
+        - name: Leave the cluster
+          ansible.builtin.import_tasks: leave.yml
 
         - name: Install the updates
           block:
@@ -55,6 +63,9 @@
               ansible.builtin.command:
                 argv: [kage, ready, --wait-in-sync]
               changed_when: false
+              when: kagemusha_leave.rc == 0
+              failed_when: kagemusha_sync.rc != 0 and not kagemusha_allow_degraded | bool
+              register: kagemusha_sync
           rescue:
             - name: Report the state of the node
               ansible.builtin.fail:
@@ -66,11 +77,18 @@
           kagemusha.cluster.info:
           register: kagemusha_updated
 
+        # The update has taken time. A restart of the agent alone is safe while the node has left, and ends that.
+        - name: Wait until the other voters still run and vote
+          kagemusha.cluster.wait:
+            until: votes
+            timeout: "{{ kagemusha_timeout }}"
+          when:
+            - not kagemusha_allow_degraded | bool
+            - kagemusha_updated.needs_reboot or not kagemusha_updated.departing
+
         # An update may have restarted the agent, which ends a leave.
-        - name: Hand over again
-          ansible.builtin.command:
-            argv: [kage, leave, --require-handover, "--timeout={{ kagemusha_timeout }}s"]
-          changed_when: true
+        - name: Leave the cluster again
+          ansible.builtin.import_tasks: leave.yml
           when: kagemusha_updated.needs_reboot and not kagemusha_updated.departing
 
         - name: Reboot
@@ -89,4 +107,5 @@
   kagemusha.cluster.wait:
     until: takeover
     timeout: "{{ kagemusha_timeout }}"
+    allow_degraded: "{{ kagemusha_allow_degraded }}"
   when: not ansible_check_mode

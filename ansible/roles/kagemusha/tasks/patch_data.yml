@@ -1,5 +1,11 @@
 ---
 # These tasks run on all nodes at once, and each ends on every node before the next one begins.
+- name: Check the play's strategy
+  kagemusha.cluster.lockstep:
+
+- name: Check the host's release
+  ansible.builtin.import_tasks: release.yml
+
 - name: Find the packages that own files in the data
   kagemusha.cluster.data_packages:
     patterns: "{{ kagemusha_patch_packages }}"
@@ -19,6 +25,7 @@
       force_apt_get: true
     ansible.builtin.dnf:
       update_only: true
+      releasever: "{{ kagemusha_patch_releasever or omit }}"
   block:
     - name: Look for updates on the owners
       ansible.builtin.package:
@@ -42,7 +49,7 @@
       kagemusha.cluster.wait:
         until: handover
         timeout: "{{ kagemusha_timeout }}"
-      when: kagemusha_data_updates is changed and not ansible_check_mode
+      when: kagemusha_data_updates is changed and not ansible_check_mode and not kagemusha_allow_degraded | bool
 
     - name: Update the standbys
       ansible.builtin.package:
@@ -54,6 +61,12 @@
           {{ ansible_play_hosts | map('extract', hostvars) | selectattr('kagemusha_data_updates', 'changed')
           | map(attribute='kagemusha_data.live') | flatten
           | intersect(kagemusha_data.packages) | difference(kagemusha_data.live) }}
+
+    - name: Wait until the other voters still run and vote
+      kagemusha.cluster.wait:
+        until: votes
+        timeout: "{{ kagemusha_timeout }}"
+      when: kagemusha_data_updates is changed and not ansible_check_mode and not kagemusha_allow_degraded | bool
 
     - name: Update the owners in place
       ansible.builtin.package:
