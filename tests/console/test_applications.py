@@ -274,6 +274,8 @@ def protect_by_keyboard(cluster, open_window, language, look):
         step = texts(language).render(message("step-mirror", type="xfs", place="/mnt/app"))
         assert plan.index(DISKS["db-02"]) < plan.index(step[1:]) < plan.index(MARKUP)
         assert "[hierarchy.app]" not in plan
+        page.reload()
+        assert page.locator(".run").first.inner_text() == plan
         look(window, "plan")
         user.open("apply-plan")
         user.fill({f"disk-{node}": disk for node, disk in DISKS.items()})

@@ -10,6 +10,7 @@ import { shape } from "./shapes.js";
 import { t } from "./words.js";
 
 const POLL_INTERVAL_MS = 1000;
+const PLAN_SHOWN_S = 3600;
 const IDLE_POLLS = 5; // While nothing runs, only every fifth poll is sent.
 
 let latestRequest = 0;
@@ -46,7 +47,8 @@ async function requestPlan(model, body, fields) {
   while (model.dialog === dialog && plan()?.state === "running" && !model.runs[body.node].error) await new Promise((resolve) => { setTimeout(resolve, 200); });
   if (model.dialog !== dialog) return null;
   const failure = plan()?.record?.failure;
-  if (failure) return toRejection([failure], fields);
+  const mistake = failure && toRejection([failure], fields);
+  if (mistake && !mistake.error) return mistake; // The page shows a failure that no field has caused.
   focusRun();
   return null;
 }
@@ -143,8 +145,9 @@ export function Applications({ model }) {
   if (!model.isAdmin) return html`${heading}<p class="body soft">${t("configuration-needs-role")}</p>`;
   const runs = allRuns(model).sort((first, second) => second.time - first.time);
   const isBusy = runs.some(({ node, state }) => state === "running" && !model.runs[node].error);
-  // A plan appears only in the window that has requested it, unless it keeps the others waiting.
-  const shown = [runs.find(({ id, is_plan: isPlan, state }) => isPlan && (id === model.planId || state === "running")), runs.find((run) => !run.is_plan)].filter(Boolean);
+  // Others see a plan only while it keeps them waiting. Its user also finds it after a reload.
+  const isOwn = (plan) => plan.id === model.planId || (plan === runs[0] && plan.user === model.live.session.user && model.live.now() - plan.time < PLAN_SHOWN_S);
+  const shown = [runs.find((run) => run.is_plan && (isOwn(run) || run.state === "running")), runs.find((run) => !run.is_plan)].filter(Boolean);
   return html`${heading}<div class="body applications"><p>${t("protect-means")}</p>
     <div class="row"><${Opener} model=${model} disabled=${isBusy} label=${t("protect")} Box=${ProtectForm} /></div>
     <ul>${model.status.hierarchies.map(({ name }) => html`<li key=${name} class="row"><b>${name}</b>

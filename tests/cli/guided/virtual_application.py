@@ -21,6 +21,7 @@ from agent.cli.guided.protect import (
     growth,
     migration,
     preflight,
+    reobservation,
     storage,
     tables,
     trial,
@@ -264,6 +265,7 @@ class VirtualApplication:
         for module in (directories, data):
             patch(module, "mounts_in", lambda path: [str(path)] * self._is_mounted(path))
         patch(compared, "find_usage", lambda *_: ([], []))
+        patch(reobservation, "extend_plan", lambda _, plan: plan)  # The observer needs a real thread.
         patch(protect, "report_result", lambda *_: 0)
         patch(protect.Cluster, "has_only_storage", lambda cluster, name: len(cluster.tags(name)) == 1)
         patch(storage.Storage, "__init__", create_storage)

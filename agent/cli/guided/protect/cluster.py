@@ -35,12 +35,14 @@ from agent.cli.guided.outage import Outage
 from agent.cli.guided.protect import tables
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.setup.config import follow_change
+from agent.cli.ui.sentences import Sentence
 from agent.config.definition import read_definition
 from agent.config.errors import ConfigError
 from agent.config.load import digest_of, parse
 from agent.config.tables import new_hierarchy_keys
 from agent.core import legacy_text
 from agent.core.ids import NodeId, Tag
+from agent.core.phrases import message
 from agent.executor.factory import KitFactory
 from agent.executor.probe import Probe, build_probes
 from agent.reconfig.detached_data import DetachedData, find_detached
@@ -58,6 +60,15 @@ ADOPTION_TIMEOUT_S = 300.0  # A new resource is probed and then restored, and ma
 CHANGE_ATTEMPTS = 5  # An operation on another hierarchy may change the configuration at the same time.
 _AWS_HINT = "if you have skipped `kage aws setup`, run it on your workstation"
 _SOURCE = "the new configuration"
+# The entry of the console's form from which a resource stems, by the end of its tag.
+_FIELDS_BY_SUFFIX = {
+    "ip": "vip",
+    "route": "vip",
+    "mirror": "disks",
+    "filesystem": "disks",
+    "files": "data",
+    "nfs": "export",
+}
 _TRIAL = "protect-trial"
 # A guided command moves the current data itself, even to the disks or the directory of an outdated copy.
 _ALLOW = DATA_OVERRIDES
@@ -181,7 +192,7 @@ class Cluster:
                 if status.arbiter and (status.arbiter.pending or status.arbiter.trouble)
                 else []
             )
-            return Observation(reached=not absent, text=f"waiting for {', '.join(absent)}")
+            return Observation(reached=not absent, text=Sentence(message("progress-members", nodes=absent)))
 
         waiter = Waiter(
             timeout_s=JOIN_TIMEOUT_S, backs_off=True, shows_progress=not self.options.json, interrupt_hint=""
@@ -201,10 +212,10 @@ class Cluster:
             )
         for node in self._status.nodes:
             if node.name in self.nodes and node.standing not in {"self", "alive"}:
-                advice = "run `sudo kage join`" if node.standing == "never-heard" else "start the agent"
+                advice = message("hint-run-join" if node.standing == "never-heard" else "hint-start-agent")
                 raise StepError(
-                    f"{node.name} is not reachable, so it cannot be checked",
-                    f"{advice} on {node.name}, and wait until `kage status` shows that node",
+                    Sentence(message("mistake-unreachable", node=node.name)),
+                    Sentence(message("hint-await-node", advice=advice, node=node.name)),
                 )
         if (arbiter := self._status.arbiter) and arbiter.trouble:
             raise StepError(
@@ -244,9 +255,11 @@ class Cluster:
         for item in (*unfixable, *unprepared):
             nodes_by_text[item.text].append(item.node)
         problems = [f"{', '.join(nodes)}: {problem}" for problem, nodes in nodes_by_text.items()]
+        tags = [item.tag for item in unfixable if item.tag]
         raise StepError(
             "\n  ".join(["not every node can run the service", *(problems or report.text.splitlines())]),
             "; ".join([*advice, "then run this command again"]),
+            field=_FIELDS_BY_SUFFIX.get(tags[0].rpartition("-")[2], "units") if tags else "",
         )
 
     def _refusals_in(self, report: ChangeReport) -> list[RefusalView]:

@@ -192,7 +192,8 @@ def require_movable(
     if problems:
         raise StepError(
             "\n  ".join(["the database cannot be moved safely", *problems]),
-            "fix these problems, and run the same command again",
+            Sentence(message("hint-fix-database"), cli="fix these problems, and run the same command again"),
+            field="units",
         )
 
 

@@ -15,6 +15,8 @@ import msgspec
 from agent.cli import exits
 from agent.cli.guided import host
 from agent.cli.guided.steps import StepError
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from agent.services.hosts import system
 from agent.system.manual import page
 from agent.system.text import shell_word
@@ -116,10 +118,12 @@ def find_server(engine: Engine, service: str) -> Server | None:
     pids = {unit: int(host.show_unit(unit)["MainPID"] or 0) for unit in find_units(engine, service)}
     running = [unit for unit, pid in pids.items() if pid]
     if len(running) > 1:
+        cli = f"name one of them, as in: kage protect {shell_word(running[0])} --mirror DISK"
         raise StepError(
-            f"several {engine.title} servers run on this node: {', '.join(running)}",
-            f"name one of them, as in: kage protect {shell_word(running[0])} --mirror DISK",
+            Sentence(message("mistake-several-servers", name=engine.title, units=running)),
+            Sentence(message("hint-one-unit", name=running[0]), cli=cli),
             exits.USAGE,
+            field="units",
         )
     return _inspect(engine, running[0], pids[running[0]]) if running else None
 
@@ -177,9 +181,11 @@ def _inspect(engine: Engine, unit: str, pid: int) -> Server:
     data, argv = (process / "cwd").readlink(), (process / "cmdline").read_text().strip("\0").split("\0")
     if not (data / engine.essential).exists() or (engine.kit == "mariadb" and (data / MYSQL.marker).exists()):
         actual = "mariadb" if (data / MARIADB.marker).exists() else "mysql"
+        cli = f"try: kage protect {shell_word(actual)} --mirror DISK"
         raise StepError(
             f"{unit} does not run {engine.title} in {data}",
-            "" if engine.kit == "postgresql" else f"try: kage protect {shell_word(actual)} --mirror DISK",
+            "" if engine.kit == "postgresql" else Sentence(message("hint-one-unit", name=actual), cli=cli),
+            field="units",
         )
     config: str | None
     if engine.kit == "postgresql":

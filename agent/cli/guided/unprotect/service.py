@@ -233,9 +233,8 @@ class Planner:
             if (state := host.show_unit(unit)["LoadState"]) != "loaded":
                 raise StepError(f"systemd cannot start {unit} ({state})", "repair it; nothing was changed")
         if handover.addresses and not find_program("ip"):
-            raise StepError(
-                "--keep-address needs the program ip", f"{install_hint('ip')}; nothing was changed"
-            )
+            problem = Sentence(message("mistake-no-ip-program"), cli="--keep-address needs the program ip")
+            raise StepError(problem, f"{install_hint('ip')}; nothing was changed", field="keep_address")
         try:
             text = records.without_hierarchy(self.config.text, receipt)
             parse(text, Path("the remaining configuration"), kits(), None)
