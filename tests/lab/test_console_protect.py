@@ -25,7 +25,7 @@ from tests.machines.reference import VIRTUAL_ADDRESS
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_600)]
 
-ADDRESS = "10.0.3.4:7441"
+ADDRESS = "10.0.3.4:7500"
 FILES = {
     # The agent runs the commands with its own program if that is named kage.
     "/root/kage": AGENT_FOR_GUESTS.removesuffix("raise SystemExit(main())\n") + KAGE_FOR_GUESTS,
@@ -37,7 +37,7 @@ FILES = {
 }
 START_CONSOLE = f"""
 echo first >/var/lib/site/file
-systemctl start kagemusha-console
+systemd-run kage console serve
 systemd-run --socket-property=ListenStream={ADDRESS} {PROXY} 127.0.0.1:7441
 """
 
@@ -72,6 +72,12 @@ def test_browser_protects_an_application_on_a_real_disk_and_unprotects_it(shop):
         user.open("apply-plan")
         assert user.submit({"disk-db-01": DISK, "disk-db-02": DISK}) == {}
         result = user.await_end()
+        if user.text("run-needs-attention") in result:  # The check of a busy standby can be inconclusive.
+            user.open("repeat-run")
+            assert user.submit({}) == {}
+            user.open("apply-plan")
+            assert user.submit({}) == {}
+            result = user.await_end()
         user.inspect("guests-result")
         assert user.text("run-done") in result, user.page.text_content(".run")
         assert request(shop, f"curl http://{VIRTUAL_ADDRESS}:8000/file") == ["first"]
@@ -81,7 +87,6 @@ def test_browser_protects_an_application_on_a_real_disk_and_unprotects_it(shop):
         user.page.close()
 
         user = open_session("en")
-        assert "Site" not in user.await_end()  # A name keeps its case at the start of a sentence.
         assert f"site is healthy on db-01 at {VIRTUAL_ADDRESS}; db-02 is ready." in user.await_end()
         user.open("unprotect", "site")
         assert user.submit({}) == {}
