@@ -41,7 +41,9 @@ def record_plan(notes: Sequence[str], steps: Sequence[StepRecord]) -> None:
     """Record a plan. A second plan of one run, or that of a repetition, follows the applied steps."""
     with _edit() as record:
         if applied := [step for step in record.steps if step.state == "done"]:
-            record.steps = applied + [step for step in steps if step.state == "pending"]
+            pending = [step for step in steps if step.state == "pending"]
+            repeated = {step.summary.text for step in pending}
+            record.steps = [step for step in applied if step.summary.text not in repeated] + pending
         else:
             record.notes = to_lines(*notes)
             record.steps = list(steps)

@@ -39,7 +39,7 @@ export function Overview({ record }) {
 function Step({ run, step, number }) {
   // A killed command could not record the end of its step.
   const state = run.state === "interrupted" && ["running", "failed"].includes(step.state) ? "interrupted" : step.state;
-  const details = run.is_plan ? step.details.filter(({ topic }) => !topic) : [];
+  const details = run.is_plan ? step.details : [];
   return html`<li class=${`is-${state}`} aria-current=${state === "running" ? "step" : undefined}><span class="marker" aria-hidden="true">${STEP_SHAPES[state] ? shape(STEP_SHAPES[state]) : number}</span>
     <div><b><${Text} line=${step.summary} /></b>${state !== "pending" && html` <span class="soft nb">${t(`step-${state}`)}</span>`}
       ${state === "running" && html`<${Progress} run=${run} />`}
@@ -75,7 +75,7 @@ export function Run({ model, run, labelOf, children }) {
   const isExplained = record && (run.state !== "failed" || record.failure || record.problems.length > 0);
   const hasRunningStep = record?.steps.some(({ state }) => state === "running");
   return html`<section class="run"><h2 tabindex="-1">${noBreak(heading)}</h2>
-    <p role="status">${shape(model.runs[node].error ? "unknown" : STATUS_SHAPES[status])} <b>${t(`${isPlan ? "plan" : "run"}-${status}`)}</b> <span class="soft">${t("started-by", { user: run.user, time: moment(run.time, model.live.now()) })}</span></p>
+    <p role="status">${shape(model.runs[node].error ? "unknown" : isPlan && status === "done" ? "osu" : STATUS_SHAPES[status])} <b>${t(`${isPlan ? "plan" : "run"}-${status}`)}</b> <span class="soft">${t("started-by", { user: run.user, time: moment(run.time, model.live.now()) })}</span></p>
     ${run.state === "running" && !hasRunningStep && html`<${Progress} run=${run} />`}
     ${record && html`<${Record} run=${run} labelOf=${labelOf} />`}
     <details class="transcript" open=${!isExplained && Boolean(output)}><summary>${t("run-output")}</summary><${Command} node=${node} text=${run.command_line} />

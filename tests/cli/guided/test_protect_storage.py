@@ -6,6 +6,7 @@ from argparse import Namespace
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.storage import Storage
 from agent.cli.guided.steps import StepError
 from agent.cli.operate import mirror_destructive
+from agent.cli.ui.sentences import to_lines
 from agent.services.hosts import mirror_setup
 from agent.services.hosts.messages import DiskState, HostError, HostReport, HostRequest, ListDisks
 from recovery_kits.linux import disks as linux_disks
@@ -161,3 +163,16 @@ def test_plan_estimates_a_later_full_resync():
     storage.require_usable_disk(1)
     (note,) = storage.notes()
     assert "db-mirror, as after the replacement of a disk, copies 100 GiB in about 14 min" in note
+
+
+def test_plan_names_the_unrecognised_content_that_it_erases(monkeypatch):
+    monkeypatch.setattr("agent.cli.guided.protect.storage.describe_full_resync", AsyncMock())
+    cluster = FakeCluster(BLANK, erase="db-02")
+    cluster.options.use_instance_store = False
+    cluster.change_host = lambda node, _: HostReport(
+        disk=DiskState(path="/dev/b", size_bytes=100, is_blank=node == "db-01")
+    )
+    disks = Storage(cluster, "db")
+    disks.require_usable_disk(1)
+    erased = [line.text for line in to_lines(disks.step().detail) if line.topic == "erased"]
+    assert erased[1:] == ["This erases the unrecognised content of the disk on db-02."]

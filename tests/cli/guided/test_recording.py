@@ -33,7 +33,7 @@ def states(record):
 
 
 def test_plan_is_plain_text_in_json_and_structured_in_the_record(read, capsys):
-    stops = Sentence(message("step-stops", units=["app"], node="b"), "downtime")
+    stops = Sentence(message("step-stops", units=["app"], node="b"), "downtime", cli="Stops app on b.")
     detail = Paragraph(Paragraph(stops), "plain", toml="\n[table]\n")
     step = Step(Sentence(message("step-prepare", node="b")), tuple, detail=detail)
     note = Sentence(message("note-no-vip"), cli="see --vip.")
@@ -74,9 +74,9 @@ def test_failed_step_keeps_its_own_cause_and_the_rollback(read, error, outcome):
 
 
 def test_second_plan_follows_the_applied_steps(read):
-    run_plan("", [Step("a", tuple)], APPLY)
-    run_plan("", [Step("a", tuple, done=True), Step("b", tuple)], APPLY)
-    assert [(step.summary.text, step.state) for step in read().steps] == [("a", "done"), ("b", "done")]
+    run_plan("", [Step("a", tuple), Step("b", tuple)], APPLY)
+    run_plan("", [Step("a", tuple, done=True), Step("b", tuple), Step("c", tuple)], APPLY)
+    assert [(step.summary.text, step.state) for step in read().steps] == [(name, "done") for name in "abc"]
 
 
 def test_unwritable_record_fails_no_step(tmp_path, monkeypatch):

@@ -277,7 +277,8 @@ class Procedure:
         running = [unit for unit, state in report.units.items() if state.running]
         lines = list[str]()
         if running:
-            lines.append(Sentence(message("step-stops", units=running, node=node), "downtime"))
+            cli = f"Stops {', '.join(running)} on {node}."
+            lines.append(Sentence(message("step-stops", units=running, node=node), "downtime", cli=cli))
         lines.append(Sentence(message("step-guards")))
         lines += describe_moves(self._application.paths, report)
         summary = Sentence(message("step-prepare", node=node))

@@ -132,6 +132,8 @@ def describe_downtime(paths: Sequence[str], *, is_copied: bool, is_sealed: bool 
 class Storage:
     """The mirror and the filesystem of the hierarchy `name`, which may or may not be configured yet."""
 
+    _unrecognised: Sequence[str] = ()  # The nodes whose inspected disks are not blank.
+
     def __init__(self, cluster: Cluster, name: str) -> None:
         self._cluster, self.name = cluster, name
         self._tag, self.filesystem_tag = f"{name}-mirror", f"{name}-filesystem"
@@ -208,6 +210,7 @@ class Storage:
                         field=f"disks.{node}",
                     )
         self._require_blank_disks(disks)
+        self._unrecognised = [node for node, disk in disks.items() if disk.state == "unrecognised"]
         size, region = disks[self._cluster.me].size_bytes, self._cluster.values.get("aws", {}).get("region")
         estimate = describe_full_resync(self._tag, size or 0, self._disks.values(), region=region)
         self._estimates = [asyncio.run(estimate)]
@@ -237,6 +240,9 @@ class Storage:
         disks = [message("step-disk", disk=disk, node=node) for node, disk in self._disks.items()]
         detail = Paragraph(
             Sentence(message("step-formats", disks=disks), "erased"),
+            Sentence(message("step-erases", nodes=self._unrecognised), "erased")
+            if self._unrecognised
+            else "",
             Sentence(message("step-mdadm")),
             toml="" if self.is_configured else self.tables,
         )

@@ -38,6 +38,8 @@ from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.registry import kits
 
+_DOWNTIME = "Downtime: the service then stops, and the files that have changed are copied again."
+
 
 class Planner:
     """The cluster as the local agent sees it, and the steps that return its services to systemd."""
@@ -150,7 +152,7 @@ class Planner:
             amount = f"{size / 1e6:,.0f} MB" if view.owner else message("step-the-data")
             detail = Paragraph(
                 Sentence(message("step-copies-back", amount=amount), "source"),
-                Sentence(message("step-final-copy-back"), "downtime"),
+                Sentence(message("step-final-copy-back"), "downtime", cli=_DOWNTIME),
             )
         if handover is earlier:
             self.report.notes += handover.notes
