@@ -180,11 +180,13 @@ def test_survey_lists_the_services_that_a_resource_could_manage(monkeypatch: pyt
         "list-unit-files": "cyde.service disabled -\npg@.service indirect -\nold.service masked -\n",
         "list-units": "pg@15.service loaded active running A\nssh.service loaded active running B\n"
         "gone.service not-found inactive dead gone.service\n",
+        "show": "Id=pg@15.service\nSubState=running\n",
     }
     monkeypatch.setattr(system, "systemctl", lambda command, *_: outputs[command])
     monkeypatch.setattr(mirror_setup, "list_free_disks", list)
     report = execute(Survey(hierarchy="any"), Path("/nowhere"))
     assert report.unit_names == ["cyde.service", "pg@15.service"]
+    assert report.running_units == ["pg@15.service"]
     assert "lo" not in report.devices
 
 

@@ -10,7 +10,9 @@ from pathlib import Path
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.aws import AwsError, AwsSession
+from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.units import format_bytes, format_seconds
+from agent.core.phrases import Text, message
 from agent.system.manual import page
 from recovery_kits.linux.disks import ebs_volume_id
 
@@ -26,13 +28,19 @@ async def describe_full_resync(
     `disks` are the paths of all replicas, and `limit` is the mirror's `resync_limit` in bytes per second.
     """
     rate, basis = await _find_throughput(disks, region)
-    remedy = "raise the throughput of every node's volume, up to the instance's EBS bandwidth"
+    remedy = message("resync-raise-throughput")
     if 0 < limit < rate:
-        rate, basis, remedy = limit, "the mirror's resync_limit", "raise that limit"
-    return (
-        f"a full resync of {tag}, as after the replacement of a disk, copies {format_bytes(size_bytes)} in "
-        f"about {format_seconds(size_bytes / rate)} at {format_bytes(rate)}/s ({basis}), or twice as long "
-        f"under load. That standby cannot take over meanwhile. To shorten it, {remedy}."
+        rate, basis, remedy = limit, "the mirror's resync_limit", message("resync-raise-limit")
+    return Sentence(
+        message(
+            "note-full-resync",
+            tag=tag,
+            size=format_bytes(size_bytes),
+            length=format_seconds(size_bytes / rate),
+            rate=format_bytes(rate),
+            basis=basis,
+            remedy=remedy,
+        )
     )
 
 
@@ -54,7 +62,8 @@ def describe_coarse_bitmaps(socket: Path) -> list[str]:
 
 async def _find_throughput(disks: Iterable[str], region: str | None) -> tuple[int, str]:
     """Return the throughput of the slowest disk in bytes per second, and the source of that figure."""
-    volumes, reason = {ebs_volume_id(disk) for disk in disks}, "a disk's name has no EBS volume ID"
+    volumes = {ebs_volume_id(disk) for disk in disks}
+    reason: Text = message("resync-no-volume-id")
     if all(volumes):
         try:
             with closing(AwsSession(region)) as aws:
@@ -65,6 +74,6 @@ async def _find_throughput(disks: Iterable[str], region: str | None) -> tuple[in
             reason = f"the optional ec2:DescribeVolumes failed with {cause}"
         else:
             if slowest := min((volume.get("Throughput", 0) for volume in found), default=0):
-                return slowest << 20, "the throughput of the slowest EBS volume"
+                return slowest << 20, Sentence(message("resync-slowest-volume"))
             reason = "EBS reports the throughput of no other volume type"
-    return GP3_BYTES_PER_S, f"gp3's default is assumed, because {reason}"
+    return GP3_BYTES_PER_S, Sentence(message("resync-assumed", why=reason))

@@ -31,11 +31,11 @@ def print_line(text: str) -> None:
 def print_json(report: object) -> None:
     """Print a report to stdout as indented JSON."""
     try:
-        text = msgspec.json.format(msgspec.json.encode(report), indent=2).decode()
+        text = msgspec.json.format(msgspec.json.encode(report, enc_hook=_encode_sentence), indent=2).decode()
     except UnicodeEncodeError:  # A file name is not UTF-8. Its bytes appear as escaped surrogates.
         import json  # noqa: PLC0415 (rarely needed)
 
-        text = json.dumps(msgspec.to_builtins(report), indent=2)
+        text = json.dumps(msgspec.to_builtins(report, enc_hook=_encode_sentence), indent=2)
     sys.stdout.write(escape_json(text) + "\n")
 
 

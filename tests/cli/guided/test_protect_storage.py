@@ -166,7 +166,7 @@ def test_plan_estimates_a_later_full_resync():
 
 
 def test_plan_names_the_unrecognised_content_that_it_erases(monkeypatch):
-    monkeypatch.setattr("agent.cli.guided.protect.storage.describe_full_resync", AsyncMock())
+    monkeypatch.setattr("agent.cli.guided.protect.storage.describe_full_resync", AsyncMock(return_value=""))
     cluster = FakeCluster(BLANK, erase="db-02")
     cluster.options.use_instance_store = False
     cluster.change_host = lambda node, _: HostReport(

@@ -48,12 +48,8 @@ def describe_data_packages(directories: Collection[Path], entries: Iterable[str]
         return []
     if not names:
         return []
-    subject = f"the packages {', '.join(names)} own" if names[1:] else f"the package {names[0]} owns"
-    note = (
-        f"{subject} files in the replicated data, which only an upgrade on the owner reaches. "
-        "Upgrade the standbys and then the owner, with no move in between."
-    )
-    return [note]
+    subject = message("note-packages-own" if names[1:] else "note-package-owns", names=names)
+    return [Sentence(message("note-packaged-data", subject=subject))]
 
 
 class CodeProposals:

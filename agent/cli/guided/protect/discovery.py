@@ -314,10 +314,10 @@ class Discovery:
         known = {name for unit in (*reasons, *self._managed) for name in graph.with_wrapper(unit)}
         for unit, reason in reasons.items():
             if reason:
-                yield f"{unit} is protected too, because {reason}."
+                yield Sentence(message("note-protected-too", name=unit, why=reason))
             for other in {*graph.requirements(unit), *graph.values(unit, "After")} - known:
                 if find_engine(other) and graph.is_running(other):
-                    yield f"{unit} uses {other}, whose data is not replicated unless you name it too."
+                    yield Sentence(message("note-uses-database", name=unit, other=other))
             for state in graph.values(unit, "StateDirectory"):
                 if not _is_in((path := Path("/var/lib", state)).resolve(), [*paths, *self._replicated()]):
                     cli = f"{unit} stores data in {path}, which is replicated only with --data {path}."

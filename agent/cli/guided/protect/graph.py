@@ -74,9 +74,16 @@ class UnitGraph:
         found, pending = dict.fromkeys(named, ""), list(named)
         while pending:
             unit = pending.pop(0)
-            related = dict.fromkeys(self.values(unit, "TriggeredBy"), f"it starts {unit}")
+            related = dict.fromkeys(
+                self.values(unit, "TriggeredBy"), Sentence(message("note-because-starts", name=unit))
+            )
             for name in self.with_wrapper(unit):
-                related = dict.fromkeys(self.values(name, *_DEPENDENTS), f"it stops with {unit}") | related
+                related = (
+                    dict.fromkeys(
+                        self.values(name, *_DEPENDENTS), Sentence(message("note-because-stops", name=unit))
+                    )
+                    | related
+                )
             for other, reason in sorted(related.items()):
                 is_foreign = other in managed or other.endswith(".target") or is_system_unit(other)
                 if other not in found and not is_foreign and not self._is_covered(other, unit):
@@ -85,7 +92,9 @@ class UnitGraph:
         for unit in filter(self.is_job, named):
             if not any(name in named or self.is_running(name) for name in self.values(unit, "TriggeredBy")):
                 raise StepError(
-                    f"{unit} is a job that does not keep running", "name the timer that starts it"
+                    Sentence(message("mistake-job", name=unit)),
+                    Sentence(message("hint-timer")),
+                    field="units",
                 )
         return {
             unit: reason

@@ -8,6 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.cli.guided import host
+from agent.cli.ui.sentences import Sentence
+from agent.core.phrases import message
 from recovery_kits.systemd.unit import split_list
 
 ROOT = Path("/")
@@ -33,12 +35,7 @@ def describe_jobs(paths: Sequence[str], users: Collection[str], protected: Colle
     if not jobs:
         return []
     names = ", ".join(jobs[:MAX_NAMED]) + (" and more" if len(jobs) > MAX_NAMED else "")
-    note = (
-        f"these jobs seem to use the data, and would run on every node that has them: {names}. On a standby, "
-        "their writes fail or are not replicated. Name a timer in this command, and start a cron job with "
-        f"`mountpoint -q {paths[0]} &&`."
-    )
-    return [note]
+    return [Sentence(message("note-jobs", names=names, place=paths[0]))]
 
 
 def _cron_jobs() -> Iterator[tuple[str, set[str], str]]:

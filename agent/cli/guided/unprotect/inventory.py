@@ -32,7 +32,7 @@ _DROPPED = {
     "mirror": "",
     "nfs": "the host's own NFS server on {node} takes over the exports of {tag}. Unmount them on every "
     "client first, because open files become stale and cached writes are lost. Mount them again afterwards.",
-    "route": "the VPC routes of {tag} keep pointing at {node}. Its agent may delete them if they are unused.",
+    "route": "",
     "transit-gateway-route": "the transit gateway routes of {tag} keep pointing at the attachment of {node}.",
     "route53": "the DNS record of {tag} keeps pointing at {node}.",
     "elastic-ip": "the Elastic IP of {tag} stays associated with {node}.",
@@ -176,6 +176,8 @@ class Inventory:
             )
             phrase = message("note-vip-removed", address=address, node=self._me, own=str(own))
             yield Sentence(phrase, "downtime", cli=cli)
+        for tag in self.select("route"):
+            yield Sentence(message("note-routes-kept", tag=tag, node=self._me))
         for kit, text in _DROPPED.items():
             yield from (text.format(tag=tag, node=self._me) for tag in self.select(kit) if text)
         for tag in self.select("mirror"):
