@@ -281,6 +281,7 @@ def build_backend(agent: Agent, services: Services, *, catch_up: CatchUp | None 
         progress_of=agent.progress_of,
         footprint_of=agent.footprints.get,
         list_operations=agent.operations.records.list_open,
+        machine=agent.machine,
     )
     core = CoreCommands(agent.context, agent.feed, catch_up)
     return Backend(reports=Facade(source, services), core=core, services=services)

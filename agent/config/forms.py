@@ -13,7 +13,7 @@ import difflib
 import itertools
 import tomllib
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, get_origin
 
@@ -25,6 +25,7 @@ from agent.config.deletion import delete_hierarchy
 from agent.config.edit import with_nodes
 from agent.config.errors import ConfigError, Problem
 from agent.config.form_values import Entry, choices_of, from_entry, to_entry, to_text
+from agent.config.joining import JoinError, join_dependencies, with_wait_instead
 from agent.config.layout import find_tables
 from agent.config.load import parse
 from agent.config.model import Address, Config
@@ -42,8 +43,18 @@ from agent.config.toml.spelling import fold
 from agent.config.toml.values import Problems, convert, show, unwrap
 from agent.config.unusable import find_unusable
 from agent.decoding import convert as convert_document
+from agent.i18n import in_english
+from agent.i18n.field_help import translate_help
 
 NEW = "*"  # Stands for the name of a table that is being added, and is the key of the field for that name.
+# The optional keys that a kit's form shows at once, because a resource rarely works well without them.
+_MAIN_KEYS = {
+    "elastic-ip": ("allocation_id", "public_ip"),
+    "generic": ("quick_check",),
+    "route": ("route_tables",),
+    "target-group": ("instances",),
+}
+_MAX_STEM_LENGTH = 58  # This leaves room for a number in a proposed name.
 
 
 class FormRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -54,6 +65,7 @@ class FormRequest(msgspec.Struct, forbid_unknown_fields=True):
     values: dict[str, Entry] = {}  # By the key of the field. Other keys of the table stay as they are.
     extend_to: str = ""  # Selects the form that extends a hierarchy to this node.
     delete: bool = False
+    wait_for: list[str] = []  # The hierarchies on which a dependency is written as `waits_for` instead.
 
 
 class FormField(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,9 +77,11 @@ class FormField(msgspec.Struct, frozen=True, kw_only=True):
     section: str = ""  # Empty for the main fields, otherwise "options", "resource", "health-check" or "node".
     node: str = ""  # The only node to which the value applies.
     help: str = ""
+    translations: dict[str, str] = {}  # The help in other languages.
     expected: str = ""
     default: str = ""
     choices: list[str] | None = None
+    notes: dict[str, str] = {}  # For each choice of a dependency in another hierarchy, that hierarchy.
     suggest: str = ""  # The kind of host object that the value names. See `Parameter.suggest`.
     secret: bool = False  # Reports would mask the value.
 
@@ -114,6 +128,10 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
     outline: Outline
     runners: list[str]  # The nodes that may run hierarchies.
     diff: list[str] = []  # The differences from the active configuration, as the lines of a unified diff.
+    absorbed: list[str] = []  # The hierarchies whose resources a dependency has moved into `joined`.
+    joined: str = ""
+    join_refusal: dict[str, Any] | None = None  # The error of `depends_on` as a phrase, if a join is unsafe.
+    wait_for: list[str] = []  # The request's `wait_for` that avoids that join.
 
 
 class _Slot(NamedTuple):
@@ -146,41 +164,97 @@ class Form:
         existing = self._table[:-2] if self._is_new else self._table
         if not isinstance(_lookup(self._document, existing), dict):
             raise ConfigEditError(f"the configuration has no table {show_key(existing)}")
-        self._slots = list(self._build_slots())
+        self._slots = [self._translate(slot) for slot in self._build_slots()]
+        self._slots_by_key = {slot.field.key: slot for slot in self._slots}
 
     def fields(self) -> list[FormField]:
         """Return the fields, with the main ones first."""
         return sorted((slot.field for slot in self._slots), key=lambda field: bool(field.section))
 
-    def submit(self, active: Config) -> Draft:
-        """Write the request's values to its text, or delete its table, and validate the result."""
-        request, table = self._request, self._table
+    def submit(
+        self, active: Config, running: Collection[str] | None = None, region: str | None = None
+    ) -> Draft:
+        """Write the request's values to its text, or delete its table, and validate the result.
+
+        `running` contains the hierarchies that are in service, by default all those of `active`. `region` is
+        the AWS region of this host.
+        """
+        request = self._request
+        table: KeyPath = self._table
         if self._is_new:
-            table = (*table[:-1], fold(str(request.values.get(NEW, ""))))
-        unchanged = Draft(text=request.text, outline=self._outline, runners=self._runners)
+            table = (*table[:-1], fold(str(request.values.get(NEW, self._slots_by_key[NEW].field.value))))
+        draft = Draft(text=request.text, outline=self._outline, runners=self._runners)
         errors = dict(self._check_entries(table))
         if NEW in errors:  # The mistakes in the other fields are found under a provisional name.
-            table = (*table[:-1], _find_unused_name(_lookup(self._document, table[:-1]) or {}))
+            table = (*table[:-1], _find_unused_name(_lookup(self._document, table[:-1]) or {}, "new"))
         is_deletion = request.delete and table and not self._is_new
-        text = self._delete() if is_deletion else self._write(table, skipped=errors.keys())
+        text = written = self._delete() if is_deletion else self._write(table, skipped=errors.keys())
+        unusable = list(self._find_new_unusable(text, region))
+        absorbed = list[str]()
+        if not is_deletion and "depends_on" in self._slots_by_key:
+            if running is None:
+                running = [spec.name for spec in active.cluster.hierarchies]
+            try:
+                name, tag = str(table[1]), str(table[3])
+                text = with_wait_instead(text, name, tag, request.wait_for)
+                text, name, absorbed = join_dependencies(text, name, tag, running=running, kits=self._kits)
+                table = ("hierarchy", name, "resource", tag)
+            except JoinError as error:
+                errors["depends_on"] = in_english(error.phrase)
+                draft = replace(draft, join_refusal=error.phrase, wait_for=[*request.wait_for, error.other])
         problems = _validate(text, self._kits, active)
-        refusals = [*problems, *self._find_new_unusable(text)]
-        for slot in () if request.delete else self._slots:
+        if not request.delete:
+            found = self._find_field_errors(table, [*problems, *unusable], is_related=text != written)
+            errors = dict(self._find_table_errors(table, problems, active)) | dict(found) | errors
+        if errors:
+            return replace(draft, errors=errors)
+        diff = list(difflib.unified_diff(active.text.splitlines(), text.splitlines(), n=2, lineterm=""))
+        draft = replace(draft, absorbed=absorbed, joined=str(table[1]) if absorbed else "")
+        return replace(draft, text=text, problems=problems, outline=_read(text)[1], diff=diff[2:])
+
+    def _find_field_errors(
+        self, table: KeyPath, problems: Sequence[Problem], *, is_related: bool
+    ) -> Iterator[tuple[str, str]]:
+        """Yield the key and the error of each field whose own key has a problem.
+
+        `is_related` means that the dependencies have changed the relations between hierarchies.
+        """
+        cyclic = (".depends_on", ".waits_for", ".after") if is_related else (".depends_on",)
+        for slot in self._slots:
             keys = [show_key((*table, *slot.path))]
-            if slot.field.node and slot.field.required and not request.values.get(slot.field.key):
+            if slot.field.node and slot.field.required and not self._request.values.get(slot.field.key):
                 keys.append(show_key((*table, slot.path[-1])))  # It is reported there if no node has the key.
-            if slot.path == ("depends_on",):  # A cycle may be reported at any of its resources.
-                keys += [problem.key for problem in problems if problem.key.endswith(".depends_on")]
+            if slot.path == ("depends_on",):  # A cycle may be reported at any of its members.
+                keys += [problem.key for problem in problems if problem.key.endswith(cyclic)]
             if found := [
                 problem.message
-                for problem in refusals
+                for problem in problems
                 if problem.key in keys or (slot.is_table and problem.key.startswith(f"{keys[0]}."))
             ]:
-                errors.setdefault(slot.field.key, "\n".join(found))
-        if errors:
-            return replace(unchanged, errors=errors)
-        diff = list(difflib.unified_diff(active.text.splitlines(), text.splitlines(), n=2, lineterm=""))
-        return replace(unchanged, text=text, problems=problems, outline=_read(text)[1], diff=diff[2:])
+                yield slot.field.key, "\n".join(found)
+
+    def _find_table_errors(
+        self, table: KeyPath, problems: Sequence[Problem], active: Config
+    ) -> Iterator[tuple[str, str]]:
+        """Yield a field and the error for each new problem of a whole resource or of a subtable.
+
+        Two resources that manage the same object are reported at the later one, which may not be this one.
+        """
+        candidates = {
+            show_key((*table, *slot.path[:-1])): slot.path[:-1] for slot in self._slots if slot.path[1:]
+        }
+        if table[2:3] == ("resource",):
+            candidates[show_key(table)] = ()
+            candidates |= {
+                show_key(path): () for path, _ in find_tables(self._document, "hierarchy.*.resource.*")
+            }
+        problems = [problem for problem in problems if problem.key in candidates]
+        known = {old.key for old in _validate(self._request.text, self._kits, active)} if problems else set()
+        for problem in problems:
+            prefix = candidates[problem.key]
+            slots = [slot for slot in self._slots if slot.path[: len(prefix)] == prefix]
+            if problem.key not in known:
+                yield _find_culprit(slots, self._request.values, problem).field.key, problem.message
 
     def _check_entries(self, table: KeyPath) -> Iterator[tuple[str, str]]:
         """Yield the key and the error of each field whose entry cannot be written."""
@@ -189,7 +263,7 @@ class Form:
             yield from ((NEW, problem.message) for problem in problems.sorted())
             if _lookup(self._document, table) is not None:
                 yield NEW, f"{show(table[-1])} already exists. Choose another name."
-        slots = {slot.field.key: slot for slot in self._slots}
+        slots = self._slots_by_key
         for key, entry in self._request.values.items():
             if key not in slots or type(entry) is not type(slots[key].field.value):
                 raise ConfigEditError(f"the form has no field {show(key)} that takes {show(entry)}")
@@ -198,10 +272,10 @@ class Form:
             elif slots[key].is_table and not all("=" in item for item in entry):
                 yield key, "write each item as KEY=VALUE"
 
-    def _find_new_unusable(self, text: str) -> Iterator[Problem]:
+    def _find_new_unusable(self, text: str, region: str | None) -> Iterator[Problem]:
         """Yield an error for each value of `text` that cannot work, unless the submitted text has it too."""
-        before = Counter(find_unusable(self._document, self._kits))
-        for found in Counter(find_unusable(tomllib.loads(text), self._kits)) - before:
+        before = Counter(find_unusable(self._document, self._kits, region))
+        for found in Counter(find_unusable(tomllib.loads(text), self._kits, region)) - before:
             yield Problem(0, show_key(found.where), found.message)
 
     def _write(self, table: KeyPath, *, skipped: Container[str]) -> str:
@@ -234,14 +308,17 @@ class Form:
         return editor.text()
 
     def _build_slots(self) -> Iterator[_Slot]:
-        if self._is_new:
-            yield _Slot(FormField(key=NEW, value="", required=True), (NEW,), _required(NEW, str))
+        if self._is_new and self._table[2:3] != ("resource",):
+            yield _name_slot("")
         match self._table:
             case ():
                 return
             case ("comm_path", _):
                 for node in self._nodes:
-                    yield self._slot((node,), _required(node, Address), node=node, suggest="address")
+                    help_text = "The node's address on this network. The node must already have it."
+                    yield self._slot(
+                        (node,), _required(node, Address), node=node, suggest="address", help=help_text
+                    )
                 yield from self._slots_of(PathTable, ())
             case ("hierarchy", name) if self._request.extend_to and not self._is_new:
                 yield from self._extension_slots(self._outline.hierarchy[name], self._request.extend_to)
@@ -269,6 +346,9 @@ class Form:
         if self._is_new:
             summary = kit.summary if kit else ""
             yield _change(kit_slot, section="", required=True, choices=list(self._kits), help=summary)
+            tags = {path[-1] for path, _ in find_tables(self._document, "*.*.resource.*")}
+            stem = f"{kind}-{self._table[1]}"[:_MAX_STEM_LENGTH]
+            yield _name_slot(_find_unused_name(tags, stem) if kit else "")
         if kit is None:
             return
         shared, overrides = list(self._slots_of(kit.Parameters, ())), list[_Slot]()
@@ -286,13 +366,37 @@ class Form:
             # The shared value is optional if the nodes have their own.
             is_overridden = any(other.path[2:] == slot.path and other.field.value for other in overrides)
             if slot.path not in per_node:
-                yield _change(slot, required=slot.field.required and not is_overridden)
-        yield _change(
-            dependencies, section="", choices=[other for other in hierarchy.resource if other != tag]
-        )
+                section = "" if slot.field.key in _MAIN_KEYS.get(kind, ()) else slot.field.section
+                yield _change(slot, required=slot.field.required and not is_overridden, section=section)
+        checks = list(self._slots_of(health_check.HealthCheckTable, (health_check.KEY,), health_check.KEY))
+        if kind == "track" and self._is_new:  # This kit consists of its health check.
+            yield _change(checks.pop(0), section="", required=True)
+        foreign = {
+            other: name
+            for name, outline in self._outline.hierarchy.items()
+            for other in outline.resource
+            if outline is not hierarchy and other not in hierarchy.resource
+        }
+        own = [other for other in hierarchy.resource if other != tag]
+        yield _change(dependencies, section="", choices=[*own, *foreign], notes=foreign)
         yield from common
-        yield from self._slots_of(health_check.HealthCheckTable, (health_check.KEY,), health_check.KEY)
+        yield from checks
         yield from overrides
+
+    def _translate(self, slot: _Slot) -> _Slot:
+        """Add the translations of its help to the slot of a main field."""
+        if slot.field.section or slot.field.key == NEW:
+            return slot
+        subject, path = self._table[0], slot.path
+        if subject == "comm_path" and slot.field.node:
+            path = ("address",)
+        elif self._table[2:3] == ("resource",) or path[0] == "resource":
+            tag = str(self._table[3] if self._table[2:] else path[1])
+            resource = self._outline.hierarchy[self._table[1]].resource.get(tag)
+            subject = resource.kit if resource else str(self._request.values.get("kit", ""))
+            path = path[path.index("node", 0 if self._table[2:] else 2) + 2 :] if slot.field.node else path
+        key = show_key(path)
+        return _change(slot, translations=translate_help(subject, key) or translate_help("resource", key))
 
     def _extension_slots(self, hierarchy: DraftHierarchy, node: str) -> Iterator[_Slot]:
         """Yield the hierarchy's nodes with `node` added, and for `node` each key that another overrides."""
@@ -356,8 +460,28 @@ def _required(key: str, hint: Any) -> Parameter:
     return Parameter(key, key, hint, required=True, default=None, description="")
 
 
-def _find_unused_name(names: Container[str]) -> str:
-    return next(name for number in itertools.count(1) if (name := f"new-{number}") not in names)
+def _name_slot(proposal: str) -> _Slot:
+    return _Slot(FormField(key=NEW, value=proposal, required=True), (NEW,), _required(NEW, str))
+
+
+def _find_unused_name(names: Container[object], stem: str) -> str:
+    numbered = (f"{stem}-{number}" for number in itertools.count(2))
+    return next(name for name in itertools.chain([stem], numbered) if name not in names)
+
+
+def _find_culprit(slots: Sequence[_Slot], values: Mapping[str, Entry], problem: Problem) -> _Slot:
+    """Return the field to blame for a problem of its table, preferably one whose value the error quotes."""
+    words = {word.strip(".,`()") for word in problem.message.split()}
+
+    def rank(slot: _Slot) -> tuple[bool, ...]:
+        entry = values.get(slot.field.key, slot.field.value)
+        items = [entry or slot.field.default] if isinstance(entry, str) else entry
+        # An address is named without its prefix length.
+        is_named = any(item and {item, item.rpartition("/")[0] or item} & words for item in items)
+        is_parameter = slot.field.key not in {NEW, "kit", "depends_on"}
+        return is_parameter, is_named, slot.field.required, bool(entry)
+
+    return max(slots, key=rank)
 
 
 def _change(slot: _Slot, **changes: Any) -> _Slot:

@@ -165,6 +165,17 @@ def altered_resources(before: Config, after: Config) -> tuple[Tag, ...]:
     )
 
 
+def moved_resources(before: Config, after: Config) -> list[Tag]:
+    """Return the tags of the resources that `after` moves into another hierarchy that already exists."""
+    homes = {resource.tag: spec.name for spec in before.cluster.hierarchies for resource in spec.resources}
+    return [
+        resource.tag
+        for spec in after.cluster.hierarchies
+        for resource in spec.resources
+        if spec.name in homes.values() and homes.get(resource.tag, spec.name) != spec.name
+    ]
+
+
 async def _run_new_checks(
     kits: Mapping[Tag, Kit[Any]],
     probes: Mapping[Tag, Probe],

@@ -229,6 +229,12 @@ class FakeAgent:
     async def forecast_interruptions(self, text: str | None, name: str = "") -> list[Any]:
         return []
 
+    def running_hierarchies(self) -> list[str]:
+        return []
+
+    def host_region(self) -> str | None:
+        return None
+
     def watched(self) -> MonitoringStatus:
         return self.watched_state
 

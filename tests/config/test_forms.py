@@ -200,7 +200,7 @@ def test_every_kit_has_a_form_that_reports_each_missing_value_at_its_field():
 
 def test_third_party_kit_gets_typed_fields_and_values():
     found = fields(ADDED, values={"kit": "ours"})
-    assert list(found)[:4] == [NEW, "kit", "service", "depends_on"]
+    assert list(found)[:4] == ["kit", NEW, "service", "depends_on"]
     assert (found["service"].suggest, found["service"].help) == ("unit", "The service.")
     assert (found["level"].choices, found["ports"].value, found["ratio"].default) == (["1", "2"], [], "0.5")
     entries = {"service": "7", "ratio": "0.25", "ports": ["80", "443"], "level": "2", "labels": ["a b=1"]}

@@ -84,12 +84,12 @@ def survey(_request: object, state_dir: Path) -> HostReport:
 class ReferenceCluster:
     """The agents db-01 and db-02, and the console of db-01."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, tables: str = "") -> None:
         self.home, self.url = home, f"http://{ports.HOST}:{ports.FIRST_PORT}"
         self.running, self.settings = set[tuple[str, str]](), None
         text = write_config(home, dead_after="30s").read_text().partition("[hierarchy.app]")[0].rstrip()
         text = text.replace('"inside"', '"garoon"').replace('"50ms"', '"500ms"').replace(".lo", ".eni-")
-        self.text = text.replace("\na = ", "\ndb-01 = ").replace("\nb = ", "\ndb-02 = ") + "\n"
+        self.text = text.replace("\na = ", "\ndb-01 = ").replace("\nb = ", "\ndb-02 = ") + "\n" + tables
 
     async def run(self) -> None:
         """Run both agents and the console until cancelled."""
@@ -118,12 +118,12 @@ class ReferenceCluster:
 
 
 @contextmanager
-def reference_cluster(home: Path) -> Iterator[ReferenceCluster]:
-    """Run the cluster in a thread for the duration of the block."""
+def reference_cluster(home: Path, tables: str = "") -> Iterator[ReferenceCluster]:
+    """Run the cluster in a thread for the duration of the block. `tables` are added to its configuration."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ports, "FIRST_PORT", free_port(consecutive=2))
         patch.setattr(actions, "execute", survey)
-        cluster, created = ReferenceCluster(home), set[str]()
+        cluster, created = ReferenceCluster(home, tables), set[str]()
         for kind in {table["kit"] for table in HIERARCHY["resource"].values()}:
             patch.setitem(kits()._loaded, kind, stand_in(kits()[kind], cluster.running, created))
         with server_thread(cluster.run(), wait_until_port_listens(ports.FIRST_PORT)):

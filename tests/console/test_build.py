@@ -1,11 +1,17 @@
-"""Browser tests for the Configuration screen, against real agents."""
+"""Browser tests for the Configuration screen, against real agents.
+
+Set KAGE_PICTURES to a directory to save screenshots there.
+"""
 
 from __future__ import annotations
 
+import os
 import tomllib
 
 import pytest
 
+from agent.core.phrases import message
+from agent.i18n import texts
 from tests.console.browser_pages import ConsolePage, page_problems
 from tests.console.reference_cluster import (
     HIERARCHY,
@@ -25,6 +31,16 @@ def cluster(tmp_path):
         yield running
 
 
+def layout_problems(window, name):
+    """Yield the overflows and the accessibility violations of the page and of its open dialog."""
+    window.page.set_viewport_size({"width": 320, "height": 800})
+    if window.page.evaluate(
+        "[...document.querySelectorAll('dialog')].some(d => d.scrollWidth > d.clientWidth)"
+    ):
+        yield f"the dialog of {name} is too wide"
+    yield from page_problems(window, name, check_accessibility=True)
+
+
 @pytest.mark.parametrize(
     ("language", "checks_layout"),
     [
@@ -39,12 +55,7 @@ def test_reference_hierarchy_is_built_by_keyboard_without_toml(cluster, browser,
 
     def look(name):
         if checks_layout:
-            window.page.set_viewport_size({"width": 320, "height": 800})
-            if window.page.evaluate(
-                "[...document.querySelectorAll('dialog')].some(d => d.scrollWidth > d.clientWidth)"
-            ):
-                problems.append(f"the dialog of {name} is too wide")
-            problems.extend(page_problems(window, name, check_accessibility=True))
+            problems.extend(layout_problems(window, name))
 
     build_reference_hierarchy(Keyboard(window.page, language), look)
     window.page.close()
@@ -107,6 +118,80 @@ def test_text_stays_text_and_stale_draft_is_refused(cluster, browser):
     for text in cluster.files():
         resource = tomllib.loads(text)["hierarchy"]["app"]["resource"]["web"]
         assert (resource["info"], resource["check_failures"]) == (MARKUP, 5)
+
+
+SCRIPT = {"kit": "generic", "restore": "/a", "remove": "/b"}
+
+
+def hierarchy_toml(name):
+    table = "".join(f'{key} = "{value}"\n' for key, value in {**SCRIPT, "id": name}.items())
+    return f'[hierarchy.{name}]\nnodes = ["db-01", "db-02"]\n[hierarchy.{name}.resource.{name}-app]\n{table}'
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("language", ["en", "ja"])
+@pytest.mark.timeout(600)
+def test_forms_guide_a_change_and_its_review_shows_what_clients_notice(tmp_path, browser, language):
+    vip = '[hierarchy.web.resource.vip]\nkit = "ip"\naddress = "10.1.0.10/32"\ndevice = "eth0"\n'
+    with reference_cluster(tmp_path, hierarchy_toml("web") + vip + hierarchy_toml("db")) as cluster:
+        wait_until(lambda: len(cluster.running) == 3, 120)
+        window = ConsolePage(browser, cluster, "administrator", locale=language)
+        page, user, problems = window.page, Keyboard(window.page, language), []
+        window.go_to("configuration")
+
+        def look(name):
+            problems.extend(layout_problems(window, name))
+            if directory := os.environ.get("KAGE_PICTURES"):
+                page.set_viewport_size({"width": 760, "height": 1000})
+                page.screenshot(path=f"{directory}/{language}-{name}.png")
+
+        user.open("add-hierarchy")
+        user.fill({"*": "new", "nodes": ["db-01"]})
+        user.confirm()
+        window.wait_for(user.text("hierarchy-empty"))
+        user.open("add-resource", "new")
+        user.fill({"kit": "generic"})
+        page.wait_for_selector("[name=quick_check]:visible")
+        assert page.input_value("[name='*']") == "generic-new"
+        assert page.get_attribute("#field-restore-help span", "lang") == language
+        user.press(user.text("save-to-draft"))
+        page.locator("#field-restore-error", has_text=user.text("field-missing")).wait_for()
+        look("missing")
+        user.fill({"id": "new", "restore": "/a", "remove": "/b"})
+        user.confirm()
+
+        user.open("dependencies", "web-app")
+        user.fill({"depends_on": ["db-app"]})
+        user.press(user.text("save-to-draft"))
+        page.wait_for_selector("[name=depends_on][aria-invalid=true]")
+        look("refused")
+        user.press(user.text("wait-instead", names="db"))
+        page.wait_for_selector("dialog", state="detached")
+        user.open("delete", "vip")
+        user.confirm("delete-from-draft")
+        user.open("review")
+        page.wait_for_selector("dialog .main:enabled")
+        effects = dict(text.split("\n", 1) for text in page.locator(".effect").all_inner_texts())
+        lost = message("clients-lose-entry", entries=["10.1.0.10"], hierarchy="web", tag="vip")
+        assert texts(language).render(lost) in effects["web"]
+        assert user.text("plan-no-outage") in effects["db"]
+        assert user.text("plan-no-clients") in effects["new"]
+        look("review")
+        user.press(user.text("keep-editing"))
+
+        user.open("dependencies", "db-app")
+        user.fill({"depends_on": ["generic-new"]})
+        user.confirm()
+        window.wait_for(user.text("join-done", absorbed="new", name="db"))
+        look("joined")
+        user.open("review")
+        user.confirm("apply")
+        window.wait_for(user.text("draft-unchanged"))
+        wait_until(lambda: {tag for _, tag in cluster.running} == {"web-app", "db-app", "generic-new"})
+        page.close()
+        hierarchies = tomllib.loads(cluster.files()[1])["hierarchy"]
+    assert (list(hierarchies), hierarchies["web"]["waits_for"]) == (["web", "db"], ["db"])
+    assert problems + window.errors == []
 
 
 APP = """[hierarchy.app]

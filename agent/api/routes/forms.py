@@ -60,7 +60,9 @@ class FormEndpoints:
     async def edit(self, request: Request) -> Response:
         """Respond with the draft that results from the submitted form."""
         active = self._reports.active_config()
-        return await self._respond(request, lambda form: form.submit(active))
+        running = self._reports.running_hierarchies()
+        region = self._reports.host_region()
+        return await self._respond(request, lambda form: form.submit(active, running, region))
 
     async def _respond(self, request: Request, work: Callable[[Form], object]) -> Response:
         hint = 'send {"text": "…", "table": ["hierarchy", "NAME"]}'

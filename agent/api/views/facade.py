@@ -54,6 +54,7 @@ from agent.config.redaction import resource_parameters
 from agent.config.resolve.workers import is_worker
 from agent.config.schema.rules import RuleTable
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.locations import in_service
 from agent.core.policy.conditions import may_be_clone
 from agent.executor.check_runner import MAX_CHECK_S
 from agent.plan.outcome import HierarchyOutcome
@@ -237,6 +238,14 @@ class Facade:
     def active_config(self) -> Config:
         """Return this node's active configuration, which is immutable."""
         return self._agent.config
+
+    def running_hierarchies(self) -> list[HierarchyId]:
+        """Return the hierarchies that are or may be in service on any node."""
+        return list(in_service(self._agent.node))
+
+    def host_region(self) -> str | None:
+        """Return the AWS region of this host, if it is known to be an EC2 instance."""
+        return machine.region if (machine := self._agent.machine()) else None
 
     def parameters(self, tag: str, role: str) -> dict[str, dict[str, str]]:
         """Return the kit parameters of a configured resource on each node, as `role` may see them."""

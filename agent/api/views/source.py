@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from agent.aws.metadata import Machine
 from agent.comm.comm import Comm
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId, Tag
@@ -36,6 +37,7 @@ class ReportSource:
     progress_of: Callable[[Tag], str]  # Returns the progress of a resource's running action.
     footprint_of: Callable[[HierarchyId, Tag], Footprint | None] = lambda _name, _tag: None
     list_operations: Callable[[], list[OperationRecord]] = list
+    machine: Callable[[], Machine | None] = lambda: None  # Returns the cached identity of the EC2 instance.
 
     @property
     def config(self) -> Config:

@@ -313,7 +313,8 @@ def _check_dependencies(draft: HierarchyDraft, owners: Mapping[str, str], proble
                 problems.add(
                     where,
                     f"cannot depend on {show(child)}, which belongs to hierarchy {show(owners[child])}. Each "
-                    "hierarchy fails over as a unit, so put both resources in the same hierarchy.",
+                    "hierarchy fails over as a unit. To join the two, stop one that has no mirror, and move "
+                    "its resources into the other. To only start in order, on any nodes, use waits_for.",
                 )
             else:
                 hint = "" if problems.has_many else did_you_mean(child, draft.resources)

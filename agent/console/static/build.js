@@ -7,7 +7,7 @@ import { Form } from "./form.js";
 import { CommandResult } from "./overview.js";
 import { shape } from "./shapes.js";
 import { Labelled, Scrollable, tableHead } from "./table.js";
-import { t } from "./words.js";
+import { catalogue, eventText, t } from "./words.js";
 
 const NEW = "*"; // Stands for the name of a new table.
 
@@ -38,6 +38,25 @@ export function suggestions(hosts, { suggest, node }) {
   return [...notes].map(([value, texts]) => [value, texts.join(t("comma"))]);
 }
 
+/** Convert the errors of a submitted form to the result that `Form` expects. `only` is the key of the one visible field, if any. */
+function describeRejection(draft, fields, values, only) {
+  const isMissing = (key) => fields.some((field) => field.key === key && field.required) && values[key]?.length === 0;
+  const errors = Object.entries(draft.errors);
+  const rejection = {
+    errors: Object.fromEntries(errors.map(([key, text]) => [key, isMissing(key) ? { text: t("field-missing") } : text])),
+    error: errors.filter(([key]) => only && key !== only).map((pair) => pair.join(": ")).join(" "),
+  };
+  if (!draft.join_refusal) return rejection;
+  const remedy = { text: t("wait-instead", { names: draft.wait_for }), option: draft.wait_for };
+  return { ...rejection, errors: { ...rejection.errors, depends_on: eventText({ phrase: draft.join_refusal, text: draft.errors.depends_on }) }, remedies: { depends_on: remedy } };
+}
+
+/** Return a field's help in the user's language if the agent has a translation, and otherwise in English. */
+function localizedHelp({ help, translations }) {
+  const translated = translations?.[catalogue.language];
+  return translated ? { help: translated, helpLang: catalogue.language } : { help, helpLang: "en" };
+}
+
 /** The form for one table of the draft. `request` selects it, and `described` are its fields in the draft `source`.
  * The edit keeps the base of that draft, so that a form can never undo a change that was loaded while it opened. */
 function TableForm({ model, heading, lead, request, source, described, only }) {
@@ -49,18 +68,20 @@ function TableForm({ model, heading, lead, request, source, described, only }) {
     const response = await fetchReport(model, "/v1/config/form", { ...body, values: { kit } });
     if (chosenKit.current === kit) setFields(response.error ? described : response);
   };
-  const submit = async (values) => {
-    const draft = await fetchReport(model, "/v1/config/edit", { ...body, values });
+  const submit = async (values, waitFor) => {
+    const draft = await fetchReport(model, "/v1/config/edit", { ...body, values, wait_for: waitFor });
     if (draft.error) return draft;
-    const errors = Object.entries(draft.errors);
-    if (errors.length) return { ...draft, error: errors.filter(([key]) => only && key !== only).map((pair) => pair.join(": ")).join(" ") };
+    if (Object.keys(draft.errors).length) return describeRejection(draft, fields, values, only);
+    if (draft.joined) model.showResult(t("join-done", { absorbed: draft.absorbed, name: draft.joined }));
     model.set({ draft: { ...draft, base: source.base, isOutdated: model.draft.isOutdated || model.draft.base?.text !== source.base.text } });
     if (request.delete) setTimeout(() => document.getElementById("draft").focus()); // The button that opened the dialog is gone.
     return null;
   };
   const shown = fields.filter(({ key }) => !only || key === only).map((field) => ({
     ...field,
-    ...(field.key === NEW && { label: t(request.table.length > 2 ? "field-tag" : "field-name") }),
+    ...localizedHelp(field),
+    ...(field.key === NEW && { label: t(request.table.length > 2 ? "field-tag" : "field-name"), isKept: true }),
+    ...(Object.keys(field.notes ?? {}).length > 0 && { hint: t("field-other-hierarchy") }),
     ...(field.key === "kit" && { onChange: chooseKit }),
     ...(field.suggest && { suggestions: suggestions(model.hosts ?? {}, field) }),
     group: field.section && t(`section-${field.section}`, field),
@@ -111,12 +132,15 @@ function Review({ model }) {
 const Discard = ({ model }) => html`<${Dialog} model=${model} heading=${t("discard-edits")} confirm=${{ text: t("discard"), submit: () => loadDraft(model) }} cancelLabel=${t("keep-editing")} />`;
 
 function DraftState({ model }) {
-  const { problems, isOutdated } = model.draft;
+  const { problems, outline, isOutdated } = model.draft;
   const isEdited = hasDraft(model);
+  // The agent's advice for an empty hierarchy is about TOML.
+  const emptyKeys = Object.entries(outline.hierarchy).filter(([, { resource }]) => !Object.keys(resource).length).flatMap(([name]) => [`hierarchy.${name}`, `hierarchy."${name}"`]);
+  const problem = ({ key, message }) => html`<li key=${key + message}>${shape("isu")} <code>${key}</code> ${emptyKeys.includes(key) ? t("hierarchy-empty") : html`<span lang="en">${withCode(message)}</span>`}</li>`;
   return html`<div class="draft" id="draft" tabindex="-1"><div class="row"><span role="status">${isOutdated && html`${shape("isu")} `}${t(isOutdated ? "draft-outdated" : isEdited ? "draft-edited" : "draft-unchanged")}</span>
     <button type="button" class="btn main" disabled=${!isEdited} onClick=${() => model.set({ dialog: { Box: Review } })}>${t("review")}…</button>
     <button type="button" class="btn" disabled=${!isEdited && !isOutdated} onClick=${() => model.set({ dialog: { Box: Discard } })}>${t("discard")}…</button></div>
-    <ul class="remarks" lang="en">${problems.map(({ key, message }) => html`<li key=${key + message}>${shape("isu")} <code>${key}</code> ${withCode(message)}</li>`)}</ul><${CommandResult} model=${model} /></div>`;
+    <ul class="remarks">${problems.map(problem)}</ul><${CommandResult} model=${model} /></div>`;
 }
 
 export function Build({ model }) {

@@ -15,14 +15,14 @@ function Control({ field, value, onValue, ...attributes }) {
   if (typeof value === "boolean") return html`<input type="checkbox" ...${attributes} checked=${value} onChange=${() => onValue(!value)} />`;
   if (field.choices) {
     const choices = new Set(["", ...field.choices, value]);
-    return html`<select ...${shared}>${[...choices].map((choice) => html`<option key=${choice} value=${choice}>${choice || "–"}</option>`)}</select>`;
+    return html`<select ...${shared}>${[...choices].map((choice) => html`<option key=${choice} value=${choice}>${choice || "–"}${Object.hasOwn(field.notes ?? {}, choice) && ` (${field.notes[choice]})`}</option>`)}</select>`;
   }
   // An input would drop the line breaks.
   if (/[\r\n]/.test(field.value)) return html`<textarea ...${shared} rows="3" spellcheck=${false}></textarea>`;
   return html`<input ...${shared} list=${field.suggestions && `field-${field.key}-list`} autocomplete="off" autocapitalize="none" spellcheck=${false} />`;
 }
 
-function Field({ field, value, error, onValue }) {
+function Field({ field, value, error, remedy, onValue }) {
   const [isRevealed, setRevealed] = useState(false);
   const id = `field-${field.key}`;
   const label = field.label ?? field.key;
@@ -38,40 +38,43 @@ function Field({ field, value, error, onValue }) {
     ${field.secret && !isRevealed && !error ? html`<button type="button" class="plain" id=${id} aria-label=${`${t("show-values")} ${label}`} onClick=${() => setRevealed(true)}>${t("show-values")}</button>` : controls}
     ${field.suggestions && html`<datalist id="${id}-list">${field.suggestions.map(([suggestion, note]) => html`<option key=${suggestion} value=${suggestion}>${note}</option>`)}</datalist>`}
     <${ErrorText} id="${id}-error" error=${error === t("field-invalid") ? { text: error } : error} />
-    <p class="soft" id="${id}-help" lang=${field.label ? undefined : "en"}>${withCode(field.help ?? "")}${facts.length > 0 && html` <i>${facts.join("; ")}</i>`}</p></div>`;
+    ${remedy && html`<button type="button" class="btn" onClick=${remedy.onClick}>${remedy.text}</button>`}
+    <p class="soft" id="${id}-help"><span lang=${field.helpLang ?? (field.label ? undefined : "en")}>${withCode(field.help ?? "")}</span>${field.hint && ` ${field.hint}`}${facts.length > 0 && html` <i lang="en">${facts.join("; ")}</i>`}</p></div>`;
 }
 
 /** Render a form in a dialog.
- * Each of `fields` is {key, value}, optionally with label, help, expected, default, required, choices, suggestions
+ * Each of `fields` is {key, value}, optionally with label, help, helpLang, hint, expected, default, required, choices, notes (by choice), suggestions
  * ([value, note] pairs), secret and group. `value` is a string, a boolean, or an array for a list. The fields of a group are collapsed
- * under that title unless one has a value or an error. A field with `onChange` starts the fields after it afresh.
+ * under that title unless one has a value or an error. A field with `onChange` starts the fields after it afresh, except those with `isKept`.
  * `submit` gets the entries by key, and resolves to nothing on success, or else to {errors, error}: by key, and for the form.
- * An error is English text, or {text, lang}.
+ * An error is English text, or {text, lang}. The result's `remedies` are {text, option} by key: buttons that call `submit` again with that option.
  * `confirm` is that of `Dialog`, without `submit`. */
 export function Form({ model, heading, fields, confirm, submit, children }) {
   const form = useRef(null);
   const [entries, setEntries] = useState({});
-  const [{ errors = {}, error, isBusy }, setResult] = useState({});
+  const [{ errors = {}, remedies = {}, error, isBusy }, setResult] = useState({});
   useEffect(() => { form.current.querySelector("[aria-invalid=true]")?.focus(); }, [JSON.stringify(errors)]);
   const entryOf = (field) => (Object.hasOwn(entries, field.key) && typeof entries[field.key] === typeof field.value ? entries[field.key] : field.value);
   const errorOf = (field) => (Object.hasOwn(errors, field.key) ? errors[field.key] : "");
   // An edited list loses its empty rows. Any other list keeps its empty items, such as an argument of a command.
   const values = Object.fromEntries(fields.map((field) => [field.key, Array.isArray(field.value) && entryOf(field) !== field.value ? entryOf(field).filter(Boolean) : entryOf(field)]));
-  const onSubmit = async (event) => {
+  const onSubmit = async (event, option) => {
     event.preventDefault();
     if (isBusy) return;
     setResult({ isBusy: true });
-    const rejection = await submit(values);
+    const rejection = await submit(values, option);
     if (rejection) setResult(rejection);
     else form.current?.closest("dialog").close();
   };
   const renderField = (field) => {
     const onValue = (value) => {
-      const kept = field.onChange ? Object.fromEntries(fields.slice(0, fields.indexOf(field)).map((earlier) => [earlier.key, entryOf(earlier)])) : entries;
+      const keptKeys = fields.filter(({ isKept }, index) => isKept || index < fields.indexOf(field)).map(({ key }) => key);
+      const kept = field.onChange ? Object.fromEntries(Object.entries(entries).filter(([key]) => keptKeys.includes(key))) : entries;
       setEntries({ ...kept, [field.key]: value });
       field.onChange?.(value);
     };
-    return html`<${Field} key=${field.key} field=${field} value=${entryOf(field)} error=${errorOf(field)} onValue=${onValue} />`;
+    const remedy = Object.hasOwn(remedies, field.key) && { text: remedies[field.key].text, onClick: (event) => onSubmit(event, remedies[field.key].option) };
+    return html`<${Field} key=${field.key} field=${field} value=${entryOf(field)} error=${errorOf(field)} remedy=${remedy} onValue=${onValue} />`;
   };
   const inGroup = (title) => fields.filter(({ group = "" }) => group === title);
   // A group with an error opens even if the user has closed it.
