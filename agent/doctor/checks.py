@@ -140,6 +140,7 @@ def _check_source_routing(facts: DoctorFacts) -> Iterable[DoctorVerdict]:
 
 
 ACCOUNT, ZONE_OUTAGES = "account", "zone outages"
+FIREWALL = "firewall"
 # These checks concern ownership and quorum, in which a worker has no part.
 VOTER_CHECKS = frozenset({"last-means", "watchdog", "cold-starts", "outage-tolerance", "zones", "zone-votes"})
 AWS_GROUPS = (ACCOUNT, ZONE_OUTAGES)  # These groups apply only to a configuration that uses AWS.
@@ -173,7 +174,7 @@ CHECKS = (
         _check_address_retention,
     ),
     DoctorCheck(
-        "firewall",
+        FIREWALL,
         "host",
         "the current rules of firewalld and ufw allow the ports of the nodes and of the web console",
         lambda facts: require_fact(facts.firewalls) or [ok("neither firewalld nor ufw is active")],

@@ -28,6 +28,8 @@ from recovery_kits.linux.ruleset import VIRTUAL_DEVICE, Packet, Trace, trace
 _AGENT_TRAFFIC = [row for row in NODE_TRAFFIC if row.is_agent]
 _ZONE_CHAIN = re.compile(r"(?:filter_)?IN_(?!policy_)(.+?)(?:_(?:pre|log|deny|allow|post))?")
 _DENYING_CHAIN = re.compile(r".*(_pre|_deny|-user-input|-user-output)")  # It precedes an added port's rule.
+# The rules that the command `ufw` adds precede these chains, and the policy.
+_UFW_CHAIN = re.compile(r"(ufw6?-(user|after|reject|skip-to-policy)-\w+)?")
 _POLICY_CHAIN = re.compile(r"(?:filter_)?(?:IN|OUT)_policy_(.+?)(?:_(?:pre|log|deny|allow|post))?")
 
 
@@ -119,7 +121,9 @@ def _check_firewall(firewall: Firewall, needs: Sequence[Need]) -> list[DoctorVer
     ):
         if found:
             ports = ", ".join(dict.fromkeys(need.describe() for need, _ in found))
-            verdicts.append(verdict(text.format(firewall.name, ports), _describe_remedy(firewall, found)))
+            remedy = _describe_remedy(firewall, found)
+            condition = "if the nodes cannot connect, " if verdict is unknown else ""
+            verdicts.append(verdict(text.format(firewall.name, ports), condition + remedy))
     return verdicts or [ok(f"{firewall.name} allows the cluster's ports")]
 
 
@@ -157,7 +161,7 @@ def _list_packets(need: Need, devices: dict[Address, str]) -> Iterator[Packet]:
 
 
 def _trace_packet(firewall: Firewall, packet: Packet) -> list[Trace]:
-    return list(trace(packet, firewall.read_chains(is_ipv6=packet.is_ipv6)))
+    return [fate for chains in firewall.read_tables(is_ipv6=packet.is_ipv6) for fate in trace(packet, chains)]
 
 
 def _describe_remedy(firewall: Firewall, found: Iterable[tuple[Need, list[Trace]]]) -> str:
@@ -165,16 +169,19 @@ def _describe_remedy(firewall: Firewall, found: Iterable[tuple[Need, list[Trace]
     commands = list[str]()
     options = dict[str, list[str]]()  # by zone
     obstacles = list[str]()
-    for need, drops in found:
-        chains = [chain for fate in drops for chain in fate.dropped_in]
-        is_denied = any(map(_DENYING_CHAIN.fullmatch, chains))
-        zones = [match[1] for fate in drops for match in map(_ZONE_CHAIN.fullmatch, fate.visited) if match]
-        policies = [match[1] for match in map(_POLICY_CHAIN.fullmatch, chains) if match]
+    for need, fate in ((need, fate) for need, drops in found for fate in drops):
+        is_denied = any(map(_DENYING_CHAIN.fullmatch, fate.dropped_in))
+        zones = [match[1] for match in map(_ZONE_CHAIN.fullmatch, fate.visited) if match]
         if firewall.name == UFW:
-            commands.append(_format_ufw_command(need, is_denied=is_denied))
-        elif policies or not zones:
-            obstacles += [f"the policy {name}" for name in policies] or [
-                f"the chain {name}" for name in chains
+            others = [chain for chain in fate.dropped_in if not _UFW_CHAIN.fullmatch(chain)]
+            obstacles += [f"the iptables chain {chain} (see /etc/ufw/before*.rules)" for chain in others]
+            if others != fate.dropped_in:
+                commands.append(_format_ufw_command(need, is_denied=is_denied))
+        elif policies := [match[1] for match in map(_POLICY_CHAIN.fullmatch, fate.dropped_in) if match]:
+            obstacles += [f"the policy {name}" for name in policies]
+        elif not zones:
+            obstacles += [
+                f"the chain {chain or fate.chain}, which belongs to no zone" for chain in fate.dropped_in
             ]
         else:
             for zone in zones:

@@ -34,23 +34,29 @@ class Firewall:
         self.name = name
         self._read_once = cache(self._read)
 
-    def read_chains(self, *, is_ipv6: bool) -> Chains:
-        """Return the chains that filter one address family, or raise FactUnavailableError."""
+    def read_tables(self, *, is_ipv6: bool) -> list[Chains]:
+        """Return the tables that filter one address family, or raise FactUnavailableError."""
         return self._read_once(is_ipv6)
 
-    def _read(self, is_ipv6: bool) -> Chains:
+    def _read(self, is_ipv6: bool) -> list[Chains]:
         if os.geteuid() != 0:
             raise FactUnavailableError("only root can read its rules", "run the command with sudo")
-        if self.name == FIREWALLD:
-            ruleset = _read_output("nft", "--stateless", "list", "ruleset")
-            if table := re.search(r"^table inet firewalld \{.*?^\}", ruleset, re.MULTILINE | re.DOTALL):
-                return parse_tables(inline_sets(table[0]))["inet firewalld"]
-        # These programs also cover the legacy backend, and ufw does not depend on nft.
+        tables = _read_firewalld_tables() if self.name == FIREWALLD else []
+        # iptables has ufw's rules and firewalld's direct rules, also with its legacy backend.
         program = "ip6tables" if is_ipv6 else "iptables"
-        saved = _read_output(f"{program}-save", "-t", "filter")
-        return parse_translation(
-            _read_output(f"{program}-restore-translate", "-f", "/proc/self/fd/0", text=saved)
-        )
+        if not tables or find_program(f"{program}-restore-translate"):
+            saved = _read_output(f"{program}-save", "-t", "filter")
+            translated = _read_output(f"{program}-restore-translate", "-f", "/proc/self/fd/0", text=saved)
+            tables.append(parse_translation(translated))
+        return tables
+
+
+def _read_firewalld_tables() -> list[Chains]:
+    ruleset = _read_output("nft", "--stateless", "list", "ruleset")
+    if "table inet firewalld_policy_drop " in ruleset:
+        raise FactUnavailableError("it is reloading, or in panic mode", "see `firewall-cmd --query-panic`")
+    table = re.search(r"^table inet firewalld \{.*?^\}", ruleset, re.MULTILINE | re.DOTALL)
+    return list(parse_tables(inline_sets(table[0])).values()) if table else []
 
 
 def find_active_firewalls() -> Iterator[Firewall]:

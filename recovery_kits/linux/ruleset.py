@@ -30,6 +30,7 @@ _CONDITION = re.compile(
     r"\b(ct state|ct status|\w+ dport|meta l4proto|ip protocol|meta nfproto|ip6? [sd]addr|fib daddr type|"
     r"[io]if(?:name)?) (!= )?(\{.*?\}|[^\s.@&<>!]\S*)"
 )
+_TCP_FLAGS = re.compile(r"\btcp flags (?:(!= )?(\S+) / (\S+)|& \((.*?)\) (?:(!=) |== )?(\S+))")
 _RETURN = ("return", "")
 
 Chains = Mapping[str, str]  # the text of each chain of one table
@@ -54,7 +55,7 @@ class Trace(NamedTuple):
 
     chain: str
     may_pass: bool
-    dropped_in: list[str]  # The chains that may drop the packet. The policy counts as the base chain's.
+    dropped_in: list[str]  # The chains that may drop the packet. "" stands for the policy.
     visited: list[str]
 
 
@@ -93,7 +94,7 @@ def _trace_from(packet: Packet, chains: Chains, start: str, *, policy: str) -> T
                 return frozenset(verdicts)
         return frozenset({*verdicts, _RETURN})
 
-    verdicts = {(policy, start) if verdict == _RETURN else verdict for verdict in walk(start)}
+    verdicts = {(policy, "") if verdict == _RETURN else verdict for verdict in walk(start)}
     drops = {(verdict, chain) for verdict, chain in verdicts if verdict in {"drop", "reject"}}
     return Trace(start, verdicts != drops, sorted({chain for _, chain in drops}), visited)
 
@@ -114,9 +115,15 @@ def _matches(packet: Packet, conditions: str) -> bool | None:
     conditions = _SET_UPDATE.sub("unknown", conditions)
     other_protocol = "udp" if packet.protocol == "tcp" else "tcp"
     other_family = "ip" if packet.is_ipv6 else "ip6"
-    foreign = rf"{other_family} \w+|(?:icmp|icmpv6|rt) type|{other_protocol} [sd]port"
+    foreign = rf"{other_family} \w+|(?:icmp|icmpv6|rt) type|{other_protocol} (?:[sd]port|flags)"
     if re.search(rf"(?:^| )(?:{foreign}) ", conditions):
         return False
+    if flags := _TCP_FLAGS.search(conditions):
+        expected = {"syn"} & set(re.findall(r"\w+", flags[3] or flags[4]))  # The packet has only this flag.
+        is_equal = set(re.findall(r"\w+", flags[2] or flags[6])) - {"0x0"} == expected
+        if is_equal == bool(flags[1] or flags[5]):
+            return False
+        conditions = conditions.replace(flags[0], "")
     if " . " in conditions:  # A concatenation.
         return None
     results: list[bool | None] = [None] if _CONDITION.sub("", conditions).strip() else []

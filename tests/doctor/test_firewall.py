@@ -68,7 +68,7 @@ FIREWALLD = """table inet firewalld {
 @pytest.fixture
 def check(monkeypatch):
     def run(name, chains, needs):
-        active = SimpleNamespace(name=name, read_chains=lambda is_ipv6: chains)
+        active = SimpleNamespace(name=name, read_tables=lambda is_ipv6: [chains])
         monkeypatch.setattr(firewall, "find_active_firewalls", lambda: [active])
         monkeypatch.setattr(firewall, "_list_devices", lambda: {ip_address("10.0.3.4"): "eth0"})
         return [(verdict.outcome.value, verdict.text, verdict.remedy) for verdict in check_firewalls(needs)]
@@ -103,6 +103,9 @@ def test_only_a_new_node_that_can_have_data_gets_the_ports_of_future_mirrors(nod
         ("ip saddr 10.0.6.4 accept", "problem", "ok"),
         ("meta mark 0x1 accept", "unknown", "ok"),
         ("meta mark 0x1 drop\n\t\taccept", "unknown", "ok"),
+        ("tcp flags & (fin | syn | rst | ack) != syn drop\n\t\taccept", "ok", "ok"),
+        ("tcp flags 0x0 / fin,syn,rst,psh,ack,urg drop\n\t\taccept", "ok", "ok"),
+        ("tcp flags syn / fin,syn,rst,ack accept", "problem", "problem"),
         ("meta mark 0x1 drop", "problem", "problem"),
     ],
 )

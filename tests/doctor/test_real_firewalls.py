@@ -76,6 +76,8 @@ UFW_RULES = [
     ("ufw allow in on eth0 to any port PORT", True),
     ("ufw allow in on eth1 to any port PORT", False),
     (f"ufw deny from {PEER} to any port PORT proto tcp; ufw allow PORT", False),
+    ("iptables -I INPUT -p tcp --tcp-flags ALL NONE -j DROP; ufw allow PORT", True),
+    ("iptables -I INPUT -p tcp ! --syn -m conntrack --ctstate NEW -j DROP; ufw allow PORT", True),
     ("ufw default deny outgoing", False, "out"),
     ("ufw default allow incoming", True),
     ("ufw reject PORT/tcp", False),
@@ -120,9 +122,27 @@ def test_verdict_agrees_with_connection_and_printed_command_opens_port(host, sta
             assert observe(host, port, *options) == (True, "ok", ""), remedy
 
 
+@pytest.mark.parametrize(
+    ("start", "rule", "remedy"),
+    [
+        (START_UFW, "iptables -I ufw-before-input {}", "chain ufw-before-input"),
+        (START_FIREWALLD, "firewall-cmd --direct --add-rule ipv4 filter INPUT 0 {}", "chain INPUT"),
+    ],
+    ids=["ufw", "firewalld"],
+)
+def test_rule_that_no_command_overrides_is_named_by_its_chain(host, start, rule, remedy):
+    host.run(f"{LISTEN}\n{start}")
+    run_remedy(host, observe(host, 7500)[2])
+    host.run(rule.format("-p tcp --dport 7500 -j DROP"))
+    connects, outcome, text = observe(host, 7500)
+    assert (connects, outcome, remedy in text, "`" in text) == (False, "problem", True, False)
+
+
 def test_condition_that_cannot_be_evaluated_is_unknown(host):
     host.run(START_FIREWALLD + RICH.format("source mac=02:00:00:00:00:01 accept"))
     assert observe(host, 7500)[1] == "unknown"
+    host.run("firewall-cmd --panic-on")
+    assert observe(host, 7500)[1:] == ("unknown", "see `firewall-cmd --query-panic`")
     host.run("mv /usr/sbin/nft /root")
     assert observe(host, 7500)[1:] == ("unknown", "run `apt-get install nftables`")
 

@@ -81,7 +81,7 @@ async def compare(owner, standby, *accepted, is_new=True):
             {"ports": PORT},
             {"ports": PORT.replace("http", "ssh")},
             True,
-            "on b, run `semanage port -a -t http",
+            "if a has the right label, on b, run `semanage port -m -t http",
         ),
         ({}, {"ports": PORT}, False, "if a service needs that, on a, run `semanage port -a"),
         ({"modules": {"400/m": "x"}}, {}, True, "on a, run `semodule -X 400 --cil -E m`"),
@@ -100,6 +100,14 @@ async def test_difference_is_a_problem_if_an_enforcing_standby_permits_less(
     assert (finding.certain, finding.note) == (True, not is_problem)
     assert finding.remedy.startswith(step)
     assert await compare(owner, standby, *re.findall(r"--accept (\S+)`", finding.remedy)) == []
+
+
+@on_loop
+async def test_wider_range_of_the_standby_covers_a_port_and_further_differences_are_counted(tmp_path):
+    ports = "\n".join(PORT.replace("81 - 82", str(number)) for number in range(81, 105))
+    findings = await compare(make_host(tmp_path / "a", ports=ports), make_host(tmp_path / "b", ports=PORT))
+    assert "port 81/tcp" not in str(findings)
+    assert findings[-1].problem == "3 more SELinux settings differ"
 
 
 @on_loop
@@ -147,6 +155,12 @@ async def test_agents_report_a_lacking_boolean_and_an_earlier_release(tmp_path, 
         found = await check_now(standby)
         reported, other = (found.shortfalls, found.noted)[:: 1 if defaults == "0.6" else -1]
         assert ([item.check for item in reported], other) == (["selinux-differs"], [])
+
+        for agent, name in ((owner, "c"), (standby, "d")):
+            agent.readiness.needs.selinux.reader = make_host(tmp_path / name, **CONNECT, stored=[])
+        found = await check_now(standby)
+        (item,) = (*found.shortfalls, *found.noted)
+        assert item.remedy.startswith("on both nodes, run `setsebool -P")
 
         monkeypatch.setattr(selinux, "SELINUX_VERSION", 99)
         found = await check_now(standby)

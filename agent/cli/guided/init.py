@@ -30,7 +30,7 @@ from agent.cli.guided.conventions import (
 from agent.cli.guided.init_discovery import describe_cluster
 from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
 from agent.cli.setup import unshared_key
-from agent.cli.setup.firewall_advice import find_firewall_advice
+from agent.cli.setup.firewall_advice import find_firewall_advice, warn_about_firewall
 from agent.cli.ui.terminal import print_json_line, print_line
 from agent.comm import keys
 from agent.config.errors import ConfigError
@@ -39,7 +39,7 @@ from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.tables import PRESETS
 from agent.core.ids import NodeId
-from agent.doctor.firewall import list_needs
+from agent.doctor.firewall import Need, list_needs
 from agent.reconfig.history import HISTORY_FILE
 from agent.system.atomic_file import replace_file
 from recovery_kits.registry import kits
@@ -61,7 +61,9 @@ def init(options: Namespace) -> int:
         if cluster.second_path:
             second_path.require_routing(config)
         title = f"Cluster {cluster.name}, with the nodes {', '.join(config.cluster.nodes)}:"
-        if run_plan(title, _steps(config, discard, options, new_key=new_key), options) is not Outcome.DRY_RUN:
+        if run_plan(title, _steps(config, discard, options, new_key=new_key), options) is Outcome.DRY_RUN:
+            warn_about_firewall(_list_firewall_needs(config, options))
+        else:
             _print_next_steps(cluster, config, options)
     except StepError as error:
         return error.report()
@@ -203,6 +205,11 @@ def _create_key(path: Path, state_dir: Path, key: bytes) -> None:
     unshared_key.record(path, state_dir)
 
 
+def _list_firewall_needs(config: Config, options: Namespace) -> list[Need]:
+    node = local_node(config, options.node)
+    return list(list_needs(config, node, is_new=True)) if node else []
+
+
 def _as_sentence(remedy: str) -> str:
     return remedy[:1].upper() + remedy[1:]
 
@@ -211,14 +218,13 @@ def _print_next_steps(cluster: NewCluster, config: Config, options: Namespace) -
     missing = list(inviter.missing_nodes(config, options).values())
     offer = inviter.current_offer(options) if missing else None
     steps = [] if units.uses_systemd(options) else [units.manual_start_hint(options)]
-    if node := local_node(config, options.node):
-        advice = find_firewall_advice(list_needs(config, node, is_new=True))
-        steps += [f"On this host, {item.text}. {_as_sentence(item.remedy)}".rstrip() for item in advice]
+    advice = find_firewall_advice(_list_firewall_needs(config, options))
+    steps += [f"On this host, {item.text}. {_as_sentence(item.remedy)}".rstrip() for item in advice]
     paths = ", on both comm paths" if len(config.paths) > 1 else ""
     if missing and cluster.on_aws:
         steps.append(f"On a host with AWS administrator credentials: {setup_command(config.text)}")
     elif missing:
-        steps.append(f"Allow UDP and TCP port {cluster.port} between the nodes{paths}.")
+        steps.append(f"Allow UDP and TCP port {cluster.port} in the network between the nodes{paths}.")
     if missing:
         steps.append(f"On {' and '.join(missing)}, with the invitation below: sudo kage join")
     steps.append("On the node that runs your service: sudo kage protect UNIT")

@@ -24,7 +24,7 @@ from agent.config.model import Config
 from agent.config.resolve.workers import config_to_check, is_worker
 from agent.config.tables import RECOMMENDED_DEFAULTS
 from agent.core.ids import NodeId
-from agent.doctor.checks import ACCOUNT, DoctorCheck, run_checks, uses_aws
+from agent.doctor.checks import ACCOUNT, FIREWALL, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
 from agent.system.manual import page
 from agent.system.text import one_line
@@ -37,8 +37,8 @@ KAGE_CHECK = "check"  # The check name of the rows that report the findings of `
 def show_doctor(options: Namespace, extend: Callable[[Config, DoctorReport], None] | None = None) -> int:
     """Run `kage doctor`: run the checks of `kage check`, plus those of the host, timeouts and AWS account.
 
-    The exit code is 0 only if every result is `ok` or `warning`. `extend` adds a voter's checks from a
-    higher layer to the report.
+    The exit code is 0 only if every result is `ok` or `warning`, or a doubt about the firewall. `extend` adds
+    a voter's checks from a higher layer to the report.
     """
     source: Path = options.file or options.config
     try:
@@ -72,7 +72,10 @@ def show_doctor(options: Namespace, extend: Callable[[Config, DoctorReport], Non
     else:
         sys.stdout.write(_format_report(report))
     passing = {DoctorOutcome.OK.value, DoctorOutcome.WARNING.value}
-    return exits.OK if all(row.outcome in passing for row in report.rows) else exits.REFUSED
+    # An unusual rule cannot be accepted, and must not fail a host that has passed in an earlier release.
+    doubt = FIREWALL, DoctorOutcome.UNKNOWN.value
+    rows = [row for row in report.rows if (row.check, row.outcome) != doubt]
+    return exits.OK if all(row.outcome in passing for row in rows) else exits.REFUSED
 
 
 async def _build_report(config: Config, node: NodeId) -> DoctorReport:

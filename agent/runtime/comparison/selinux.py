@@ -81,10 +81,10 @@ class SelinuxCheck:
         if note := await self.describe_earlier_release(owner):
             return [Finding(note, "", note=True)]
         ours = await self.reader.read()
-        if ours.compute_digest() == digest and not ours.error:
-            return []
+        theirs = ours if digest else Settings()  # Equal settings may still lack persistence.
         try:
-            theirs = await self._rpc.call(owner, GET_SELINUX, None) if digest else Settings()
+            if digest not in {"", ours.compute_digest()}:
+                theirs = await self._rpc.call(owner, GET_SELINUX, None)
         except PeerUnavailableError as error:
             theirs = Settings(mode="", error=str(error))
         sides = Side(owner, theirs), Side(self._node.state.me, ours)
@@ -124,6 +124,10 @@ def describe_differences(
         finding = own_finding(problem, f"{remedy}; to keep the difference, run {accept}:{name}`")
         is_lacking = permits_less and may_enforce
         findings.append(replace(finding, code=CheckId.SELINUX_DIFFERS, note=not is_lacking))
+    if (omitted := len(differences) - MAX_REPORTED) > 0:
+        findings.append(
+            Finding(f"{omitted} more SELinux settings differ", "align the others first", note=True)
+        )
     return findings
 
 
@@ -205,7 +209,8 @@ def _read_boot_value(settings: Settings, name: str) -> bool:
 def _compare_ports(theirs: Store, ours: Store, owner: str, standby: str) -> Iterator[Difference]:
     for name in sorted(theirs.ports.keys() | ours.ports.keys()):
         wanted = theirs.ports.get(name)
-        if wanted == ours.ports.get(name):
+        own = ours.ports.get(name)
+        if wanted == own or (own is None and _is_covered(name, wanted, ours)):
             continue
         protocol, _, number = name.partition("-")
         port = f"-p {shell_word(protocol)} {shell_word(number)}"
@@ -213,7 +218,10 @@ def _compare_ports(theirs: Store, ours: Store, owner: str, standby: str) -> Iter
         label = f"-t {shell_word(wanted or ours.ports[name])} {port}"
         # A port that the policy itself labels can only be modified.
         command = f"semanage port -a {label} || semanage port -m {label}"
-        if wanted:
+        if wanted and own:
+            problem = message("selinux-port-differs", item=item, ours=own, theirs=wanted, owner=owner)
+            remedy = f"if {owner} has the right label, on {standby}, run `semanage port -m {label}`"
+        elif wanted:
             problem = message("selinux-port", item=item, type=wanted, node=owner)
             remedy = f"on {standby}, run `{command}`"
         else:
@@ -222,6 +230,16 @@ def _compare_ports(theirs: Store, ours: Store, owner: str, standby: str) -> Iter
                 f"on {owner}, run `{command}`", f"on {standby}, run `semanage port -d {port}`"
             )
         yield Difference(name, problem, remedy, permits_less=bool(wanted))
+
+
+def _is_covered(name: str, label: str | None, store: Store) -> bool:
+    """Return whether a wider range in `store` gives the ports `name` the same label."""
+    protocol, *ports = name.split("-")
+    ranges = (other.split("-") for other, its_label in store.ports.items() if its_label == label)
+    return any(
+        other[0] == protocol and int(other[1]) <= int(ports[0]) and int(ports[-1]) <= int(other[-1])
+        for other in ranges
+    )
 
 
 def _compare_modules(theirs: Store, ours: Store, owner: str, standby: str) -> Iterator[Difference]:

@@ -232,3 +232,11 @@ def test_doctor_recommends_new_defaults_in_a_note_until_they_are_set(file, monke
     file.write_text(file.read_text().replace("\nnodes = ", '\ndefaults = "0.6"\nnodes = '))
     assert main(command) == exits.OK
     assert 'defaults = "0.6"' not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("outcome", "code"), [("unknown", exits.OK), ("problem", exits.REFUSED)])
+def test_only_a_certainly_blocked_port_changes_the_exit_code(file, monkeypatch, outcome, code):
+    rows = [DoctorView(group="host", check="firewall", outcome=outcome, text="text")]
+    report = DoctorReport(source="", digest="", node="db-01", rows=rows)
+    monkeypatch.setattr(doctor, "_build_report", AsyncMock(return_value=report))
+    assert main(["--config", str(file), "doctor", "--node", "db-01"]) == code
