@@ -28,7 +28,7 @@ KAGE = """#!/bin/sh
 [ /dev/stdin -ef /dev/null ] || exit 2
 cd "${0%/*}"; echo "$@" >>calls
 [ "$2" != --help ] || exec cat help
-if [ -e refused ] && echo "$@" | grep -qf refused; then echo it differs >&2; exit 2; fi
+if [ -e refused ] && echo "$@" | grep -qf refused; then cat refusal >&2; exit 2; fi
 cat "$2$3" 2>/dev/null || cat "$2"
 """
 RESULT = {"ready": True, "problems": [], "notes": [], "text": "It is healthy."}
@@ -182,6 +182,7 @@ def test_wait_needs_evidence_of_a_ready_standby(controller, tmp_path, owner, rea
     assert ("failed" not in result, "--wait-in-sync" in result["calls"]) == (passes, True)
 
 
+OWNERLESS = {"name": "app", "owner": None, "verdict": {"tone": "down"}}
 VOTE_MISSING = [{"kind": "votes-missing", "node": "a", "text": "c is leaving"}]
 
 
@@ -199,6 +200,7 @@ VOTE_MISSING = [{"kind": "votes-missing", "node": "a", "text": "c is leaving"}]
         ("votes", three_nodes(conditions=VOTE_MISSING, departing=True), ""),
         ("votes", three_nodes(arbiter={"trouble": "denied"}), "arbiter is unavailable"),
         ("repair", three_nodes(absent="bc"), ""),
+        ("repair", three_nodes(absent="bc", hierarchies=[OWNERLESS]), "c is not reachable"),
         ("repair", three_nodes(owner="b", absent="b"), ""),
         ("repair", three_nodes(owner="b", absent="bc"), "b may still run"),
         ("repair", three_nodes(owner="b", absent="b", arbiter={"trouble": "denied"}), "b may still run"),
@@ -223,7 +225,7 @@ def test_override_waits_for_a_standby_but_not_for_a_lost_voter(controller, tmp_p
 @pytest.mark.parametrize(
     ("options", "arguments"),
     [
-        ({"route": False, "follow": "no", "vip": False}, "--no-route --no-follow --no-vip"),
+        ({"route": False, "follow": "no", "vip": "false"}, "--no-route --no-follow --no-vip"),
         ({"route": "True", "test": "false", "no-vip": False, "check": False}, "--route"),
         ({"backup_every": 0, "check": " no "}, "--backup-every=0 --check= no "),
         (
@@ -255,10 +257,22 @@ def test_protect_warns_of_a_resource_that_was_changed_elsewhere(
     controller, tmp_path, option, kits, version, fails
 ):
     (tmp_path / "refused").write_text(f"--{option}=\n")
+    (tmp_path / "refusal").write_text("it differs")
     replies = {"status": status(kits=kits) | {"version": version}, "protect": {"steps": []}, "ready": []}
     given = {"name": "app", "units": ["app"], "has_data": True, "options": {"vip": "x", "check": "y"}}
     result = run_module(controller, tmp_path, "protect", replies, **given)
     assert ("failed" in result, "it differs" in str(result["msg" if fails else "warnings"])) == (fails, True)
+
+
+@needs(program("git"))
+@pytest.mark.parametrize(("refusal", "fails"), [("it differs", False), ("usage: kage protect", True)])
+def test_tuned_export_blocks_no_other_but_an_invalid_one_fails(controller, tmp_path, refusal, fails) -> None:
+    (tmp_path / "refused").write_text("--export=/old\n")
+    (tmp_path / "refusal").write_text(refusal)
+    replies = {"status": status(kits=["systemd", "nfs"]), "protect": {"steps": []}, "ready": []}
+    given = {"name": "app", "units": ["app"], "has_data": True, "options": {"export": ["/old", "/new"]}}
+    result = run_module(controller, tmp_path, "protect", replies, **given)
+    assert ("failed" in result, "app --export=/new" in result["calls"]) == (fails, not fails)
 
 
 @needs(program("git"))

@@ -29,6 +29,21 @@ def test_edits_are_combined_unless_a_key_could_change_its_table(ours, theirs, me
     assert merge(BASE, ours, theirs) == merge(BASE, theirs, ours) == merged
 
 
+@pytest.mark.parametrize(("value", "is_adopted"), [("1  # Tuned.", True), ("2", False)])
+def test_key_that_both_texts_add_is_adopted_or_a_conflict(value, is_adopted):
+    ours = BASE.replace("y = 1", f"z = {value}\ny = 1")
+    assert merge(BASE, ours, BASE + "z = 1\n") == (ours if is_adopted else None)
+
+
+def test_table_that_both_texts_add_is_a_conflict():
+    assert merge(BASE, "[c]\nx = 1\n" + BASE, BASE + "[c]\ny = 1\n") is None
+
+
+def test_line_endings_are_no_edit():
+    tuned = BASE.replace("x = 1", "x = 2")
+    assert merge(BASE, BASE.replace("\n", "\r\n"), tuned) == tuned
+
+
 @pytest.mark.parametrize("seed", range(50))
 def test_merge_has_the_changed_values_of_both_texts(seed):
     changers = random.Random(seed).choices(["ours", "theirs", "both", "none"], k=12)

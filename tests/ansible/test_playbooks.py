@@ -195,7 +195,7 @@ def test_given_file_is_applied_unless_that_loses_a_change_or_interrupts_the_serv
 
     owner.run("sh", "-ec", f"sed s/7s/8s/ {CONFIG_FILE} >/tmp/new.toml; kage config apply /tmp/new.toml")
     output = site.play("site.yml")
-    assert ("they were kept" in output, changed_hosts(output)) == (True, set())
+    assert ("they were kept" in " ".join(output.split()), changed_hosts(output)) == (True, set())
     template.write_text(edited := template.read_text().replace("The shop's", "Our"))
     site.play("site.yml")
     assert re.search('(?s)# Our cluster.*"8s"', owner.run("cat", CONFIG_FILE))

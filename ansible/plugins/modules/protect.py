@@ -58,12 +58,12 @@ def resolve_flags(options: dict[str, Any], flags: set[str]) -> dict[str, Any]:
     """Return the options with each false one replaced by its opposite flag, if `kage` has one."""
     resolved = {}
     for key, value in options.items():
-        is_word = key in flags and isinstance(value, (str, int))  # INI inventories and -e give strings.
-        if value is False or (is_word and str(value).lower() in BOOLEANS_FALSE):
+        word = str(value).lower()  # INI inventories and -e give strings.
+        if value is False or (word in BOOLEANS_FALSE and not flags.isdisjoint([key, f"no_{key}"])):
             if f"no_{key}" in flags:
                 resolved[f"no_{key}"] = True
         else:
-            resolved[key] = True if is_word and str(value).lower() in BOOLEANS_TRUE else value
+            resolved[key] = True if key in flags and word in BOOLEANS_TRUE else value
     return resolved
 
 
@@ -91,11 +91,16 @@ def drop_refused_options(module: AnsibleModule, options: dict[str, Any], fixed: 
     if accepted == options or run_protect(module, "--dry-run", accepted).code != kage.OK:
         return options
     for key in (key for key in fixed if key in options):
-        result = run_protect(module, "--dry-run", {**accepted, key: options[key]})
-        if result.code == kage.OK:
-            accepted[key] = options[key]
-        else:
-            module.warn(f"{module.params['name']}: the option {key} was not applied: {kage.explain(result)}")
+        for item in options[key] if isinstance(options[key], list) else [options[key]]:
+            trial = {**accepted, key: [*accepted.get(key, ()), item]}
+            result = run_protect(module, "--dry-run", trial)
+            if result.code == kage.OK:
+                accepted = trial
+            elif result.error.startswith("usage:"):  # The value itself is invalid.
+                return options
+            else:
+                name = module.params["name"]
+                module.warn(f"{name}: the option {key} was not applied: {kage.explain(result)}")
     return accepted
 
 
@@ -166,8 +171,8 @@ def main() -> None:
         module.exit_json(changed=False)
 
     options = resolve_flags(options, list_flags(module))
-    if "ip" in kits and options.get("no_route" if "route" in kits else "route"):
-        module.warn(f"{name}: `route` applies only to a new virtual IP address. Use `kage config edit`.")
+    if "ip" in kits and (options.get("no_vip") or options.get("no_route" if "route" in kits else "route")):
+        module.warn(f"{name} keeps its virtual IP address and route as they are. Use `kage config edit`.")
     if options.get("mirror"):  # Without this option, a dry run expects that an operator will confirm.
         options = {"erase_unrecognised": "", **options}
     fixed = [key for key, kit in KITS_BY_FIXED_OPTION.items() if kit in kits]

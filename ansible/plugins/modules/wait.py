@@ -26,7 +26,7 @@ options:
       - C(members) waits until every node and the arbiter respond.
       - C(votes) also waits until the other nodes vote, so that this node's agent can stop.
       - C(repair) runs on a peer of a node whose agent is down, and waits until that node can be changed.
-        This is so if no absent node owns a hierarchy, or if every other voter responds.
+        This is so if the hierarchies run on other nodes, or if every other voter responds.
       - C(handover) and C(takeover) wait until every hierarchy runs or was stopped on purpose, and every
         replica is in sync.
       - C(handover) then waits until a standby is ready for each hierarchy of this node.
@@ -80,7 +80,9 @@ def find_repair_obstacles(status: dict[str, Any]) -> list[str]:
     """Return the reasons against changing one of the absent nodes, which may be an owner."""
     absent = kage.find_absent_nodes(status)
     owners = sorted({view["owner"] for view in status["hierarchies"]}.intersection(absent))
-    if absent and not owners:
+    if (
+        absent and not owners and not any(find_outages(status))
+    ):  # Otherwise, this node may not know the owner.
         return []
     problems = list(find_absent_voters(status))
     if len(problems) == len(absent) == 1:
