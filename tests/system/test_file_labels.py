@@ -198,6 +198,18 @@ def test_copy_from_a_context_mount_keeps_its_label_but_a_rollback_restores_the_o
     assert types(*entries) == ["content_t", "own_t", "content_t"]
 
 
+def test_label_that_only_a_mount_may_have_gives_way_to_that_of_the_policy(root, mount, monkeypatch):
+    def deny_context(path, name, value, **options):
+        if b"context_t" in value:
+            raise PermissionError(errno.EACCES, "denied")
+        setxattr(path, name, value, **options)
+
+    setxattr = os.setxattr
+    monkeypatch.setattr(os, "setxattr", deny_context)
+    TreeCopy(create(mount / "pages"), root / "copy", int, home=root / "www").copy_idle()
+    assert types(root / "copy") == ["content_t"]
+
+
 def test_plan_names_only_the_directories_whose_label_a_context_mount_changes(root, mount):
     paths = [str(create(root / "db", "db_t")), str(create(root / "www", "context_t"))]
     (note,) = context_mount.describe(mount, paths)

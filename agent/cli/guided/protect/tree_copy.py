@@ -383,9 +383,18 @@ def _copy_attributes(source: Path, target: Path) -> None:
 
 def _copy_label(source: Path, target: Path, find_label: Callable[[], str | None] | None = None) -> None:
     """Copy the SELinux label of a pinned entry, which a `context=` mount does not list as an attribute."""
-    if file_labels.is_enabled():
-        label = file_labels.read_label(source, follow=True) or (find_label() if find_label else None)
-        file_labels.write_label(target, label, follow=True)
+    if not file_labels.is_enabled():
+        return
+    if label := file_labels.read_label(source, follow=True):
+        try:
+            file_labels.write_label(target, label, follow=True)
+        except PermissionError:
+            # The policy may forbid the label of a mount, such as nfs_t, for a file on a disk.
+            if file_labels.ATTRIBUTE in os.listxattr(source):
+                raise
+        else:
+            return
+    file_labels.write_label(target, find_label() if find_label else None, follow=True)
 
 
 def _entry(path: Path) -> Entry:
