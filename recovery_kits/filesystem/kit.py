@@ -208,7 +208,7 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
         """Check the required programs, the device, the mount point, /etc/fstab and the SELinux label."""
         found, point = await findings(self.parameters, self.tools.run), str(self.parameters.mount_point)
         if selinux.is_enforcing() and await selinux.is_unlabelled(point, self.tools.run):
-            found.append(selinux.label_note(point, is_bind=self.parameters.is_bind))
+            found.append(await asyncio.to_thread(selinux.label_note, point, is_bind=self.parameters.is_bind))
         return found
 
     async def disk_format(self) -> DiskFormat | None:

@@ -56,7 +56,7 @@ async def check_format(found: DiskFormat, owner: str, run: Run) -> list[Finding]
         if finding := await asyncio.to_thread(_check_feature, feature, found.kernel, remedy):
             findings.append(finding)
     if found.unlabelled and selinux.is_enforcing():
-        note = selinux.label_note(found.unlabelled)
+        note = await asyncio.to_thread(selinux.label_note, found.unlabelled)
         findings.append(replace(note, problem=f"{note.problem}: {note.remedy}"))  # Notes show no remedy.
     return findings
 

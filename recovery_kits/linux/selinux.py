@@ -63,18 +63,24 @@ async def label_new_filesystem(point: Path, run: Run, *, ignored: Collection[str
 
 
 def label_note(mount_point: str = "", *, is_bind: bool = False) -> Finding:
-    """Return the note for a mount whose root has no label. A bind mount has the files of one service."""
-    place = shell_word(mount_point or "MOUNT_POINT")
-    remedy = f"on the owner, run `restorecon -R {place}`"
-    if not is_bind:
-        remedy = (
-            f"on the owner, run `restorecon {place}`, which labels only that directory, and see "
-            f"{page('recovery_kits/filesystem/README.md')} for files in it that have no label either"
-        )
+    """Return the note for a mount whose root has no label. This reads the policy, so it blocks.
+
+    Only a bind mount, which has the files of one service, is relabelled as a whole.
+    """
+    point = Path(mount_point or "MOUNT_POINT")
+    place = shell_word(point)
+    scope = (
+        f", which labels only that directory, and see {page('recovery_kits/filesystem/README.md')} for files "
+        "in it that have no label either"
+    )
+    if file_labels.is_enabled() and not file_labels.Policy().find_label(point, stat.S_IFDIR):
+        remedy = f"`chcon {shell_word(f'--reference={point.parent}')} {place}`{scope}"  # No rule applies.
+    else:
+        remedy = f"`restorecon -R {place}`" if is_bind else f"`restorecon {place}`{scope}"
     return Finding(
         f"SELinux is enforcing, and {mount_point or 'a new filesystem'} has no label, so a confined service "
         "such as httpd may be denied access to it",
-        remedy,
+        f"on the owner, run {remedy}",
         note=True,
     )
 

@@ -218,15 +218,33 @@ def test_plan_names_only_the_directories_whose_label_a_context_mount_changes(roo
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [("var_lib_t", ["content_t", "writable_t"]), ("own_t", ["own_t", "var_lib_t"])]
+    ("before", "has_changed", "after"),
+    [
+        ("var_lib_t", True, ["content_t", "writable_t"]),
+        ("var_lib_t", False, ["var_lib_t", "var_lib_t"]),
+        ("own_t", True, ["own_t", "var_lib_t"]),
+    ],
 )
-def test_original_is_labelled_on_its_return_only_after_a_relabel(root, before, after):
+def test_original_is_labelled_on_its_return_only_after_a_relabel(root, before, has_changed, after):
     (root / "leftovers").mkdir(mode=0o700)
     original = create(root / "leftovers/www", before)
     create(original / "uploads", "var_lib_t")
     create(original / "custom.html", "custom_t")
+    os.utime(original.parent, (0, 0) if has_changed else None)  # The time at which the original arrived.
     directories.put_back(www := root / "www", original)
     assert types(www, www / "uploads", www / "custom.html") == [*after, "custom_t"]
+
+
+@pytest.mark.parametrize(
+    ("point", "is_bind", "command"),
+    [
+        ("mnt/shop", False, "restorecon {0}/mnt/shop"),
+        ("www", True, "restorecon -R {0}/www"),
+        ("mnt/shop/db", False, "chcon --reference={0}/mnt/shop {0}/mnt/shop/db"),
+    ],
+)
+def test_remedy_works_without_a_rule_and_is_recursive_only_for_a_bind_mount(root, point, is_bind, command):
+    assert f"`{command.format(root)}`" in selinux.label_note(str(root / point), is_bind=is_bind).remedy
 
 
 @pytest.fixture

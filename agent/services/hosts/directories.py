@@ -25,6 +25,7 @@ from recovery_kits.filesystem.mounts import is_below, read_mounts
 
 ORIGINAL_SUFFIX = ".before-kagemusha"
 REPLACE_ATTEMPTS = 20
+_RENAME_MARGIN_S = 1.0  # A rename sets the times of an entry and of its new parent within this interval.
 # A directory of an application may neither contain one of these trees nor be inside one.
 _SYSTEM_TREES = (
     *("/boot", "/dev", "/proc", "/run", "/sys", "/bin", "/sbin", "/lib", "/lib64"),
@@ -174,9 +175,16 @@ def put_back(path: Path, original: Path | None) -> None:
             path.rmdir()
     elif original.exists():
         require_private(original)
-        if leftovers.enclosing_directory(original):  # Elsewhere, another user could swap its entries.
+        if file_labels.is_enabled() and _may_be_relabelled(original):
             file_labels.undo_relabel(original, path)
         replace_directory(original, path, leftovers.STRAY_SUFFIX)
+
+
+def _may_be_relabelled(original: Path) -> bool:
+    """Return whether the attributes of an original have changed since it entered its private directory."""
+    if not leftovers.enclosing_directory(original):  # Another user could swap its entries during a repair.
+        return False
+    return original.lstat().st_ctime > original.parent.stat().st_mtime + _RENAME_MARGIN_S
 
 
 def _private_parents(place: Path) -> list[Path]:

@@ -131,6 +131,18 @@ def test_server_starts_before_all_chained_addresses(cluster, below):
     assert cluster.resource("second-ip")["depends_on"] == [below, "app-nfs"]
 
 
+@pytest.mark.parametrize("enforces", [False, True])
+def test_plan_says_once_that_selinux_does_not_confine_the_server(cluster, monkeypatch, enforces):
+    def notes():
+        return exports.Exports(cluster, Application(name="app")).describe_confinement()
+
+    monkeypatch.setattr(exports.selinux, "is_enforcing", lambda: enforces)
+    step = cluster.plan("files=10.0.1.0/24")
+    assert ["app-nfs" in note for note in notes()] == [True] * enforces
+    step.apply()
+    assert notes() == []
+
+
 def test_server_that_does_not_start_is_deleted_and_the_address_never_depends_on_it(cluster):
     cluster.await_in_service.side_effect = StepError("failed")
     with pytest.raises(StepError, match="failed"):

@@ -23,6 +23,7 @@ from agent.config.errors import BadParameter
 from agent.core.phrases import message
 from agent.services.hosts.messages import Inspect
 from agent.services.hosts.mirror_setup import mount_point
+from recovery_kits.linux import selinux
 from recovery_kits.nfs.call import PORT
 from recovery_kits.nfs.parameters import NfsExport, NfsParameters
 from recovery_kits.nfs.validation import DISABLE_COMMAND, HOST_UNITS
@@ -185,6 +186,11 @@ class Exports:
                 detail=detail,
             )
         ]
+
+    def describe_confinement(self) -> list[str]:
+        """Return the plan's note for a new NFS server, whose daemons the agent starts itself."""
+        is_noted = self.tables and selinux.is_enforcing()
+        return [Sentence(message("runs-unconfined", tags=self.tags))] if is_noted else []
 
     def notes(self) -> list[str]:
         """Return the instructions for the clients of the new exports."""

@@ -146,6 +146,7 @@ class Procedure:
             notes=[
                 *(self._notes() if application.units else ()),
                 *self._advice(),
+                *self._exports.describe_confinement(),
                 *self._outside.notes,
                 *link_notes,
             ],
