@@ -88,7 +88,7 @@ def _normalize(text: str, parameter: Parameter) -> str:
         return text
     hint = item_type(parameter.hint)
     types = unwrap(hint)[0]
-    if Path in types:
+    if Path in types or trim(text).startswith("/"):  # This includes the path and the query of a URL.
         return trim(text)
     if str in types:  # A name, such as a label of a filesystem, may really have full-width characters.
         return trim(text) if is_valid(hint, trim(text)) or not is_valid(hint, fold(text)) else fold(text)

@@ -42,8 +42,9 @@ This page is generated from the code by `make reference`. A test checks that it 
 One file describes the whole cluster and is identical on every node. `kage check FILE` reports every error in
 it, with the line and the key.
 
-- A duration is a string with a number and a unit (`ms`, `s`, `min`, `h` or `d`), such as `"30s"`.
-  Releases before 0.6.0 do not read `d`, so it is rejected until every node has been upgraded.
+- A duration is a string with a number and a unit (`ms`, `s`, `min` or `m`, `h`, `d`), such as `"30s"`,
+  `"1.5 s"` or `"1h30min"`. Releases before 0.6.0 do not read `d`, so it is rejected until every node has been
+  upgraded.
 - Options and forms take the same values as the file. They also accept surrounding spaces, and full-width
   characters in numbers, addresses, durations and IDs. They write the spelling that every release reads, such
   as `"24h"` for `1d`, and never change free text, such as a command.

@@ -23,6 +23,7 @@ import msgspec
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
+from agent.config.toml.typed import FOLDED
 from agent.core.enums import Action
 from agent.core.model import MAX_PROLONGED_STOP_MS, Thing
 from agent.decoding import decode_json
@@ -77,7 +78,7 @@ class ContainerParameters:
             "node, because it is never pulled.",
             pattern=r"^[^-\s]\S*$",
             examples=["registry.example.com/shop:7.1"],
-            extra={"safe": True},
+            extra={"safe": True, "rule": FOLDED},
         ),
     ]
     engine: Annotated[Literal["podman", "docker"], Meta(description="The container engine to use.")] = (

@@ -63,7 +63,7 @@ def test_every_subcommand_has_importable_handler() -> None:
         (["recover"], "the following arguments are required: TAG"),
         (
             ["in-service", "x", "--timeout", "5"],
-            'invalid duration "5": expected a number with a unit, such as 2s or 5min',
+            'invalid duration "5": expected a number with the unit ms, s, min, h or d, such as 2s or 5min',
         ),
         (["events", "--limit", "0"], 'invalid count "0": expected a number from 1 to 1000'),
         (["events", "--limit", "²"], 'invalid count "²": expected a number from 1 to 1000'),

@@ -66,6 +66,7 @@ def test_pasted_spaces_change_no_value_of_a_kit(kind):
         ("haproxy", "listen", ["10.1.0.20:8080"], ["10.1.0.20:8080"]),
         ("route", "destination", "10.1.0.77/32", "10.1.0.77/32"),
         ("route53", "value", "10.0.3.77", "10.0.3.77"),
+        ("container", "image", "web:1.2", "web:1.2"),
         ("ebs", "volume", "vol-00000000000000077", "vol-00000000000000077"),
     ],
 )
@@ -107,6 +108,24 @@ def test_expected_response_of_a_health_check_is_kept():
     text, table = load_example("systemd")
     values = {"health-check.check": "http", "health-check.port": "80", "health-check.expect": FREE_TEXT}
     assert written(submit(text, table, values), table)["health-check"]["expect"] == FREE_TEXT
+
+
+def test_path_of_a_health_check_is_refused_instead_of_folded():
+    text, table = load_example("systemd")
+    values = {"health-check.check": "http", "health-check.port": "80", "health-check.path": "/a?b=\uff11"}
+    assert "full-width" in submit(text, table, values).errors["health-check.path"]
+
+
+def test_spaces_between_export_options_are_removed():
+    text, table = load_example("nfs")
+    draft = submit(text, table, {"exports": ["/mnt/DIR1/a  10.0.0.0/8( rw, sync ) ::1(ro)"]})
+    assert written(draft, table)["exports"] == ["/mnt/DIR1/a 10.0.0.0/8(rw,sync) ::1(ro)"]
+
+
+@pytest.mark.parametrize("client", ["10.0.0.0/8 (rw)", "10.0.0.0/8(async)", "10.0.0.1/8", "::1(rx)"])
+def test_mistake_in_an_export_is_named_once(client):
+    text, table = load_example("nfs")
+    assert submit(text, table, {"exports": [f"/mnt/DIR1/a {client}"]}).errors["exports"].count("invalid") == 1
 
 
 def test_blank_field_deletes_its_key():

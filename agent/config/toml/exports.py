@@ -60,7 +60,7 @@ def parse_export_option(text: str) -> list[tuple[str, str]]:
     client = r"[0-9A-Fa-f.:/]+(?:\([\w,=:@/.-]+\))?"
     directory, _, clients = text.replace("\uff1d", "=").partition("=")
     directory = trim(directory)
-    clients = re.sub(r" *([,()]) *", r"\1", " ".join(fold(clients).split()))
+    clients = re.sub(r" ?([,(]) ?", r"\1", _normalize_clients(clients))
     is_plain = re.fullmatch(r"[\w/.@+-]+", directory, re.ASCII)
     if not (is_plain and re.fullmatch(rf"{client}(?:,{client})*", clients, re.ASCII)):
         raise InvalidValueError(
@@ -101,14 +101,21 @@ def _check_options(options: list[str]) -> None:
             raise InvalidValueError("export option", option, reason)
 
 
+def _normalize_clients(text: str) -> str:
+    """Fold a list of clients, and remove the spaces inside their parentheses."""
+    clients = " ".join(fold(text).split())
+    return re.sub(r"\([^()]*\)", lambda options: re.sub(r" ?([(),]) ?", r"\1", options[0]), clients)
+
+
 def _normalize_line(line: str) -> str:
-    path, *clients = trim(line).split() or [""]
-    return " ".join([path, *map(fold, clients)])
+    path, *clients = trim(line).split(maxsplit=1) or [""]
+    return " ".join([path, *map(_normalize_clients, clients)])
 
 
 def _check_line(line: str) -> None:
     for client in line.split()[1:]:
-        _check_options(parse_client(client)[1])
+        if match := re.fullmatch(_CLIENT, client):  # The kit itself rejects a malformed client, and `async`.
+            _check_options([option for option in (match[2] or "").split(",") if option not in {"", "async"}])
 
 
 EXPORT_LINE = TextRule(_normalize_line, _check_line)

@@ -51,7 +51,7 @@ def parse_duration_ms(text: str, minimum: int = 0, maximum: int | None = None, n
         ms = None
     if ms is not None and minimum <= ms and (maximum is None or ms <= maximum):
         return ms
-    expected = "a number with a unit"
+    expected = "a number with the unit ms, s, min, h or d"
     if maximum is not None:
         expected += f", from {durations.describe_duration(minimum)} to {durations.describe_duration(maximum)}"
     examples = " or ".join(durations.find_examples(minimum, maximum))
