@@ -7,7 +7,8 @@ export const fieldKey = ({ field }) => (field ?? "").replace(/^disks\./, "disk-"
 /** Return the cause of a failure and its hint as one text, with its language. */
 export function failureText(failure) {
   const expected = failure.is_malformed && catalogue.texts.page[`protect-${failure.field.split(".")[0]}-invalid`];
-  if (expected) return { lang: catalogue.language, text: expected };
+  // An export can be wrong in more ways than one sentence covers.
+  if (expected) return { lang: catalogue.language, text: failure.field === "export" ? `${expected}\n${failure.cause.text}` : expected };
   const parts = [failure.cause, failure.hint].filter(Boolean).map(sentence);
   return { lang: parts.at(-1).lang, text: parts.map(({ text }) => text).join("\n") };
 }

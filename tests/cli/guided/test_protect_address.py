@@ -43,3 +43,9 @@ def test_address_is_refused_only_while_another_host_answers_for_it() -> None:
 def test_second_comm_path_without_a_link_resource_gets_a_note(paths, links, notes) -> None:
     cluster = SimpleNamespace(values={"comm_path": dict.fromkeys(paths)}, resources=lambda *_, **__: links)
     assert len(address.describe_unwatched_interface(cluster, "app")) == notes
+
+
+def test_loopback_address_is_refused_at_its_field():
+    with pytest.raises(StepError, match="invalid virtual address") as raised:
+        plan("127.0.0.1")
+    assert raised.value.field == "vip"

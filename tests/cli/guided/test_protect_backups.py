@@ -56,7 +56,7 @@ def test_schedule_is_refused_without_a_mirror_ebs_volumes_or_permission(aws_serv
     with pytest.raises(StepError, match="not known to be EBS volumes"):
         LocalCluster(*option, text=text).steps()[0].apply()
     with pytest.raises(StepError, match="cluster itself is in"):
-        LocalCluster("--copy-backups-to", REGION).steps()[0].apply()
+        LocalCluster("--copy-backups-to", REGION).steps()
     rule = Rule(operation="ec2:DescribeSnapshots", fault="error", status=403, code="UnauthorizedOperation")
     aws_server.control.set_faults(rule)
     cluster = LocalCluster(*option)

@@ -16,6 +16,8 @@ from agent.cli.guided.protect.neighbors import find_holder
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.model import Address
+from agent.config.toml.spelling import InvalidValueError
+from agent.config.toml.typed import parse_virtual_address
 from agent.core.phrases import message
 from agent.system.devices import AUTO, device_with_address
 
@@ -59,6 +61,7 @@ def plan_address(cluster: Cluster, name: str, *service_tags: str, may_join: bool
     vip = None if options.no_vip else options.vip or conventions.recorded_vip(cluster.text)
     if vip is None:
         return VirtualAddress(None)
+    _require_movable(vip)
     if other := configured_addresses(cluster).get(vip):
         if options.vip is None and requested(options):
             return VirtualAddress(None)
@@ -80,6 +83,15 @@ def plan_address(cluster: Cluster, name: str, *service_tags: str, may_join: bool
     add = partial(add_resources, cluster, name, new_tables, [f"{name}-route", f"{name}-ip"])
     summary = Sentence(message("step-vip-route" if has_route else "step-vip", address=str(vip)))
     return VirtualAddress(vip, (Step(summary, add, detail=Paragraph(toml=new_tables)),), new_tables)
+
+
+def _require_movable(vip: Address) -> None:
+    """Raise StepError if an address, which may be the default in the configuration, cannot be virtual."""
+    try:
+        parse_virtual_address(str(vip))
+    except InvalidValueError as error:
+        hint = Sentence(message("hint-other-vip"), cli="add --vip ADDRESS, or --no-vip")
+        raise StepError(str(error), hint, exits.USAGE, field="vip") from error
 
 
 def _require_unused(cluster: Cluster, vip: Address) -> None:

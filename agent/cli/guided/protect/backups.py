@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -11,8 +12,9 @@ from agent.cli import exits
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.operate.snapshot_catalogue import mirror_tags, read_catalogue
+from agent.cli.operate.snapshot_copies import check_copy_region
 from agent.cli.operate.snapshot_policy import BILLING
-from agent.cli.operate.snapshot_volumes import configured_volumes, open_session
+from agent.cli.operate.snapshot_volumes import SnapshotError, configured_volumes, open_session
 from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.load import parse
 from agent.config.model import Config
@@ -36,8 +38,8 @@ def plan_steps(cluster: Cluster, name: str, *, adds_mirror: bool) -> list[Step]:
             exits.USAGE,
             field="backup_every" if every_ms else "copy_backups_to",
         )
-    if region and region == cluster.values.get("aws", {}).get("region"):
-        raise _own_region_error(region)
+    if region:
+        _require_other_region(cluster, region)
     current = (cluster.hierarchy(name) or {}).get("backup", {})
     every = format_duration(every_ms) if every_ms else current.get("every", "24h")
     keys = {"every": every} | ({"copy_to": region} if region else {})
@@ -53,6 +55,15 @@ def plan_steps(cluster: Cluster, name: str, *, adds_mirror: bool) -> list[Step]:
         Sentence(message("step-backup-keys", name=name)),
     )
     return [Step(Sentence(summary), apply, detail=detail, done=keys.items() <= current.items())]
+
+
+def _require_other_region(cluster: Cluster, region: str) -> None:
+    config = parse(cluster.text, Path("cluster.toml"), kits(), None)
+    try:
+        with suppress(AwsError):  # The step checks the region again, and an interrupted move must resume.
+            asyncio.run(check_copy_region(config, region))
+    except SnapshotError as error:
+        raise _own_region_error(region) from error
 
 
 def _own_region_error(region: str) -> StepError:
