@@ -12,6 +12,7 @@ import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from pathlib import PurePath
 from typing import Any, NamedTuple
 
 from agent.config.edit import with_nodes
@@ -49,6 +50,7 @@ def join_dependencies(text: str, name: str, tag: str, *, running: Collection[str
 
     `running` contains the hierarchies that are in service on any node. Raise JoinError if a join is unsafe.
     """
+    edited = name
     absorbed = list[str]()
     for other in dict.fromkeys(_find_foreign_dependencies(text, name, tag).values()):
         hierarchies = tomllib.loads(text)["hierarchy"]
@@ -56,7 +58,9 @@ def join_dependencies(text: str, name: str, tag: str, *, running: Collection[str
         source = next((each for each, obstacle in obstacles.items() if obstacle is None), None)
         if source is None:
             clauses = [obstacle for obstacle in obstacles.values() if obstacle is not None]
-            raise JoinError(message("join-refused", name=name, other=other, clauses=clauses), other)
+            raise JoinError(
+                message("join-refused", name=name, other=other, edited=edited, clauses=clauses), other
+            )
         name = name if source == other else other
         text = _absorb(text, source, name)
         absorbed.append(source)
@@ -103,6 +107,11 @@ def _absorb(text: str, source: str, target: str) -> str:
     if clashes := sorted(old.get("resource", {}).keys() & kept.get("resource", {}).keys()):
         raise ConfigEditError(f"both {source} and {target} have a resource {clashes[0]}. Rename one of them.")
     editor = _move_resources(text, source, target)
+    if isinstance(old.get("may_differ"), list):  # It must not excuse what the remaining hierarchy compares.
+        compared = [PurePath(str(path)) for key in ("compare", "uses") for path in kept.get(key, ())]
+        old["may_differ"] = [
+            path for path in old["may_differ"] if not any(file.is_relative_to(str(path)) for file in compared)
+        ]
     for key in (*_MERGED_LISTS, *_RELATIONS):
         if isinstance(old.get(key), list) and isinstance(kept.get(key, []), list):
             _set_list(editor, ("hierarchy", target, key), [*kept.get(key, ()), *old[key]])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -12,93 +12,123 @@ from agent.config.model import ResourceSetup
 from agent.core.ids import NodeId
 from recovery_kits.registry import kits
 
-_PUBLISHED_PORT = re.compile(r"(?:-p[= ]?|--publish[= ])(?:(\S*):)?([0-9-]+):[0-9-]+(/udp)?")
+_PUBLISHED_PORT = re.compile(
+    r"(?:-p[= ]?|--publish[= ])(?:(\S*):)?([0-9]{1,5}(?:-[0-9]{1,5})?):[0-9-]+(/udp)?"
+)
 
 
 class EntryPoint(NamedTuple):
     """One way in which clients reach a service."""
 
-    kind: str
-    name: str
-    # The clients that it serves: a listening address, a route table or a network. None stands for all.
-    scope: str | IPv4Network | IPv6Network | None = None
+    label: str  # Its name for operators, in a notation that needs no translation.
+    key: tuple[str, ...]  # Only entry points with the same key can replace each other.
+    scope: str | None = None  # Its listening address or its route table. None stands for all.
+    span: tuple[int, int] = (0, 0)  # The first and the last of its ports or addresses.
 
     def __str__(self) -> str:
-        """Return the entry point in a notation that needs no translation."""
-        return self.name if self.scope is None else f"{self.name} ({self.scope})"
+        """Return the label and the scope."""
+        return self.label if self.scope is None else f"{self.label} ({self.scope})"
 
-    def covers(self, other: EntryPoint) -> bool:
-        """Return whether this entry point serves every client of `other`."""
-        if (self.kind, self.name) != (other.kind, other.name):
-            return False
-        if isinstance(self.scope, IPv4Network) and isinstance(other.scope, IPv4Network):
-            return other.scope.subnet_of(self.scope)
-        if isinstance(self.scope, IPv6Network) and isinstance(other.scope, IPv6Network):
-            return other.scope.subnet_of(self.scope)
-        return self.scope in {None, other.scope}
+    def is_covered_by(self, others: Iterable[EntryPoint]) -> bool:
+        """Return whether `others` together serve every client of this entry point."""
+        uncovered, last = self.span
+        spans = (
+            other.span for other in others if other.key == self.key and other.scope in {None, self.scope}
+        )
+        for start, end in sorted(spans):
+            if start <= uncovered <= end:
+                uncovered = end + 1
+        return uncovered > last
 
 
 def find_entry_points(setup: ResourceSetup, node: NodeId) -> list[EntryPoint]:
     """Return the entry points that a resource's parameters state for `node`."""
     kit = kits()[setup.kit]
     parameters = setup.parameters[node]
-    found = [EntryPoint("address", str(address)) for address in kit.answers_on(parameters)]
+    found = [_named("address", str(address)) for address in kit.answers_on(parameters)]
     if setup.kit in _FINDERS:
         return [*found, *_FINDERS[setup.kit](parameters)]
-    return [*found, *(EntryPoint("route", str(network)) for network in kit.leads(parameters))]
+    return [*found, *(_route(setup.kit, network, None) for network in kit.leads(parameters))]
+
+
+def _named(kind: str, label: str, scope: str | None = None) -> EntryPoint:
+    return EntryPoint(label, (kind, label), scope)
+
+
+def _span_of(network: IPv4Network | IPv6Network) -> tuple[int, int]:
+    """Return the first and the last address of a network as numbers, with IPv6 above IPv4."""
+    offset = 0 if network.version == 4 else 1 << 32
+    return int(network.network_address) + offset, int(network.broadcast_address) + offset
+
+
+def _route(kind: str, destination: object, table: str | None) -> EntryPoint:
+    if isinstance(destination, IPv4Network | IPv6Network):
+        return EntryPoint(str(destination), (kind,), table, _span_of(destination))
+    return _named(kind, str(destination), table)  # It is a prefix list.
+
+
+def _port(protocol: str, ports: str, host: str) -> EntryPoint:
+    """Return the entry point of a port, or of a range such as "80-81", at a listening address."""
+    first, _, last = ports.partition("-")
+    span = (int(first), int(last or first))
+    return EntryPoint(f"{protocol} {ports}", ("port", protocol), _specific_host(host), span)
 
 
 def _of_routes(parameters: Any) -> Iterator[EntryPoint]:
     for table in parameters.route_tables or [None]:  # A search may find any table.
-        yield EntryPoint("route", str(parameters.destination), table)
+        yield _route("route", parameters.destination, table)
 
 
 def _of_elastic_ip(parameters: Any) -> Iterator[EntryPoint]:
-    yield EntryPoint("elastic-ip", str(parameters.allocation_id or parameters.public_ip))
+    yield _named("elastic-ip", str(parameters.allocation_id or parameters.public_ip))
 
 
 def _of_interface(parameters: Any) -> Iterator[EntryPoint]:
-    yield EntryPoint("eni", parameters.interface)
+    yield _named("eni", parameters.interface)
 
 
 def _of_record(parameters: Any) -> Iterator[EntryPoint]:
-    name = parameters.name.lower().rstrip(".")
-    yield EntryPoint("record", name, f"{parameters.record_type}, {parameters.hosted_zone_id}")
+    yield _named("record", parameters.name, f"{parameters.record_type}, {parameters.hosted_zone_id}")
 
 
 def _of_target_groups(parameters: Any) -> Iterator[EntryPoint]:
     for group in parameters.target_groups:
-        yield EntryPoint("target", group, f"TCP {parameters.port}")
+        yield _named("target", group, f"TCP {parameters.port}")
 
 
 def _of_responder(parameters: Any) -> Iterator[EntryPoint]:
-    yield EntryPoint("port", f"TCP {parameters.port}", _specific_host(str(parameters.address or "")))
+    yield _port("TCP", str(parameters.port), str(parameters.address or ""))
 
 
 def _of_balancer(parameters: Any) -> Iterator[EntryPoint]:
+    """Yield the ports of a load balancer. One that passes TCP on also serves the clients that use HTTP."""
     for endpoint in parameters.listen:
-        protocol = "TCP" if parameters.tcp_endpoints else "UDP"
-        if parameters.certificates is not None and endpoint.port != 80:
-            protocol = "TLS"
-        yield EntryPoint("port", f"{protocol} {endpoint.port}", _specific_host(endpoint.host))
+        uses_tls = parameters.certificates is not None and endpoint.port != 80
+        stream, http = ("TLS", "HTTPS") if uses_tls else ("TCP", "HTTP")
+        for protocol in {"udp": ["UDP"], "tcp": [stream, http], "http": [http]}[
+            parameters.pool.settings.protocol
+        ]:
+            yield _port(protocol, str(endpoint.port), endpoint.host)
 
 
 def _of_database(parameters: Any) -> Iterator[EntryPoint]:
     if parameters.port:
-        yield EntryPoint("database", f"TCP {parameters.port}")
+        yield _named("database", f"TCP {parameters.port}")
 
 
 def _of_container(parameters: Any) -> Iterator[EntryPoint]:
     for option, following in pairwise([*parameters.options, ""]):
         if match := _PUBLISHED_PORT.match(f"{option} {following}"):
-            protocol = "UDP" if match[3] else "TCP"
-            yield EntryPoint("port", f"{protocol} {match[2]}", _specific_host(match[1] or ""))
+            yield _port("UDP" if match[3] else "TCP", match[2], match[1] or "")
 
 
 def _of_exports(parameters: Any) -> Iterator[EntryPoint]:
+    """Yield the read access of each export, and its write access if it has any."""
     for export in parameters.each_export():
-        clients = None if export.client == "*" else ip_network(export.client, strict=False)
-        yield EntryPoint("export", export.path, clients)
+        span = (0, 1 << 129) if export.client == "*" else _span_of(ip_network(export.client, strict=False))
+        yield EntryPoint(f"{export.path} ({export.client})", ("export", export.path), span=span)
+        if "rw" in export.options.split(","):
+            yield EntryPoint(f"{export.path} ({export.client}, rw)", ("write", export.path), span=span)
 
 
 def _specific_host(host: str) -> str | None:

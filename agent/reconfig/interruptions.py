@@ -83,7 +83,7 @@ class ClientImpact:
             entry_points = find_entry_points(old, service.node)
             if new is not None and _leaves_port_to_server(new, service.node):
                 continue
-            if lost := [point for point in entry_points if not any(kept.covers(point) for kept in remaining)]:
+            if lost := [point for point in entry_points if not point.is_covered_by(remaining)]:
                 names = [redact(str(point), self._before.secrets) for point in lost]
                 if kits()[old.kit].aws_services:  # Such a kit leaves AWS pointing at the present owner.
                     yield tag, message("clients-lose-later", tag=tag, hierarchy=name, entries=names)
@@ -91,6 +91,8 @@ class ClientImpact:
                     yield tag, message("clients-lose-entry", tag=tag, hierarchy=name, entries=names)
             elif new is None:
                 yield tag, message("clients-lose-resource", tag=tag, hierarchy=name)
+            elif rules := sorted(_closing_rules(new, service.node) - _closing_rules(old, service.node)):
+                yield tag, message("clients-refused", tag=tag, hierarchy=name, rules=rules)
 
     def _entry_points_after(self, name: HierarchyId, node: NodeId) -> list[EntryPoint]:
         resources = self._specs[name].resources if name in self._specs else ()
@@ -108,6 +110,14 @@ class ClientImpact:
             if (parameters := setup.parameters.get(node)) is not None
         }
         return len(modes) > 1
+
+
+def _closing_rules(setup: ResourceSetup, node: NodeId) -> set[str]:
+    """Return the enabled rules with which a load balancer rejects every request."""
+    if setup.kit != "haproxy" or node not in setup.parameters:
+        return set()
+    rules = setup.parameters[node].pool.rules
+    return {rule.name for rule in rules if rule.settings.on and rule.settings.rejects_everything}
 
 
 def _leaves_port_to_server(setup: ResourceSetup, node: NodeId) -> bool:

@@ -130,7 +130,7 @@ def test_dependency_absorbs_the_stopped_hierarchy_without_a_mirror(running, mirr
 
 def test_join_merges_the_lists_and_redirects_the_references():
     text = HEAD + hierarchy("web", 'waits_for = ["db"]\ncompare = ["/etc/a"]')
-    text += hierarchy("db", 'compare = ["/etc/a", "/etc/b"]\navoid = ["log"]\nswitchback = "automatic"')
+    text += hierarchy("db", 'compare = ["/etc/a", "/etc/b"]\navoid = ["log"]\nmay_differ = ["/etc/a"]')
     text += hierarchy("log", 'after = ["db", "web"]')
     text += '[notify.n]\nkind = "script"\ncommand = ["/bin/true"]\nhierarchies = ["db"]\n'
     draft = depend(text, ["web"])

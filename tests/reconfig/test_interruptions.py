@@ -91,6 +91,13 @@ def test_deleted_resource_is_lost_only_while_it_is_in_service(table, named):
         (CONTAINER, "8080:", "8081:", "use TCP 8080 lose"),
         (CONTAINER, "9090:", "127.0.0.1:9090:", "use TCP 9090 lose"),
         (EXPORTS, "/16", "/24", "/srv/files (10.0.0.0/16)"),
+        (EXPORTS, "(rw)", "(ro)", "use /srv/files (10.0.0.0/16, rw) lose"),
+        (
+            BALANCER,
+            'pool = "web"',
+            'pool = "web"\n[rule.closed]\nbalancers = ["it"]\nanswer = "sorry"',
+            "rejects every request",
+        ),
         (TARGETS, "port = 80", "port = 81", "TCP 80"),
     ],
 )
@@ -108,10 +115,26 @@ def test_changed_entry_point_is_lost(table, old, new, named):
         (DATABASE, "port = 5432\n", "", []),
         (CONTAINER, "web:1", "web:2", ["outage"]),
         (EXPORTS, "/16", "/8", []),
+        (EXPORTS, "10.0.0.0/16(rw)", "10.0.128.0/17(rw) 10.0.0.0/17(rw)", []),
+        (EXPORTS, "10.0.0.0/16", "*", []),
+        (ROUTE, "10.1.0.10/32", "10.1.0.0/24", ["outage"]),
+        (CONTAINER, "8080:80", "8080-8081:80-81", ["outage"]),
+        (
+            BALANCER,
+            'pool = "web"',
+            'pool = "web"\n[rule.closed]\nbalancers = ["it"]\nanswer = "sorry"\non = false',
+            [],
+        ),
     ],
 )
 def test_change_that_keeps_every_entry_point_loses_no_client(table, old, new, kinds):
     assert [kind for kind, _ in judge(BASE + table, BASE + table.replace(old, new))] == kinds
+
+
+def test_balancer_that_starts_to_require_http_loses_its_other_clients():
+    tcp = BASE + BALANCER
+    http = tcp.replace('"tcp"', '"http"')
+    assert ([kind for kind, _ in judge(tcp, http)], judge(http, tcp)) == (["lost"], [])
 
 
 def test_deleted_observer_has_no_clients():

@@ -52,7 +52,6 @@ from agent.comm.rpc import PeerUnavailableError
 from agent.config.model import Config
 from agent.config.redaction import resource_parameters
 from agent.config.resolve.workers import is_worker
-from agent.config.schema.rules import RuleTable
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.locations import in_service
 from agent.core.policy.conditions import may_be_clone
@@ -330,12 +329,7 @@ def _closing_rules(config: Config) -> list[str]:
         for parameters in setup.parameters.values()
         for rule in parameters.pool.rules
     )
-    return list({rule.name: None for rule in rules if _rejects_everything(rule.settings)})
-
-
-def _rejects_everything(rule: RuleTable) -> bool:
-    conditions = (rule.paths and "/*" not in rule.paths, rule.hosts, rule.cookies, rule.methods, rule.clients)
-    return not any(conditions) and rule.busy_above is None and rule.answer.startswith(("sorry", "status"))
+    return list({rule.name: None for rule in rules if rule.settings.rejects_everything})
 
 
 def _refused_view(source: Path, refused: FileRejection | None) -> RefusedView | None:

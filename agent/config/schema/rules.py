@@ -136,6 +136,18 @@ class RuleTable:
                 return f"the condition `{key}`"
         return "a redirect" if self.answer.startswith("redirect") else ""
 
+    @property
+    def rejects_everything(self) -> bool:
+        """Return whether the rule matches every request, and responds with an error."""
+        conditions = (
+            self.paths and "/*" not in self.paths,
+            self.hosts,
+            self.cookies,
+            self.methods,
+            self.clients,
+        )
+        return not any(conditions) and self.busy_above is None and self.answer.startswith(("sorry", "status"))
+
     def holds(self, now: datetime) -> bool:
         """Return whether the rule is enabled and in its time window at `now`, ignoring `kage rule`."""
         return self.on and (self.hours is None or parse_hours(self.hours).include(now))
