@@ -31,6 +31,20 @@ def explained_by_kernel(pattern: str) -> Iterator[None]:
     Programs such as mount and mdadm get only an error number, while the reason goes to the kernel's log. If
     that log is unreadable, as in a container, the error stays unchanged.
     """
+    with follow_log() as log:
+        try:
+            yield
+        except CommandFailed as error:
+            warnings = () if log is None else read_warnings(log)
+            if not (messages := [text for text in warnings if re.search(pattern, text, re.IGNORECASE)]):
+                raise
+            output = f"{error.output}\nthe kernel logged: {'; '.join(messages[:_MAX_MESSAGES])}"
+            raise CommandFailed(error.argv, error.code, output) from error
+
+
+@contextmanager
+def follow_log() -> Iterator[int | None]:
+    """Provide a descriptor at the end of the kernel's log, or None if the log is unreadable."""
     with ExitStack() as cleanup:
         log = None
         with suppress(OSError):
@@ -38,21 +52,20 @@ def explained_by_kernel(pattern: str) -> Iterator[None]:
             cleanup.callback(os.close, descriptor)
             os.lseek(descriptor, 0, os.SEEK_END)
             log = descriptor
-        try:
-            yield
-        except CommandFailed as error:
-            warnings = () if log is None else _read_warnings(log)
-            if not (messages := [text for text in warnings if re.search(pattern, text, re.IGNORECASE)]):
-                raise
-            output = f"{error.output}\nthe kernel logged: {'; '.join(messages[:_MAX_MESSAGES])}"
-            raise CommandFailed(error.argv, error.code, output) from error
+        yield log
 
 
-def _read_warnings(log: int) -> Iterator[str]:
+def read_warnings(log: int, max_records: int = _MAX_RECORDS) -> Iterator[str]:
     """Yield the unread warnings and errors. The format is in Documentation/ABI/testing/dev-kmsg."""
-    with suppress(OSError):  # A read fails at the end of the log.
-        for _ in range(_MAX_RECORDS):
+    for _ in range(max_records):
+        try:
             records = os.read(log, _RECORD_BYTES).decode(errors="replace")
-            for priority, text in re.findall(r"^(\d+),[^;]*;(.*)", records, re.MULTILINE):
-                if int(priority) <= _WARNING:
-                    yield text
+        except BrokenPipeError:  # Unread records were overwritten. The next read returns the oldest one left.
+            continue
+        except OSError:  # A read fails at the end of the log.
+            return
+        if not records:
+            return
+        for priority, text in re.findall(r"^(\d+),[^;]*;(.*)", records, re.MULTILINE):
+            if int(priority) <= _WARNING:
+                yield text

@@ -34,6 +34,7 @@ from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.recording.supervisor import Recording
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.crash_cost import CrashCost
+from recovery_kits.mirror.replication.denials import DenialLog
 from recovery_kits.mirror.replication.equalizer import Equalizer
 from recovery_kits.mirror.replication.generations import GenerationWriter
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
@@ -179,7 +180,7 @@ class Source:
         Cancellation leaves the array and its connections running, so replication survives an agent restart.
         """
         self.apply_pause_settings()
-        with await DeadLinkListener.listen() as dead_links:
+        with await DeadLinkListener.listen() as dead_links, DenialLog.follow() as denials:
             for controller in (*self.controllers.values(), *self._former_controllers):
                 controller.link.index = None  # A connection that `attach` made may have died unnoticed.
                 controller.adopt_device()
@@ -190,7 +191,7 @@ class Source:
                 if self._recording is not None:
                     group.create_task(self._recording.keep_ready(lambda: self.state))
                 group.create_task(self._in_sync_set.run())
-                group.create_task(self._watch_dead_links(dead_links))
+                group.create_task(self._watch_dead_links(dead_links, denials))
                 group.create_task(self._poll_state(POLL_INTERVAL_S))
                 group.create_task(self._probe_disk())
                 group.create_task(self.generations.run())
@@ -503,7 +504,7 @@ class Source:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def _watch_dead_links(self, dead_links: DeadLinkListener) -> None:
+    async def _watch_dead_links(self, dead_links: DeadLinkListener, denials: DenialLog) -> None:
         """Receive the kernel's notifications of dead NBD connections, and mark the affected links as dead.
 
         If the netlink buffer overflows, record on every link that a notification may have been missed.
@@ -521,3 +522,7 @@ class Source:
                 if controller.link.index == index:
                     controller.link.dead = True
             await self._refresh_state()
+            denied_devices = await denials.read_denied_devices()
+            for controller in self.controllers.values():
+                if controller.link.index in denied_devices:
+                    controller.record_denial()

@@ -45,7 +45,7 @@ async def negotiate(
     `local` is the source address to bind to, if any. Raises NbdError after `timeout_s` at the latest. The
     same timeout applies to each later read.
     """
-    wire = create_client_wire(address, port, export, timeout_s)
+    wire = create_client_wire(address, port, export, timeout_s, for_kernel=True)
     async with wire.step():
         await wire.connect(address, port, local)
         await greet(wire)

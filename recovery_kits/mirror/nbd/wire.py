@@ -17,6 +17,7 @@ from contextlib import asynccontextmanager
 from ipaddress import ip_address
 from typing import TypeVar
 
+from recovery_kits.mirror.nbd import selinux
 from recovery_kits.mirror.nbd.protocol import NbdError
 
 T = TypeVar("T")
@@ -157,11 +158,17 @@ class Wire:
         return self._sock
 
 
-def create_client_wire(address: str, port: int, export: str, timeout_s: float) -> Wire:
-    """Return an unconnected `Wire` with a TCP socket of the right family for the IP address `address`."""
+def create_client_wire(
+    address: str, port: int, export: str, timeout_s: float, *, for_kernel: bool = False
+) -> Wire:
+    """Return an unconnected `Wire` with a TCP socket of the right family for the IP address `address`.
+
+    Set `for_kernel` if the socket may be handed to an NBD device.
+    """
     family = socket.AF_INET6 if ip_address(address).version == 6 else socket.AF_INET
     endpoint = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
-    return Wire(socket.socket(family, socket.SOCK_STREAM), f"{endpoint}/{export}", timeout_s)
+    sock = selinux.create_socket(family) if for_kernel else socket.socket(family, socket.SOCK_STREAM)
+    return Wire(sock, f"{endpoint}/{export}", timeout_s)
 
 
 def enable_fast_failure(sock: socket.socket, user_timeout_ms: int) -> None:

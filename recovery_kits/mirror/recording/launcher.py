@@ -15,6 +15,7 @@ from typing import TypeVar
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Run
 from recovery_kits.linux.processes import PYTHON_FLAGS
+from recovery_kits.mirror.nbd import selinux
 from recovery_kits.mirror.recording import kernels
 from recovery_kits.mirror.recording.controls import MdControls
 from recovery_kits.mirror.recording.hold import TOGGLE
@@ -68,7 +69,9 @@ class HelperLauncher:
     async def _spawn(self, role: str) -> socket.socket:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         path, program = self._directory / f"{secrets.token_hex(4)}.help", Path(__file__).parent
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+        # Only a recorder's socket is handed to an NBD device.
+        create_socket = selinux.create_socket if role == RECORDER else socket.socket
+        with create_socket(socket.AF_UNIX) as listener:
             listener.setblocking(False)
             listener.bind(str(path))
             try:

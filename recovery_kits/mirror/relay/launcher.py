@@ -19,6 +19,7 @@ from pathlib import Path
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.processes import PYTHON_FLAGS
 from recovery_kits.mirror import relay
+from recovery_kits.mirror.nbd import selinux
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
@@ -133,7 +134,7 @@ class RelayLauncher:
         """Start a relay process and return the Unix socket that is connected to it. Raises NbdError."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self._directory / f"{secrets.token_hex(4)}.relay"  # a socket's path must be short
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+        with selinux.create_socket(socket.AF_UNIX) as listener:
             listener.setblocking(False)
             listener.bind(str(path))
             try:

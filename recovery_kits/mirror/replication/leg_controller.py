@@ -45,6 +45,7 @@ from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.recording.record import BlockRecord, Phase
 from recovery_kits.mirror.recording.supervisor import Recording, fail_leg
 from recovery_kits.mirror.relay.launcher import RelayLauncher
+from recovery_kits.mirror.replication.denials import DENIAL_REASON
 from recovery_kits.mirror.replication.handover import Handover, ReturnSchedule
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 from recovery_kits.mirror.replication.lag import LagTracker
@@ -75,6 +76,7 @@ _STEP_BACKOFF_MS = (500, 1_000, 2_000, 5_000, 10_000)  # The backoff after a fai
 _RESYNC_BACKOFF_MS = (1_000, 10_000, 45_000)
 _PROBE_RANGE = (4_096, 4_096)  # The offset and length of the test write: the location of the md superblock.
 _ADD_TIMEOUT_S = 60.0  # The timeout for md to add a leg. It does not include the resync.
+_DENIAL_REPORT_MS = 600_000  # A denial by SELinux explains the leg's trouble for this long.
 _STEP_ERRORS = (NbdError, CommandFailed, LegRefusedError, ResyncQueuedError, OSError)
 
 
@@ -132,6 +134,7 @@ class LegController:
         self._handover_attempts_left = 0
         self._return_schedule = ReturnSchedule()
         self._copy_start = (Instant(0), 0)  # When this agent started a copier, and the bytes left then.
+        self._denied_at: Instant | None = None  # When SELinux last broke the connection.
 
     def adopt_device(self) -> None:
         """Adopt the NBD device that a previous run of the agent connected, if there is one.
@@ -414,6 +417,15 @@ class LegController:
         """
         changed, self.in_sync = self.in_sync is not in_sync, in_sync
         return changed
+
+    def record_denial(self) -> None:
+        """Record that SELinux has broken the connection, so that the status names that cause."""
+        if not self._was_denied_recently():
+            self._context.log(f"{self.node}: {DENIAL_REASON}")
+        self._denied_at = self._context.clock_ms()
+
+    def _was_denied_recently(self) -> bool:
+        return self._denied_at is not None and self._context.clock_ms() - self._denied_at < _DENIAL_REPORT_MS
 
     def retry_now(self) -> None:
         """Reset the backoff timers, so that the next attempt to connect or resync starts immediately."""
@@ -722,12 +734,17 @@ class LegController:
             "stalled_ms": 0 if self.member is MemberStatus.ABSENT else self._health.stalled_ms,
             "answer_ms": self._health.latency_ms,
             "slow_ms": self.slow_ms,
-            "why": self.last_error or self._context.in_sync_set.last_error,
+            "why": self._describe_trouble(),
             **(self._lag.details() if self.in_sync else {}),
             **({"lag_bytes": self._record.missing_bytes} if self._record and self.is_recorded else {}),
             "last_resync": last,
             **copying,
         }
+
+    def _describe_trouble(self) -> str:
+        error = self.last_error or self._context.in_sync_set.last_error
+        is_denied = self._was_denied_recently() and self._state() in {"waiting", "dropped", "unreachable"}
+        return "; ".join(filter(None, (error, DENIAL_REASON if is_denied else "")))
 
     def _state(self) -> str:
         if self._record is not None and self._record.phase is Phase.STARTING:

@@ -20,7 +20,7 @@ from pathlib import Path
 from agent.system.blocking import BlockingRunner
 from recovery_kits.linux import sockets
 from recovery_kits.mirror.md.leg import read_direct
-from recovery_kits.mirror.nbd import devices
+from recovery_kits.mirror.nbd import devices, selinux
 from recovery_kits.mirror.nbd.io_stats import IoCounters, read_io_counters
 from recovery_kits.mirror.nbd.negotiation import Session, greet, negotiate
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
@@ -73,6 +73,7 @@ class Link:
         # The directory in which the next async relay records its unsent writes.
         self.async_directory: Path | None = None
         self._has_used_tls = False  # The target has used TLS, so cleartext is never tried again.
+        self._is_direct_denied = False  # SELinux allows cleartext connections only through a relay.
         # Whether every dead-link event since the device was connected has been received. If not, the
         # connection may be dead although `dead` is False.
         self.events_complete = False
@@ -347,9 +348,16 @@ class Link:
         # The source address must belong to the same comm path as the target's address.
         spec, own = self._spec, self._spec.own_addresses[self._path_index : self._path_index + 1]
         local = own[0] if own else None
-        if spec.mode == "sync" and not use_tls:
-            session = await negotiate(self.address, spec.port, spec.tag, timeout_s=timeout_s, local=local)
-            return self._require_same_mode(session)
+        if spec.mode == "sync" and not use_tls and not self._is_direct_denied:
+            try:
+                session = await negotiate(self.address, spec.port, spec.tag, timeout_s=timeout_s, local=local)
+                return self._require_same_mode(session)
+            except NbdError as error:
+                # A policy that confines the kernel, like that of RHEL 10, denies a TCP connection to a socket
+                # with the kernel's label. A relay's own TCP socket has the agent's label.
+                self._is_direct_denied = error.errno == errno.EACCES and selinux.is_enabled()
+                if not self._is_direct_denied:
+                    raise
         session = await self._relays.open(
             self.address,
             spec.port,

@@ -1,0 +1,44 @@
+"""Keeps SELinux from denying the kernel's I/O on an NBD socket.
+
+Before commit 81ccca31214e (Linux 6.18), the kernel may send a request with the credentials of the process
+that does the I/O. SELinux then checks that process, such as a confined database, against the socket's label.
+It exempts only sockets with the kernel's own label, like those of the NFS client. An NBD socket therefore
+gets that label, which needs no policy module and grants nothing to any service.
+
+Invariants:
+- No other socket gets the label. The setting belongs to one thread, and is undone before that thread runs
+  other code.
+- A policy that refuses the label does not prevent the connection.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+_KERNEL_LABEL = Path("/sys/fs/selinux/initial_contexts/kernel")
+_NEW_SOCKET_LABEL = Path("/proc/thread-self/attr/sockcreate")
+_DEFAULT_LABEL = b"\n"
+
+
+def is_enabled() -> bool:
+    """Return whether this host runs SELinux. A permissive host counts, because it may enforce later."""
+    return os.access(_KERNEL_LABEL, os.R_OK)
+
+
+def create_socket(family: socket.AddressFamily) -> socket.socket:
+    """Return a stream socket with the kernel's label, or an ordinary one if that label is unavailable.
+
+    A listening socket passes its label on to the connections that it accepts.
+    """
+    with suppress(OSError):
+        label = _KERNEL_LABEL.read_bytes()
+        with _NEW_SOCKET_LABEL.open("wb", buffering=0) as setting:
+            os.pwrite(setting.fileno(), label, 0)
+            try:
+                return socket.socket(family, socket.SOCK_STREAM)
+            finally:
+                os.pwrite(setting.fileno(), _DEFAULT_LABEL, 0)
+    return socket.socket(family, socket.SOCK_STREAM)
