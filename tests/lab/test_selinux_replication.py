@@ -73,8 +73,10 @@ yes 'INSERT INTO kept VALUES (1);' | head -n 100 | runuser -u postgres -- psql -
 ENFORCE_ON_AGENT = "cd /root; semodule --cil --extract lab; sed -i /typepermissive/d lab.cil"
 LOAD_MODULES = f"(allow {AGENT_TYPE} unlabeled_t (system (module_load)))"  # They come from the host.
 CONFINE_KERNEL = "(constrain (tcp_socket (name_connect)) (neq t1 kernel_t))"  # As in RHEL 10.
+REFUSE_CONNECTION = "(constrain (unix_stream_socket (connectto)) (neq t2 kernel_t))"
 REFUSE_LABEL = f"(constrain (process (setsockcreate)) (neq t1 {AGENT_TYPE}))"
 FIND_RELAYS = "pgrep --full 'mirror/rela[y]'"
+DENIAL = DENIAL_REASON.partition("; see ")[0]  # The path of the manual depends on the installation.
 RECONNECTED = "reconnected to the disk server"
 
 
@@ -169,12 +171,19 @@ def test_recorder_receives_confined_writes(cluster: Cluster) -> None:
     cluster.write_undisturbed()
 
 
+def test_relay_starts_if_policy_denies_connections_to_the_label(cluster: Cluster) -> None:
+    cluster.add_rule(REFUSE_CONNECTION)
+    cluster.run(SOURCE, "echo mq-deadline | tee /sys/block/nbd*/queue/scheduler")  # This avoids the fault.
+    cluster.reconnect()
+    cluster.reconnect()  # The first reconnection may have used a spare relay, whose socket has the label.
+    assert any("connectto" in denial for denial in cluster.list_denials(SOURCE))
+
+
 def test_status_names_selinux_if_policy_refuses_the_label(cluster: Cluster) -> None:
     """This is also the negative control: without the label, the same writes break the connection."""
     cluster.add_rule(REFUSE_LABEL)
     cluster.reconnect()
-    cluster.reconnect()  # The first reconnection may have used a spare relay, whose socket has the label.
     cluster.guests[SOURCE].spawn("bash", "-ec", WRITE, log="writes")
     cluster.wait(cluster.is_denied, "a write is denied")
-    cluster.wait(lambda: DENIAL_REASON in cluster.run(SOURCE, "kage mirror status || :"), "it is named")
-    assert cluster.count_logged(DENIAL_REASON) == 1
+    cluster.wait(lambda: DENIAL in cluster.run(SOURCE, "kage mirror status || :"), "it is named")
+    assert cluster.count_logged(DENIAL) == 1

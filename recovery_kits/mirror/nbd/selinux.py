@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 from contextlib import suppress
@@ -29,10 +30,7 @@ def is_enabled() -> bool:
 
 
 def create_socket(family: socket.AddressFamily) -> socket.socket:
-    """Return a stream socket with the kernel's label, or an ordinary one if that label is unavailable.
-
-    A listening socket passes its label on to the connections that it accepts.
-    """
+    """Return a stream socket with the kernel's label, or an ordinary one if that label is unavailable."""
     with suppress(OSError):
         label = _KERNEL_LABEL.read_bytes()
         with _NEW_SOCKET_LABEL.open("wb", buffering=0) as setting:
@@ -42,3 +40,24 @@ def create_socket(family: socket.AddressFamily) -> socket.socket:
             finally:
                 os.pwrite(setting.fileno(), _DEFAULT_LABEL, 0)
     return socket.socket(family, socket.SOCK_STREAM)
+
+
+def create_listener() -> socket.socket:
+    """Return an unbound Unix socket, which passes the kernel's label on to the connections that it accepts.
+
+    The socket is an ordinary one if the label is unavailable, or would keep the agent's helpers out.
+    """
+    if is_enabled() and _is_connection_denied():
+        return socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    return create_socket(socket.AF_UNIX)
+
+
+def _is_connection_denied() -> bool:
+    with (
+        create_socket(socket.AF_UNIX) as listener,
+        socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client,
+    ):
+        listener.bind("")  # The kernel chooses an abstract address.
+        listener.listen(1)
+        client.setblocking(False)
+        return client.connect_ex(listener.getsockname()) == errno.EACCES

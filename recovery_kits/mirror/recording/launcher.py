@@ -70,8 +70,7 @@ class HelperLauncher:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         path, program = self._directory / f"{secrets.token_hex(4)}.help", Path(__file__).parent
         # Only a recorder's socket is handed to an NBD device.
-        create_socket = selinux.create_socket if role == RECORDER else socket.socket
-        with create_socket(socket.AF_UNIX) as listener:
+        with selinux.create_listener() if role == RECORDER else socket.socket(socket.AF_UNIX) as listener:
             listener.setblocking(False)
             listener.bind(str(path))
             try:

@@ -134,7 +134,7 @@ class RelayLauncher:
         """Start a relay process and return the Unix socket that is connected to it. Raises NbdError."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self._directory / f"{secrets.token_hex(4)}.relay"  # a socket's path must be short
-        with selinux.create_socket(socket.AF_UNIX) as listener:
+        with selinux.create_listener() as listener:
             listener.setblocking(False)
             listener.bind(str(path))
             try:

@@ -10,12 +10,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from agent.system.blocking import BlockingRunner
+from agent.system.manual import page
 from recovery_kits.linux import kernel
 from recovery_kits.mirror.nbd import selinux
 
 DENIAL_REASON = (
     "SELinux denied a confined process's I/O on the replication socket. Install a kernel with the fix from "
-    "Linux 6.18, or allow the agent to label that socket; see docs/reference/supported-systems.md#selinux"
+    "Linux 6.18, or allow the agent to label that socket; "
+    f"see {page('docs/reference/supported-systems.md')}#selinux"
 )
 _DENIAL = re.compile(r"block nbd(\d+): (?:Send|Receive) \w+ failed \(result -13\)")
 _MAX_LOG_RECORDS = 100_000

@@ -31,18 +31,36 @@ LABEL = b"system_u:system_r:kernel_t:s0\0"
 DENIED = "3,1,5,-;block nbd0: Send control failed (result -13)\n"
 
 
+class FakeSocket(socket.socket):
+    is_denied = is_trial = False
+
+    def bind(self, address):
+        self.is_trial = address == ""
+        super().bind(address)
+
+    def connect_ex(self, address):
+        return errno.EACCES if self.is_denied else super().connect_ex(address)
+
+
 class FakeSelinux:
-    """The kernel's interfaces as ordinary files. `labelled` lists the family of each labelled socket."""
+    """The kernel's interfaces as ordinary files. It records which sockets get the label."""
 
     def __init__(self, monkeypatch, folder):
-        self.labelled, self.refuses_creation = [], False
+        self._labelled = []
+        self.refuses_creation = False
+        self.refuses_connection = False
         self.label, self.setting, self.log = folder / "kernel", folder / "sockcreate", folder / "kmsg"
         self.label.write_bytes(LABEL)
         self.log.write_text(DENIED)  # This denial precedes the agent's start.
         monkeypatch.setattr(selinux, "_KERNEL_LABEL", self.label)
         monkeypatch.setattr(selinux, "_NEW_SOCKET_LABEL", self.setting)
-        monkeypatch.setattr(selinux, "socket", SimpleNamespace(socket=self._create, SOCK_STREAM=1))
+        monkeypatch.setattr(selinux, "socket", SimpleNamespace(**vars(socket) | {"socket": self._create}))
         monkeypatch.setattr(kernel, "_LOG", str(self.log))
+
+    @property
+    def labelled(self):
+        """Return the family of each labelled socket, except those that have only tested the policy."""
+        return [family for family, sock in self._labelled if not sock.is_trial]
 
     @property
     def is_set(self):
@@ -55,9 +73,11 @@ class FakeSelinux:
     def _create(self, family, kind):
         if self.is_set and self.refuses_creation:
             raise PermissionError(errno.EACCES, "Permission denied")
+        sock = FakeSocket(family, kind)
+        sock.is_denied = self.refuses_connection
         if self.is_set:
-            self.labelled.append(family)
-        return socket.socket(family, kind)
+            self._labelled.append((family, sock))
+        return sock
 
 
 @pytest.fixture
@@ -88,10 +108,17 @@ def test_refused_label_yields_an_ordinary_socket(host, refusal):
     assert (host.labelled, host.is_set) == ([], False)
 
 
+def test_listener_has_no_label_if_connections_to_it_would_be_denied(host):
+    host.refuses_connection = True
+    selinux.create_listener().close()
+    assert host.labelled == []
+
+
 @on_loop
 async def test_nothing_is_set_or_read_without_selinux(host):
     host.label.unlink()
     selinux.create_socket(socket.AF_INET).close()
+    selinux.create_listener().close()
     assert not host.setting.exists()  # Another security module would receive the write.
     with DenialLog.follow() as denials:
         host.append_log(DENIED)
