@@ -383,9 +383,8 @@ class _Comparison:
                 )
                 if tag in self.removed:
                     self.refusals.append(
-                        f"To delete {tag} without stopping its dependents, keep it in the file but remove "
-                        "it from every depends_on, run `kage config reload` on every node, and then delete "
-                        "it."
+                        f"To delete {tag} without stopping its dependents, first apply a change that only "
+                        "removes it from every depends_on, and then delete it."
                     )
 
 

@@ -22,6 +22,7 @@ from agent.core.ids import HierarchyId, Tag
 from agent.core.locations import InService, in_service
 from agent.core.model import Cluster, Resource
 from agent.core.node import Node
+from agent.core.phrases import Phrase, message
 from agent.core.policy.definitions import is_missed_change
 from agent.core.policy.switchback import preferred_node
 from agent.core.resources.machine import action_timeout_ms
@@ -165,15 +166,14 @@ def altered_resources(before: Config, after: Config) -> tuple[Tag, ...]:
     )
 
 
-def moved_resources(before: Config, after: Config) -> list[Tag]:
-    """Return the tags of the resources that `after` moves into another hierarchy that already exists."""
-    homes = {resource.tag: spec.name for spec in before.cluster.hierarchies for resource in spec.resources}
-    return [
-        resource.tag
-        for spec in after.cluster.hierarchies
-        for resource in spec.resources
-        if spec.name in homes.values() and homes.get(resource.tag, spec.name) != spec.name
-    ]
+def describe_joins(before: Config, after: Config) -> Iterator[Phrase]:
+    """Describe the resources that `after` moves into another hierarchy that already exists."""
+    tags = {spec.name: {resource.tag for resource in spec.resources} for spec in before.cluster.hierarchies}
+    for spec in after.cluster.hierarchies:
+        for old in tags if spec.name in tags else ():
+            moved = [resource.tag for resource in spec.resources if resource.tag in tags[old]]
+            if moved and old != spec.name:
+                yield message("would-join", tags=moved, old=old, new=spec.name)
 
 
 async def _run_new_checks(

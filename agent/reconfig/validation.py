@@ -34,12 +34,12 @@ from agent.reconfig.arbiter_admission import check_change
 from agent.reconfig.host_addresses import find_missing_path_addresses, find_missing_service_addresses
 from agent.reconfig.impact import (
     altered_resources,
+    describe_joins,
     describe_lost_replicas,
     describe_moves,
     describe_stopped_pools,
     exposed_to_change,
     find_disruptions,
-    moved_resources,
 )
 from agent.reconfig.interruptions import ClientImpact
 from agent.reconfig.separation import find_separations
@@ -257,7 +257,6 @@ class ChangeValidator:
             for tags in (change_plan.replaced, change_plan.removed, change_plan.retuned, change_plan.grown)
         )
         new = [tag for tag in config.resources if tag not in before.resources]
-        moved = moved_resources(before, config)
         effects = join_lines(
             message("would-restart", tags=replaced) if replaced else "",
             message("would-delete", tags=removed) if removed else "",
@@ -266,7 +265,7 @@ class ChangeValidator:
             *describe_stopped_pools(before, config),
             message("would-add", tags=new) if new else "",
             describe_unconfined(config, self._context.me, [*new, *change_plan.replaced]),
-            message("would-join", tags=moved) if moved else "",
+            *describe_joins(before, config),
             *moves,
         )
         title = message("would-activate", source=str(config.source), digest=config.digest)

@@ -273,7 +273,7 @@ def test_deleting_dependency_is_rejected_with_two_step_remedy() -> None:
     below = parsed(('depends_on = ["server"]', 'depends_on = ["server", "mail"]'), append=more)
     refusals = plan_change(below, parsed(), "vip", "server", "mail").refusals
     assert "would also stop the resources that depend on it: vip" in refusals[0]
-    assert "To delete mail without stopping its dependents, keep it in the file but remove it" in refusals[1]
+    assert "To delete mail without stopping its dependents, first apply a change that only" in refusals[1]
     assert plan_change(below, parsed(append=more), "vip", "server", "mail") == EMPTY_PLAN
     assert plan_change(parsed(append=more), parsed(), "vip", "server", "mail").removed == (Tag("mail"),)
 

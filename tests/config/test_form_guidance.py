@@ -186,7 +186,7 @@ def test_joined_resources_run_and_move_together_without_a_restart_of_the_others(
         file = host.config_file.with_name("new.toml")
         file.write_text(Form(request, kits()).submit(host.agent.config, [remaining]).text)
         preview = await host.kage("config", "apply", str(file), "--dry-run")
-        assert english("would-join", tags=f"{stopped}-db") in preview.stdout
+        assert english("would-join", tags=f"{stopped}-db", old=stopped, new=remaining) in preview.stdout
         assert (await host.kage("config", "apply", str(file))).code == 0
         await cluster.until(lambda: set(cluster["a"].running) == {"web-db", "db-db"})
         assert [event.detail for event in cluster.happened("stopped")] == [f"{stopped}-db"]

@@ -172,7 +172,7 @@ def test_forms_guide_a_change_and_its_review_shows_what_clients_notice(tmp_path,
         user.open("review")
         page.wait_for_selector("dialog .main:enabled")
         effects = dict(text.split("\n", 1) for text in page.locator(".effect").all_inner_texts())
-        lost = message("clients-lose-entry", entries=["10.1.0.10"], hierarchy="web", tag="vip")
+        lost = message("clients-lose-resource", hierarchy="web", tag="vip")
         assert texts(language).render(lost) in effects["web"]
         assert user.text("plan-no-outage") in effects["db"]
         assert user.text("plan-no-clients") in effects["new"]

@@ -100,17 +100,19 @@ function FormButton({ model, label, name, kind = "plain", ...dialog }) {
   return html`<button type="button" class=${kind} aria-haspopup="dialog" onClick=${open}>${label}…${name && html`<span class="vh"> ${name}</span>`}</button>`;
 }
 
-const EditAndDelete = ({ model, table, name = table.at(-1), means, children }) => html`<div class="row links">
+const EditAndDelete = ({ model, table, name = table.at(-1), means, dependents, children }) => html`<div class="row links">
   <${FormButton} model=${model} label=${t("edit")} name=${name} heading=${t("edit-it", { name })} request=${{ table }} />${children}
-  <${FormButton} model=${model} label=${t("delete")} name=${name} heading=${t("delete-it", { name })} lead=${t(means, { name })} request=${{ table, delete: true }} /></div>`;
+  <${FormButton} model=${model} label=${t("delete")} name=${name} heading=${t("delete-it", { name })} lead=${t(means, { name, dependents })} request=${{ table, delete: true }} /></div>`;
 
 const Add = ({ model, textId, table, name }) => html`<p class="add"><${FormButton} model=${model} kind="btn" label=${t(textId)} name=${name} heading=${t(textId)} request=${{ table: [...table, NEW] }} /></p>`;
 
 function Hierarchy({ model, name, hierarchy }) {
   const table = ["hierarchy", name];
   const resources = Object.entries(hierarchy.resource);
+  const running = model.status.hierarchies.find((candidate) => candidate.name === name && candidate.owner)?.resources ?? [];
+  const dependentsOf = (tag) => resources.filter(([other, { depends_on: dependencies }]) => dependencies.includes(tag) && running.some((resource) => resource.tag === other)).map(([other]) => other);
   const row = ([tag, { kit, depends_on: dependencies }]) => html`<tr key=${tag}><th scope="row">${tag}</th><${Labelled} textId="kit">${kit}<//><${Labelled} textId="dependencies">${dependencies.join(t("comma")) || "–"}<//>
-    <td><${EditAndDelete} model=${model} table=${[...table, "resource", tag]} means="delete-resource-means">
+    <td><${EditAndDelete} model=${model} table=${[...table, "resource", tag]} dependents=${dependentsOf(tag)} means=${dependentsOf(tag).length ? "delete-needed-means" : "delete-resource-means"}>
       <${FormButton} model=${model} label=${t("dependencies")} name=${tag} heading=${t("dependencies-of", { tag })} request=${{ table: [...table, "resource", tag] }} only="depends_on" /><//></td></tr>`;
   return html`<section><h3>${name}</h3><p class="soft">${t("runs-on", { nodes: hierarchy.nodes })}</p>
     <${EditAndDelete} model=${model} table=${table} means="delete-hierarchy-means">${model.draft.runners.filter((node) => !hierarchy.nodes.includes(node)).map((node) =>
@@ -125,11 +127,18 @@ function Review({ model }) {
   useEffect(() => { planChange(model, text).then(setPlan); }, []);
   const submit = () => applyAndFollow(model, { text, instead_of: base.text_digest }).then(() => loadDraft(model, { keepEdits: true }));
   return html`<${Dialog} model=${model} heading=${t("review")} confirm=${{ text: t("apply"), submit, disabled: !isApplicable(plan) }} cancelLabel=${t("keep-editing")}>
-    <${ChangePlan} plan=${plan} /><h3>${t("changed-lines")}</h3>
+    <${ChangePlan} plan=${plan} advice=${t("draft-kept")} /><h3>${t("changed-lines")}</h3>
     <pre class="diff" tabindex="0" role="region" aria-label=${t("changed-lines")} lang="en">${diff.map((line) => html`<${{ "+": "ins", "-": "del" }[line[0]] ?? "span"}>${line.startsWith("@@") ? "⋯" : line}${"\n"}<//>`)}</pre><//>`;
 }
 
-const Discard = ({ model }) => html`<${Dialog} model=${model} heading=${t("discard-edits")} confirm=${{ text: t("discard"), submit: () => loadDraft(model) }} cancelLabel=${t("keep-editing")} />`;
+/** Drop the draft at once, so that no form can open on the discarded edits while the active configuration loads. */
+async function discardDraft(model) {
+  model.set({ draft: null });
+  await loadDraft(model);
+  setTimeout(() => document.getElementById("draft")?.focus());
+}
+
+const Discard = ({ model }) => html`<${Dialog} model=${model} heading=${t("discard-edits")} confirm=${{ text: t("discard"), submit: () => discardDraft(model) }} cancelLabel=${t("keep-editing")} />`;
 
 function DraftState({ model }) {
   const { problems, outline, isOutdated } = model.draft;

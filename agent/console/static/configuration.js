@@ -39,10 +39,9 @@ function ClientEffect({ name, interruptions, prediction = {} }) {
   const { before, after, why_not: whyNot, steps = [] } = prediction;
   const warning = ({ lang, text }) => html`<p key=${text} class="lead" lang=${lang}>${shape("osf")} <b>${noBreak(text)}</b></p>`;
   const idle = html`${t("plan-no-clients")} ${after ? noBreak(t("plan-starts", { node: after })) : html`${t("plan-stays-stopped")} <span lang="en">${whyNot}</span>`}`;
-  const hasOutage = steps.length > 0 && interruptions.some(({ kind }) => kind === "outage");
   return html`<section class="effect"><h3>${name}</h3>
     ${interruptions.length > 0 ? interruptions.map(eventText).map(warning) : html`<p class="lead">${before ? t("plan-no-outage") : idle}</p>`}
-    ${hasOutage && html`<${Bars} steps=${steps} total=${Math.max(...steps.map((step) => step.start_ms + step.length_ms))} totalLabel="in-all" expected />`}</section>`;
+    ${before && steps.length > 0 && html`<${Bars} steps=${steps} total=${Math.max(...steps.map((step) => step.start_ms + step.length_ms))} totalLabel="in-all" expected />`}</section>`;
 }
 
 function ClientEffects({ plan }) {
@@ -53,9 +52,10 @@ function ClientEffects({ plan }) {
     prediction=${plan.hierarchies.find(({ hierarchy }) => hierarchy === name)} />`)}<${Predictions} plan=${{ ...plan, hierarchies: [] }} />`;
 }
 
-export function ChangePlan({ plan }) {
+/** Render the plan of a change. `advice` follows the heading of a refusal. */
+export function ChangePlan({ plan, advice }) {
   const refusal = plan?.refused || plan?.quorum_loss;
-  return html`<div role="status">${!plan ? t("asking") : refusal ? html`<pre lang="en">${withCode(refusal)}</pre>` : html`<${ClientEffects} plan=${plan} />`}</div>`;
+  return html`<div role="status">${!plan ? t("asking") : refusal ? html`<p class="lead">${shape("osf")} <b>${t("change-refused")}</b> ${advice}</p><pre lang="en">${withCode(refusal)}</pre>` : html`<${ClientEffects} plan=${plan} />`}</div>`;
 }
 
 export function Configuration({ model }) {
