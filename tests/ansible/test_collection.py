@@ -6,6 +6,7 @@ import hashlib
 import io
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import time
@@ -360,12 +361,15 @@ def test_core_rpm_that_is_newer_than_the_boot_needs_a_reboot(controller, tmp_pat
     assert (needs_reboot(1), needs_reboot(time.time())) == (host_needs_one, True)
 
 
-def play_locally(controller: Controller, folder: Path, play: dict, *arguments: str) -> str:
+def play_locally(controller: Controller, folder: Path, play: dict, *arguments: str, has_updates=False) -> str:
     """Run a play in check mode on the hosts a and b, whose `kage` and dnf module are stand-ins."""
     write_program(folder / "kage", KAGE)
     (folder / "status").write_text(json.dumps(status()))
     (folder / "library").mkdir()
-    (folder / "library/dnf").write_text(f'#!/bin/sh\n# WANT_JSON\ncat "$1" >>{folder}/dnf.calls; echo {{}}\n')
+    reply = shlex.quote(json.dumps({"changed": has_updates}))
+    (folder / "library/dnf").write_text(
+        f'#!/bin/sh\n# WANT_JSON\ncat "$1" >{folder}/dnf.calls; echo {reply}\n'
+    )
     variables = {"ansible_python_interpreter": str(controller.programs / "python")}
     play = {"hosts": "all", "gather_facts": False, "vars": variables, **play}
     play["environment"] = {"PATH": f"{folder}:/usr/bin:/bin"}
@@ -387,22 +391,21 @@ def test_patch_gives_dnf_the_release_version(controller, tmp_path, release) -> N
     assert (parameters.get("releasever"), parameters["update_only"]) == (release or None, True)
 
 
+UPGRADE = {
+    "include_role": {"name": "kagemusha.cluster.kagemusha", "tasks_from": "upgrade_node"},
+    "vars": {"kagemusha_target": "{{ inventory_hostname }}", "kagemusha_package": "new.rpm"},
+}
+
+
 @needs(program("git"))
+@pytest.mark.parametrize("has_work", [True, False])
 @pytest.mark.parametrize(
     ("play", "remedy"),
-    [
-        ({"tasks": PATCH_TASKS}, "serial: 1"),
-        ({"roles": ["kagemusha.cluster.kagemusha"], "strategy": "free"}, "strategy: linear"),
-        (
-            {"roles": ["kagemusha.cluster.kagemusha"], "strategy": "ansible.builtin.host_pinned"},
-            "strategy: linear",
-        ),
-    ],
+    [({"tasks": PATCH_TASKS}, "serial: 1"), ({"tasks": [UPGRADE], "strategy": "free"}, "strategy: linear")],
 )
-def test_play_that_could_stop_two_nodes_at_once_is_refused(controller, tmp_path, play, remedy) -> None:
-    output = play_locally(controller, tmp_path, play)
-    assert (f"Add `{remedy}`" in output, "FAILED" in output, (tmp_path / "calls").exists()) == (
-        True,
-        True,
-        False,
-    )
+def test_play_is_refused_only_if_it_could_stop_two_nodes(controller, tmp_path, play, remedy, has_work):
+    write_program(tmp_path / "rpm", f"#!/bin/sh\nexit {int(has_work)}\n")
+    output = play_locally(controller, tmp_path, play, has_updates=has_work)
+    if remedy == "serial: 1":  # This host stands in for the nodes, and may itself need a reboot.
+        has_work |= run_module(controller, tmp_path, "info", {})["needs_reboot"]
+    assert (f"Add `{remedy}`" in output, "FAILED" in output) == (has_work, has_work), output

@@ -307,7 +307,7 @@ def test_killed_setup_continues_and_a_changed_check_keeps_tuned_settings(site: S
     site.play("site.yml", DOWNTIME, killed_when=owner.path(CONFIG_FILE).exists)
     assert not standby.path(CONFIG_FILE).exists()
     site.play("site.yml", DOWNTIME, killed_when=standby.path("/etc/systemd/system/redis.service.d").exists)
-    assert "redis is healthy on db-01" in site.play("site.yml", DOWNTIME)
+    assert "redis is healthy on db-01" in site.play("site.yml", "-v", DOWNTIME)
 
     tuned = re.sub("(?m)^(health-check = .*) }", r'\1, interval = "3s" }', owner.run("cat", CONFIG_FILE))
     owner.path("/tmp/tuned.toml").write_text(tuned + "\n")

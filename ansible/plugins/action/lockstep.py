@@ -24,8 +24,8 @@ class ActionModule(ActionBase):
         strategy = self._templar.template(self._task.play.strategy)
         if strategy.endswith(INDEPENDENT_STRATEGIES) and len(task_vars["ansible_play_batch"]) > 1:
             message = (
-                f"With the strategy {strategy}, several nodes could stop at once, so nothing was changed. "
-                "Add `strategy: linear` to this play."
+                f"With the strategy {strategy}, several nodes could stop at once, so none was updated. "
+                "Add `strategy: linear` to this play, or accept that with `-e kagemusha_allow_degraded=true`."
             )
             return {**result, "failed": True, "msg": message}
         return {**result, "changed": False}

@@ -3,9 +3,6 @@
 - name: Set up the cluster
   any_errors_fatal: true
   block:
-    - name: Check the play's strategy
-      kagemusha.cluster.lockstep:
-
     - name: Check the variables
       ansible.builtin.assert:
         that: item.holds | bool

@@ -1,10 +1,4 @@
 ---
-- name: Check that the play takes one node at a time
-  ansible.builtin.assert:
-    that: ansible_play_batch | length == 1
-    fail_msg: "Several nodes could stop at once, so nothing was changed. Add `serial: 1` to this play."
-    quiet: true
-
 - name: Check the host's release
   ansible.builtin.import_tasks: release.yml
 
@@ -16,6 +10,8 @@
   when: ansible_facts.pkg_mgr == 'apt'
 
 - name: Patch the node
+  vars:
+    kagemusha_has_work: "{{ kagemusha_updates is changed or kagemusha_host.needs_reboot or kagemusha_host.departing }}"
   module_defaults:
     ansible.builtin.apt:
       only_upgrade: true
@@ -37,10 +33,17 @@
       register: kagemusha_host
       changed_when: ansible_check_mode and (kagemusha_host.needs_reboot or kagemusha_host.departing)
 
+    - name: Check that the play takes one node at a time
+      ansible.builtin.assert:
+        that: ansible_play_batch | length == 1 or kagemusha_allow_degraded | bool
+        fail_msg: >-
+          Several nodes could stop at once, so {{ inventory_hostname }} was not updated. Add `serial: 1` to this play,
+          or accept that with `-e kagemusha_allow_degraded=true`.
+        quiet: true
+      when: kagemusha_has_work | bool
+
     - name: Update the node
-      when:
-        - not ansible_check_mode
-        - kagemusha_updates is changed or kagemusha_host.needs_reboot or kagemusha_host.departing
+      when: kagemusha_has_work | bool and not ansible_check_mode
       block:
         - name: Wait until the cluster can spare the node
           kagemusha.cluster.wait:

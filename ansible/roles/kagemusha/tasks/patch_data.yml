@@ -2,6 +2,7 @@
 # These tasks run on all nodes at once, and each ends on every node before the next one begins.
 - name: Check the play's strategy
   kagemusha.cluster.lockstep:
+  when: not kagemusha_allow_degraded | bool
 
 - name: Check the host's release
   ansible.builtin.import_tasks: release.yml

@@ -9,6 +9,10 @@
 - name: Upgrade the node
   when: kagemusha_before.needs_install
   block:
+    - name: Check the play's strategy
+      kagemusha.cluster.lockstep:
+      when: not kagemusha_allow_degraded | bool
+
     - name: Check that the cluster can spare the node
       when: not ansible_check_mode and not kagemusha_allow_degraded | bool
       block:
