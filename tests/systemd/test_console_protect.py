@@ -195,6 +195,7 @@ def test_browser_shows_mistakes_plan_progress_and_result(cluster, language):
         print(user.page.text_content(".run"))
         user.inspect("attention")
         assert user.text("run-needs-attention") in result
+        assert "kage ready app --copy" in result
         assert "follow = true" in standby.run("cat", "/etc/kagemusha/cluster.toml")
         user.page.reload()
         assert user.await_end() == result

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any, Literal, Self
 
+from msgspec.structs import replace
+
+from agent.cli.ui.step_wording import TERMINAL_STEPS
 from agent.core.phrases import Phrase, map_values
-from agent.i18n import in_english
+from agent.i18n import Texts, in_english, texts
 from agent.system.run_record import Line
 from agent.system.text import sanitize
 
@@ -24,7 +28,7 @@ class Sentence(str):
 
     def __new__(cls, phrase: Phrase, topic: Topic = "", *, cli: str = "") -> Self:
         """Render the phrase."""
-        sentence = super().__new__(cls, cli or in_english(phrase))
+        sentence = super().__new__(cls, cli or _terminal_texts().render(phrase))
         sentence.phrase = map_values(phrase, _embed)
         sentence.topic = topic
         return sentence
@@ -53,12 +57,17 @@ def to_line(text: str) -> Line:
     return Line(text=sanitize(text))
 
 
-def to_lines(*texts: str) -> list[Line]:
+def to_lines(*strings: str) -> list[Line]:
     """Convert strings, and each line of a paragraph separately."""
     lines = list[Line]()
-    for text in filter(None, texts):
+    for text in filter(None, strings):
         lines += to_lines(*text.lines) if isinstance(text, Paragraph) else [to_line(text)]
     return lines
+
+
+@cache
+def _terminal_texts() -> Texts:
+    return replace(texts(), phrase=texts().phrase | TERMINAL_STEPS)
 
 
 def _embed(value: str) -> Any:

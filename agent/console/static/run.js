@@ -31,7 +31,7 @@ export function Overview({ record }) {
   const lines = [...record.notes, ...pending.flatMap(({ summary, details }) => [summary, ...details])];
   return html`<dl class="run-overview">${TOPICS.map((topic) => {
     const found = lines.filter((line) => line.topic === topic);
-    return html`<div key=${topic}><dt>${topic === "erased" && found.length > 0 && html`${shape("isu")} `}${t(`plan-${topic}`)}</dt>
+    return html`<div key=${topic}><dt>${topic !== "source" && found.length > 0 && html`${shape("isu")} `}${t(`plan-${topic}`)}</dt>
       <dd>${found.length ? html`<${Lines} lines=${found} />` : t(`plan-${topic}-none`)}</dd></div>`;
   })}</dl>`;
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from argparse import Namespace
 from functools import partial
 
@@ -13,6 +14,7 @@ from agent.cli.guided import recording
 from agent.cli.guided.steps import Step, StepError, recording_failure, run_plan
 from agent.cli.main import main
 from agent.cli.ui.sentences import Paragraph, Sentence, to_line
+from agent.cli.ui.step_wording import TERMINAL_STEPS
 from agent.core.phrases import message
 from agent.i18n import LANGUAGES, texts
 from agent.services.hosts import detached, guided_runs, system
@@ -49,6 +51,7 @@ def test_plan_is_plain_text_in_json_and_structured_in_the_record(read, capsys):
     assert (record.outcome, record.steps[0].toml) == ("planned", "[table]")
     assert [line.topic for line in record.steps[0].details] == ["downtime", ""]
     assert "--" not in record.notes[0].text
+    assert record.steps[0].summary.text == "Prepare b as a standby"
 
 
 @pytest.mark.parametrize(
@@ -116,7 +119,12 @@ def test_texts_for_the_form_name_no_option(language):
         id_: text for id_, text in (catalogue.page | catalogue.phrase).items() if id_.startswith(families)
     }
     assert "hint-erase" in named
-    assert [id_ for id_, text in named.items() if "--" in text] == []
+    assert [id_ for id_, text in named.items() if "--" in re.sub(r"`kage [^`]*`", "", text)] == []
+
+
+def test_terminal_wording_has_the_placeholders_of_the_catalogue():
+    for id_, text in TERMINAL_STEPS.items():
+        assert set(re.findall(r"{\w+}", text)) == set(re.findall(r"{\w+}", texts().phrase[id_])), id_
 
 
 def test_killed_run_follows_its_repetition_instead_of_its_exit_code(tmp_path, monkeypatch):

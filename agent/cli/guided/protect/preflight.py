@@ -76,7 +76,9 @@ def require_working(cluster: Cluster, application: Application, active: str | No
                     "that fails its check"
                 )
                 raise StepError(
-                    fault, Sentence(message("hint-check-fails", name=unit.name), cli=cli), field="check"
+                    Sentence(message("mistake-check-fails", why=fault)),
+                    Sentence(message("hint-check-fails", name=unit.name), cli=cli),
+                    field="check",
                 )
     if application.directories and not Path("/proc/self/ns/mnt").samefile("/proc/1/ns/mnt"):
         raise StepError(

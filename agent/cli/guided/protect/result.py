@@ -28,7 +28,7 @@ from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.config.model import Address
 from agent.core.phrases import Phrase, message
 from agent.executor.port_checks import require_open_port
-from agent.system.readiness_checks import CheckId, effect_of
+from agent.system.readiness_checks import CheckId, effect_of, identify
 from agent.system.text import shell_word
 from recovery_kits.systemd.kit import SystemdKit
 
@@ -38,6 +38,7 @@ CONNECT_TIMEOUT_S = 5.0
 FIRST_PROBE_S = SystemdKit.default_check_interval_ms / 2_000 + 3.0
 # A standby may need this long for its next probe, or for an extended lease to end.
 SETTLE_S = 60.0
+_COPYABLE = {CheckId.SETTINGS_DIFFER, CheckId.FILE_DIFFERS, CheckId.CHANGED_ON_OWNER}
 _STRAY = "the service also runs on this standby"
 
 
@@ -84,7 +85,7 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     notes += describe_stranded_files(cluster, name)
     if any(not step.done for step in plan.steps) and cluster.resources("filesystem", of=name):
         notes += describe_exposed_originals(cluster, name, list(view.nodes))
-    record_result([verdict], problems, notes)
+    record_result([verdict, *_advise(name, unready)], problems, notes)
     if options.json:
         result = {"hierarchy": name, "owner": owner, "address": address and str(address), "text": text}
         print_json_line({**result, "ready": not problems, "problems": problems, "notes": notes})
@@ -100,6 +101,14 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
         hint = "fix this, then run the same command again"
     print_error("\n  ".join([f"{name} is not fully protected yet", *problems]), hint)
     return exits.TIMED_OUT if resync else exits.REFUSED
+
+
+def _advise(name: str, unready: Sequence[StandbyView]) -> Iterator[str]:
+    """Yield the next step for a user of the console, which cannot repair a standby."""
+    if any(identify(item) in _COPYABLE for standby in unready for item in standby.shortfalls):
+        yield Sentence(message("hint-settings-differ", name=name))
+    elif unready:
+        yield Sentence(message("hint-not-ready", name=name))
 
 
 def _describe_health(name: str, owner: str, address: Address | None) -> Phrase:

@@ -220,7 +220,8 @@ class Storage:
             return self._cluster.change_host(node, Inspect(hierarchy=self.name, disk=self._disks[node])).disk
         except StepError as error:
             hint = Sentence(message("hint-blank-volume"), cli=error.hint) if error.hint else ""
-            raise StepError(error.text, hint, error.code, field=f"disks.{node}") from error
+            text = Sentence(message("mistake-disk-unusable", why=error.text), cli=error.text)
+            raise StepError(text, hint, error.code, field=f"disks.{node}") from error
 
     def _reachable_nodes(self) -> list[str]:
         """Return the nodes that take host requests. The mirror's kit checks the others later."""
