@@ -39,9 +39,11 @@ function ClientEffect({ name, interruptions, prediction = {} }) {
   const { before, after, why_not: whyNot, steps = [] } = prediction;
   const warning = ({ lang, text }) => html`<p key=${text} class="lead" lang=${lang}>${shape("osf")} <b>${noBreak(text)}</b></p>`;
   const idle = html`${t("plan-no-clients")} ${after ? noBreak(t("plan-starts", { node: after })) : html`${t("plan-stays-stopped")} <span lang="en">${whyNot}</span>`}`;
+  // The total of the steps would look like the length of a loss that does not end.
+  const showsSteps = before && steps.length > 0 && !interruptions.some(({ kind }) => kind === "lost");
   return html`<section class="effect"><h3>${name}</h3>
     ${interruptions.length > 0 ? interruptions.map(eventText).map(warning) : html`<p class="lead">${before ? t("plan-no-outage") : idle}</p>`}
-    ${before && steps.length > 0 && html`<${Bars} steps=${steps} total=${Math.max(...steps.map((step) => step.start_ms + step.length_ms))} totalLabel="in-all" expected />`}</section>`;
+    ${showsSteps && html`<${Bars} steps=${steps} total=${Math.max(...steps.map((step) => step.start_ms + step.length_ms))} totalLabel="in-all" expected />`}</section>`;
 }
 
 function ClientEffects({ plan }) {
