@@ -190,7 +190,9 @@ def test_only_the_confirmed_plan_runs_and_only_one_at_a_time(cluster):
 
     assert plan()(disks=DISKS).status == 200
     for node in DISKS:
-        assert "db-02: another" in send("plan", node=node, command=COMMAND).json["error"]
+        refusal = send("plan", node=node, command=COMMAND).json
+        assert "db-02: another" in refusal["error"]
+        assert refusal["mistakes"][0]["cause"]["phrase"] == {"id": "mistake-busy", "node": "db-02"}
     units.started.clear()
     assert last_run()["state"] == "interrupted"
 

@@ -168,7 +168,9 @@ def test_browser_shows_mistakes_plan_progress_and_result(cluster, language):
         mistakes = [
             ({"data": ["/srv/absent"], "vip": " \uff11\uff10.1.0.10 ", "backup_every": ""}, "data"),
             ({"data": [DATA]}, "disk-db-01"),
-            ({"no_vip": True}, "no_vip"),
+            (disks | {"data": ["/etc"]}, "data"),
+            ({"data": [DATA], "units": ["kagemusha"]}, "units"),
+            ({"units": ["app"], "no_vip": True}, "no_vip"),
         ]
         for entries, field in mistakes:
             errors = user.submit(entries)

@@ -129,14 +129,19 @@ class ProtectionEndpoints:
             for name, report in reports.items():
                 if any(run.state == "running" for run in report.runs):
                     error = f"{name}: another `kage protect` or `kage unprotect` is running"
-                    return to_json(HostReport(error=error, hint="wait until it has ended"), 409)
+                    busy = describe_mistake("", message("mistake-busy", node=name))
+                    return _refuse(error, "wait until it has ended", [busy])
             report = (await self._hosts.submit_all([node], request))[node]
         if not report.error:
             return to_json(report)
-        refusal = msgspec.to_builtins(HostReport(error=f"{node}: {report.error}", hint=report.hint))
+        mistakes = list[Failure]()
         if isinstance(request, ConfirmPlan) and node in reports:
-            refusal["mistakes"] = _describe_mistyped(request, reports[node])
-        return to_json(refusal, 409)
+            mistakes = _describe_mistyped(request, reports[node])
+        return _refuse(f"{node}: {report.error}", report.hint, mistakes)
+
+
+def _refuse(error: str, hint: str, mistakes: list[Failure]) -> Response:
+    return to_json(msgspec.to_builtins(HostReport(error=error, hint=hint)) | {"mistakes": mistakes}, 409)
 
 
 def _describe_mistyped(request: ConfirmPlan, report: HostReport) -> list[Failure]:

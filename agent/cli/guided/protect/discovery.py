@@ -326,7 +326,8 @@ class Discovery:
 
 def _require_unit_file_outside(unit: str, paths: Sequence[Path]) -> None:
     if paths and _is_in(file := Path(host.show_unit(unit)["FragmentPath"] or "/").resolve(), paths):
-        raise StepError(f"the standbys need {file}", "move it to /etc/systemd/system on every node")
+        hint = Sentence(message("hint-without-unit-file"), cli="move it to /etc/systemd/system on every node")
+        raise StepError(Sentence(message("mistake-unit-file", place=str(file))), hint, field="data")
 
 
 def _is_in(path: Path, directories: Sequence[Path]) -> bool:

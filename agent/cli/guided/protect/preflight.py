@@ -26,7 +26,17 @@ MAX_OWNED_ENTRIES = 1_000  # The readiness check compares the owners of as many 
 def inspect_host(cluster: Cluster, application: Application, node: str) -> HostReport:
     """Return the state of a node's units. Raise StepError if the node cannot be prepared."""
     request = Inspect(hierarchy=application.name, units=application.unit_names, directories=application.paths)
-    report = cluster.change_host(node, request)
+    for name in filter(system.is_system_unit, application.unit_names):
+        text = Sentence(
+            message("mistake-system-unit", name=name), cli=f"{node}: {name} is needed on every node"
+        )
+        raise StepError(text, Sentence(message("hint-own-units")), field="units")
+    try:
+        report = cluster.change_host(node, request)
+    except StepError as error:
+        if error.hint and application.paths:  # The node has responded, and cannot replace a directory.
+            error.field = "data"
+        raise
     for unit in application.units:
         if not report.units[unit.name].exists:
             raise StepError(

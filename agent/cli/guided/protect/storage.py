@@ -121,10 +121,11 @@ def describe_downtime(paths: Sequence[str], *, is_copied: bool, is_sealed: bool 
     estimate = message(
         "step-downtime", usual=RESTART_S, longest=f"{longest_s:,.0f}", rate=f"{ASSUMED_BYTES_PER_S / 1e6:.0f}"
     )
+    shown = estimate if round(longest_s) > RESTART_S else message("step-downtime-short", usual=RESTART_S)
     return Paragraph(
         Sentence(message("step-copies", mb=f"{data_bytes / 1e6:,.0f}")),
         Sentence(message("step-final-copy")),
-        Sentence(estimate, "downtime"),
+        Sentence(shown, "downtime", cli=Sentence(estimate)),
         Sentence(message("step-downtime-varies"), "downtime"),
     )
 
