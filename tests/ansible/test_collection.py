@@ -214,6 +214,15 @@ def test_node_may_stop_only_while_the_others_vote(controller, tmp_path, until, r
 
 
 @needs(program("git"))
+@pytest.mark.parametrize("absent", ["b", ""])
+def test_override_skips_a_protected_application_while_a_node_is_down(controller, tmp_path, absent) -> None:
+    replies = {"status": three_nodes(absent=absent), "protect": {"steps": []}, "ready": []}
+    given = {"name": "app", "units": ["app"], "has_data": True, "allow_degraded": True}
+    result = run_module(controller, tmp_path, "protect", replies, **given)
+    assert ("failed" in result, "--dry-run" in result["calls"]) == (False, not absent)
+
+
+@needs(program("git"))
 def test_override_waits_for_a_standby_but_not_for_a_lost_voter(controller, tmp_path) -> None:
     view = ReadyView(hierarchy="app", owner="b", standbys=[StandbyView(node="a", ready=None)])
     replies = {"status": three_nodes(owner="b", absent="c"), "ready": [view]}

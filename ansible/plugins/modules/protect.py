@@ -26,6 +26,10 @@ options:
   options: {description: Further options of C(kage protect) by their long names., type: dict, default: {}}
   allow_downtime: {description: Whether the application may be interrupted., type: bool, default: false}
   allow_erase: {description: Whether disks may be formatted for a new mirror., type: bool, default: false}
+  allow_degraded:
+    description: Whether to skip a protected application while a node is unreachable, instead of failing.
+    type: bool
+    default: false
 """
 EXAMPLES = """
 - name: Protect a web server
@@ -46,6 +50,14 @@ KITS_BY_FIXED_OPTION = {
     "dns_name": "route53",
     "target_group": "target-group",
 }
+
+
+def read_options(module: AnsibleModule) -> dict[str, Any]:
+    """Return the options with underscores in their names. Fail the module if one is reserved."""
+    options = {key.replace("-", "_"): value for key, value in module.params["options"].items()}
+    if reserved := sorted(RESERVED.intersection(options)):
+        module.fail_json(msg=f"Remove {', '.join(reserved)} from the options of {module.params['name']}.")
+    return options
 
 
 def list_flags(module: AnsibleModule) -> set[str]:
@@ -154,13 +166,12 @@ def main() -> None:
             "options": {"type": "dict", "default": {}},
             "allow_downtime": {"type": "bool", "default": False},
             "allow_erase": {"type": "bool", "default": False},
+            "allow_degraded": {"type": "bool", "default": False},
         },
         supports_check_mode=True,
     )
     name = module.params["name"]
-    options = {key.replace("-", "_"): value for key, value in module.params["options"].items()}
-    if reserved := sorted(RESERVED.intersection(options)):
-        module.fail_json(msg=f"Remove {', '.join(reserved)} from the options of {name}.")
+    options = read_options(module)
     if (status := kage.read_status(module)) is None:
         module.fail_json(msg="The agent does not respond. `journalctl --unit kagemusha` shows why.")
     view = next((view for view in status["hierarchies"] if view["name"] == name), {})
@@ -168,6 +179,10 @@ def main() -> None:
     # An interrupted move leaves only the storage, whose owner may not be the host with the data.
     owner = view.get("owner") if kits - STORAGE_KITS else None
     if not (owner == status["node"] if owner else module.params["has_data"]):
+        module.exit_json(changed=False)
+    absent = kage.find_absent_nodes(status)
+    if absent and kits - STORAGE_KITS and module.params["allow_degraded"]:
+        module.warn(f"The options of {name} were not checked, because {', '.join(absent)} is not reachable.")
         module.exit_json(changed=False)
 
     options = resolve_flags(options, list_flags(module))

@@ -20,7 +20,7 @@
           add `-e kagemusha_allow_degraded=true` to repair a broken cluster.
         quiet: true
 
-    - name: Wait until the node is a standby, or the other voters run
+    - name: Wait until the node is a standby, or the other voters run, for up to {{ kagemusha_timeout ~ ' s' }}
       kagemusha.cluster.wait:
         until: repair
         timeout: "{{ kagemusha_timeout }}"

@@ -78,6 +78,7 @@
             has_data: "{{ item.host == inventory_hostname }}"
             options: "{{ item.options | default({}) }}"
             allow_downtime: "{{ kagemusha_allow_downtime }}"
+            allow_degraded: "{{ kagemusha_allow_degraded }}"
             allow_erase: "{{ kagemusha_allow_erase }}"
           throttle: 1 # The cluster accepts one change at a time.
           loop: "{{ kagemusha_applications }}"

@@ -45,7 +45,7 @@
     - name: Update the node
       when: kagemusha_has_work | bool and not ansible_check_mode
       block:
-        - name: Wait until the cluster can spare the node
+        - name: Wait until the cluster can spare the node, for up to {{ kagemusha_timeout ~ ' s' }}
           kagemusha.cluster.wait:
             until: "{{ 'votes' if kagemusha_host.departing else 'handover' }}"
             timeout: "{{ kagemusha_timeout }}"

@@ -16,7 +16,7 @@
     - name: Check that the cluster can spare the node
       when: not ansible_check_mode and not kagemusha_allow_degraded | bool
       block:
-        - name: Wait until the other voters run and vote
+        - name: Wait until the other voters run and vote, for up to {{ kagemusha_timeout ~ ' s' }}
           kagemusha.cluster.wait:
             until: votes
             timeout: "{{ kagemusha_timeout }}"
