@@ -187,7 +187,8 @@ def test_browser_shows_mistakes_plan_progress_and_result(cluster, language):
         user.inspect("confirm")
         active.run("touch", "/run/hold")
         assert user.submit(disks) == {}
-        user.page.get_by_text(user.phrase("progress-stopping", units="app.service")).wait_for()
+        stopping = user.phrase("progress-stopping", units="app.service")
+        user.page.locator(".run-steps").get_by_text(stopping).wait_for()
         user.inspect("running")
         # systemd repeats a command that is killed in its downtime. The standby then lacks a setting.
         standby.run("sh", "-c", "echo '# changed' >>/etc/systemd/system/app.service")
