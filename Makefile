@@ -2,7 +2,7 @@
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-python test-long test-fresh \
-	test-apps lab lab-database lab-mariadb lab-wordpress lab-selinux providers mysql postgresql python terraform lint bench soak soak-leaks soak-client \
+	test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql python terraform lint bench soak soak-leaks soak-client \
 	ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
@@ -102,7 +102,7 @@ test-python: python ## Run `make test demo`, or ONLY some quick tests, on the la
 	cd "$(OTHER)/clone" && ../bin/python requirements/prepare.py lint test && \
 		$(if $(ONLY),$(BY_TEST) -m quick $(ONLY),$(MAKE) test demo)
 
-test-long: lab lab-database lab-mariadb lab-wordpress lab-selinux mysql postgresql setup-test+slow ## Run or resume the long tests before a release (select with SLICE="nfs kits")
+test-long: lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux mysql postgresql setup-test+slow ## Run or resume the long tests before a release (select with SLICE="nfs kits")
 	$(PYTHON) -m tests.cluster.servers
 	$(PYTHON) -m tests.long $(SLICE) $(ARGS)
 
@@ -122,6 +122,9 @@ lab-mariadb: lab # Build the image of the guests that have MariaDB installed.
 
 lab-wordpress: lab # Build the image of the guests that have WordPress installed.
 	$(PYTHON) -m tests.lab.debian wordpress
+
+lab-mediawiki: lab # Build the image of the guests that have MediaWiki installed.
+	$(PYTHON) -m tests.lab.mediawiki_image
 
 lab-selinux: lab-database # Build the image of the guests that enforce SELinux.
 	$(PYTHON) -m tests.lab.selinux_image

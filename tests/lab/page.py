@@ -13,7 +13,9 @@ from tests.lab.guest import Guest
 from tests.lab.lab import NODES, VmLab
 
 WORKSTATION, CLIENT = "your workstation", "a client"  # Hosts that are not guests.
-_PLACES = "|".join(("both nodes", *NODES, WORKSTATION, CLIENT))
+APPLICATION_SERVERS = ("app-01", "app-02")
+_GROUPS = {"both nodes": NODES, "both application servers": APPLICATION_SERVERS}
+_PLACES = "|".join((*_GROUPS, *NODES, WORKSTATION, CLIENT))
 BLOCK = re.compile(rf"^On ({_PLACES}):\n\n```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
@@ -27,7 +29,7 @@ class Step:
 
 def steps(page: str) -> list[Step]:
     """Extract the shell blocks from the Markdown text of a page or section, in order."""
-    return [Step(NODES if where == "both nodes" else (where,), text) for where, text in BLOCK.findall(page)]
+    return [Step(_GROUPS.get(where, (where,)), text) for where, text in BLOCK.findall(page)]
 
 
 class PageRunner:

@@ -66,6 +66,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     "postgresql": _lab("postgresql", "pgbench"),
     "guided-setup": _lab("quickstart", "protect"),
     "wordpress": _lab("wordpress"),
+    "mediawiki": _lab("mediawiki"),
     "selinux": _lab("selinux_*"),
     "twin": _lab("twin"),
     "upgrade": _lab("upgrade"),
