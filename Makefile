@@ -2,8 +2,8 @@
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-python test-long test-fresh \
-	test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql python terraform lint bench soak soak-leaks soak-client \
-	ruff simulate search mutants docs reference packages audit release setup lock clean
+	test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql python terraform lint bench \
+	soak soak-leaks soak-client ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
 SEEDS ?= 2000

@@ -9,7 +9,7 @@ from ipaddress import IPv4Interface
 
 import pytest
 
-from tests.lab import mediawiki_image, test_protect
+from tests.lab import mediawiki_image, test_protect, test_watchdog
 from tests.lab.cluster import GuestClient
 from tests.lab.lab import cards
 from tests.lab.page import APPLICATION_SERVERS, Step, steps
@@ -28,7 +28,6 @@ PAGE = (EXAMPLE / "README.md").read_text()
 SERVER_ADDRESSES = ("10.0.1.11", "10.0.4.11")
 # The application servers share the nodes' image, but would not have these packages.
 NODE_SERVICES = "haproxy mariadb nfs-server nfsdcld"
-WATCHDOG_RESET = "softdog: Initiating system reboot"
 UPLOADS = "/var/lib/mediawiki/images"
 
 
@@ -114,7 +113,7 @@ def test_uploads_survive_network_failure_of_owner_and_failback(shop: PostgresqlE
 
     # A node that cannot stop its resources in time resets itself. A guest then hangs or stays off.
     former_owner = lab.guests["db-01"]
-    has_reset = not former_owner.on or WATCHDOG_RESET in former_owner.console.read_text()
+    has_reset = not former_owner.on or test_watchdog.FIRED in former_owner.console.read_text()
     if has_reset:
         lab.power_cut("db-01")
     lab.heal()
