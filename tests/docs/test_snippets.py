@@ -35,7 +35,7 @@ def documented_commands() -> Iterator[tuple[str, str]]:
     for page in pages():
         if page.parent == FOLDER and page.name in PAGES:
             continue
-        for found in KAGE.findall(page.read_text()):
+        for found in KAGE.findall(page.read_text().replace("\\\n", " ")):
             command = next(filter(None, found))
             if not NOT_LITERAL.search(command):
                 yield str(page.relative_to(ROOT)), command
