@@ -157,8 +157,10 @@ class Proxy:
         old_worker = await self._current_worker()
         master = _master_of(old_worker)
         await asyncio.to_thread(self._write_config, content, state)
-        await _wait_during_reload(master, lambda: asyncio.to_thread(self._signal_reload, master))
         # HAProxy continues the reload if this call is cancelled, so only success or a kill ends it early.
+        # The signal is sent by a thread, which a cancellation does not stop either.
+        self._reload_deadline_s = time.monotonic() + _RELOAD_TIMEOUT_S
+        await _wait_during_reload(master, lambda: asyncio.to_thread(self._signal_reload, master))
         self._reload_deadline_s = time.monotonic() + _RELOAD_TIMEOUT_S
         await _wait_during_reload(master, lambda: self._is_replaced(old_worker, description))
         self._reload_deadline_s = 0.0

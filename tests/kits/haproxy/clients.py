@@ -101,9 +101,14 @@ def admin_command(socket_path: Path, line: str) -> str:
 
 async def run_until(coroutine: Coroutine[None, None, None], condition: Callable[[], object]) -> None:
     """Run a background task until the condition holds, and then cancel it. Re-raise any error of the task."""
+
+    def holds() -> bool:
+        # A condition can return an empty list, which may be filled before the event loop examines it.
+        return bool(condition())
+
     task = asyncio.create_task(coroutine)
     async with asyncio.timeout(20):
-        while not task.done() and not await asyncio.to_thread(condition):  # noqa: ASYNC110 (no event exists)
+        while not task.done() and not await asyncio.to_thread(holds):  # noqa: ASYNC110 (no event exists)
             await asyncio.sleep(0.01)
     task.cancel()
     with suppress(asyncio.CancelledError):

@@ -10,6 +10,7 @@ import shutil
 import signal
 import socket
 import ssl
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -382,6 +383,25 @@ def test_silent_haproxy_fails_its_check_only_once_its_reload_has_timed_out(
         return await kit.quick_check()
 
     assert asyncio.run(check_during_reload()).health is health
+
+
+def test_reload_that_is_cancelled_while_it_signals_haproxy_still_counts(balancer, members, monkeypatch):
+    balancer.start(members[0].at)
+    kit = balancer.kit
+    signalled = threading.Event()
+    cancelled = threading.Event()
+
+    def signal_slowly(master):
+        signalled.set()
+        return cancelled.wait(20)
+
+    async def cancel_reload():
+        monkeypatch.setattr(kit._proxy, "_signal_reload", signal_slowly)
+        await run_until(kit._replace_worker(), signalled.is_set)
+        cancelled.set()
+
+    asyncio.run(cancel_reload())
+    assert kit._proxy.is_reloading
 
 
 def test_check_counts_the_time_for_which_polls_have_waited(
