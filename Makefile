@@ -41,8 +41,9 @@ SHARED := $(PYTEST) --durations $(SLOWEST) --numprocesses $(shell expr 2 \* $$(n
 BY_TEST := $(SHARED) --dist worksteal
 BY_FILE := $(SHARED) --dist loadfile --no-loadscope-reorder
 # CPU-bound tests run at a low priority in parallel with the others, so they get a longer timeout.
+CPU_BOUND := tests/core tests/scenarios tests/simulation
 BESIDE := nice -n 15 $(PYTEST) --durations $(SLOWEST) --timeout 3600 --numprocesses $$(nproc) --dist worksteal \
-	tests/core tests/scenarios tests/simulation
+	$(CPU_BOUND)
 
 # tests/support/suites.py assigns each test to one of the suites quick, slow, lab and long.
 GUESTS := tests/lab tests/terraform
@@ -50,7 +51,7 @@ GUESTS := tests/lab tests/terraform
 FEWER_WORKERS := --numprocesses $(shell expr 3 \* $$(nproc) / 2)
 # Its two guests need a processor each.
 ALONE := tests/lab/test_protect.py
-IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS))
+IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS) $(CPU_BOUND))
 
 test: setup-lint+test$(if $(ONLY),+slow) $(if $(ONLY),lint,ruff) $(if $(findstring tests/lab,$(ONLY)),lab-database) ## Run lint, type checks and the quick tests (select with ONLY="tests/core -k lost")
 ifdef ONLY
@@ -151,6 +152,7 @@ python: # Fetch PYTHON_VERSION from conda-forge.
 
 terraform: setup-terraform ## Test the Terraform modules, and scan them with checkov
 	KAGE_CHECKOV=1 $(PYTEST) -m lab tests/terraform
+	$(PYTEST) tests/terraform/test_lab.py
 
 lint: ruff ## Check formatting, lint rules and types
 	$(PYTHON) -m mypy

@@ -98,7 +98,7 @@ def await_writes(acknowledged: Path) -> None:
     wait_until(lambda: len(acknowledged.read_text().split()) > count + 5, TIMEOUT_S, "the client writes", 0.2)
 
 
-@pytest.mark.start_first
+@pytest.mark.long
 def test_bare_hosts_are_protected_once_and_patched_with_one_switchover(site: Site) -> None:
     owner, standby = site.boxes.values()
     owner.run("systemctl", "start", "redis")

@@ -74,7 +74,8 @@ def assert_target_is_marked_or_complete(rig: RecordedMirror) -> None:
     assert leg.slot is None or leg.is_recovering or not rig.history.lost_blocks(rig.read_leg(rig.target))
 
 
-@pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["sync", "async"])
 def test_rebooted_target_gets_only_missed_blocks_across_agent_restarts(mode: str) -> None:
     with recorded_mirror(mode=mode, tls=True) as rig:
         rig.lose_target()

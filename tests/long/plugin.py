@@ -51,6 +51,13 @@ class SliceRun:
         self._passed_phases = defaultdict[str, list[float]](list)
         self._collected_all = True
 
+    def pytest_ignore_collect(self, collection_path: Path, config: pytest.Config) -> bool | None:
+        """Skip the modules of other slices, because importing all of them takes half a minute."""
+        module = collection_path.relative_to(config.rootpath).as_posix()
+        if collection_path.is_file() and not slices.may_contain(self._record.stem, module):
+            return True
+        return None
+
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         """Note a module that failed to load or skipped itself, because its tests are then unknown."""
         self._collected_all &= report.passed

@@ -60,6 +60,10 @@ SLICES: dict[str, tuple[str, ...]] = {
     "protect": ("systemd/test_protect", "systemd/test_unprotect.py"),
     "systemd": ("systemd/",),
     "terraform": ("terraform/",),
+    "ansible": ("ansible/",),
+    "packaging": ("packaging/",),
+    "commands": ("cli/",),
+    "simulation": ("simulation/",),
     **_slice_per_batch("writer-cuts", "concurrent_writers"),
     **_slice_per_batch("cluster-cuts", "mirrored_cluster"),
     **_slice_per_batch("postgresql-cuts", "postgresql"),
@@ -109,6 +113,11 @@ def build_environment(name: str) -> dict[str, str]:
 def matches(test_id: str, pattern: str) -> bool:
     """Return whether a slice's pattern matches a pytest node id."""
     return fnmatchcase(test_id.removeprefix("tests/"), pattern.replace("[", "[[]") + "*")
+
+
+def may_contain(name: str, module: str) -> bool:
+    """Return whether a test module, given by its path in the checkout, can have tests of a slice."""
+    return any(matches(module, pattern.partition("::")[0]) for pattern in SLICES[name])
 
 
 def find_slice(test_id: str) -> str:

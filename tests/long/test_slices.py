@@ -64,6 +64,7 @@ def test_slices_cover_every_long_test_exactly_once(tmp_path: Path) -> None:
     for name, patterns in SLICES.items():
         for pattern in patterns:
             assert any(matches(test, pattern) for test in selected[name]), f"{name}: {pattern} is unused"
+        assert all(slices.may_contain(name, test.partition("::")[0]) for test in selected[name])
     assert set(INDEPENDENT) <= {test.partition("::")[0] for test in tests}
 
 
@@ -149,6 +150,11 @@ def test_changed_source_starts_new_run_unless_earlier_run_is_named(checkout: Pat
 def test_slice_does_not_pass_if_its_tests_cannot_be_collected(checkout: Path, code: str) -> None:
     (checkout / "kits/test_sample.py").write_text(code)
     assert run(checkout, "kits") == (False, "")
+
+
+def test_slice_does_not_import_the_modules_of_other_slices(checkout: Path) -> None:
+    (checkout / "test_other.py").write_text("import absent")
+    assert run(checkout, "kits") == (True, "a b c d teardown")
 
 
 def test_unknown_slice_is_rejected_with_valid_names(

@@ -21,6 +21,7 @@ def clone(to: Path, *options: str) -> Path:
     return to
 
 
+@pytest.mark.long
 def test_wheel_is_reproducible_across_clones(tmp_path: Path) -> None:
     first, second = clone(tmp_path / "a"), clone(tmp_path / "elsewhere" / "b")
     for path in second.rglob("*"):

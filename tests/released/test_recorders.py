@@ -16,7 +16,7 @@ def file_names(folder: Path) -> set[Path]:
     return {path.relative_to(folder) for path in folder.rglob("*") if path.suffix != ".toml"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_current_code_is_recorded_completely(tmp_path: Path) -> None:
     failures = [
         f"tests/released/recorders/{name}.py cannot record the current code. Follow its message, or adapt "

@@ -85,6 +85,7 @@ def alive_nodes(host: SystemdContainer) -> set[str]:
     return {node.name for node in status.nodes if node.standing in {"self", "alive"}}
 
 
+@pytest.mark.long
 def test_init_and_join_start_a_cluster_that_runs_a_hierarchy(hosts: dict[str, SystemdContainer]) -> None:
     first, second, witness = hosts.values()
     assert "--no-watchdog" in kage(first, INIT, "y\n", code=1), "softdog cannot be loaded"

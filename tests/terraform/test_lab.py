@@ -25,7 +25,7 @@ from tests.support.logs import LOGS
 from tests.terraform.lab import ACCOUNT, NEW_RESOURCE_NAMES, OPERATOR, TerraformLab
 from tests.terraform.tool import find_terraform
 
-pytestmark = [pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
 NFS_PORT = 2049
 # The lab's cluster.toml as release 7f8967e2 renders it, without the IDs of route tables and volumes.

@@ -12,6 +12,7 @@ from tests.bench import zones
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.long
 def test_service_survives_zone_loss_with_disturbed_aws() -> None:
     cells = [
         ("standby", "first resolver is dead"),

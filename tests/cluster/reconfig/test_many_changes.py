@@ -60,6 +60,7 @@ def kill(node: str) -> Callable[[Cluster], None]:
 
 @pytest.mark.timeout(600 + 20 * CHANGES)
 @pytest.mark.parametrize("cluster", [VERY_LONG_DEAD_AFTER], indirect=True)
+@pytest.mark.long
 def test_changes_under_faults_keep_history_consistent_and_service_running(cluster: Cluster) -> None:
     dice, mark = random.Random(CHANGES), now_ms()
     client = cluster.start_client()

@@ -36,6 +36,7 @@ ADDRESS_OFFSET = 40  # Added to each address of the new host, within the same su
 
 
 @pytest.mark.parametrize("cluster", [LONG_DEAD_AFTER], indirect=True)
+@pytest.mark.long
 def test_host_with_new_addresses_replaces_lost_node_without_outage(
     cluster: Cluster,
 ) -> None:

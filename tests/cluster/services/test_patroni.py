@@ -112,9 +112,8 @@ def _patroni_settings(name: str) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize(
-    "kill", [PatroniLab.kill_database, pytest.param(PatroniLab.power_off, marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("kill", [PatroniLab.kill_database, PatroniLab.power_off])
 def test_route_and_address_follow_patroni_switchover_and_failover(
     kill: Callable[[PatroniLab, str], None], request: pytest.FixtureRequest
 ) -> None:

@@ -264,6 +264,7 @@ def test_value_of_command_on_worker_violates_policy(shop: Shop) -> None:
     assert agent.api.apply_config(before, dry_run=False).accepted
 
 
+@pytest.mark.long
 def test_instances_above_request_limit_restart_one_at_a_time(shop: Shop) -> None:
     (first,) = shop.active_workers()
     second = next(node for node in WORKERS if node != first)
