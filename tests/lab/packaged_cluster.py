@@ -1,7 +1,7 @@
 """Two Debian instances that run a packaged agent under systemd, with the watchdog of `kage init`.
 
 `kage protect` puts PostgreSQL and an application that stores each request on an encrypted mirror. A load
-balancer is in front of the application.
+balancer is in front of the application, and a schedule backs up the mirror.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import json
 import re
 import subprocess
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
@@ -19,13 +20,14 @@ from agent.api.reports import HierarchyView
 from tests.lab.channel import GuestUnresponsiveError
 from tests.lab.cluster import GuestClient
 from tests.lab.guest import Guest
-from tests.lab.instances import DISK, Instances
 from tests.lab.lab import NODES
 from tests.lab.page import PageRunner, Step
 from tests.lab.postgresql_example import LONG_TIMEOUTS_DROP_IN, OTHER, POLL_INTERVAL_S, WAIT_TIMEOUT_S
 from tests.lab.posts import PostWriter
 from tests.lab.rows import PORT, SETUP, RowWriter
+from tests.lab.snapshot_disks import GuestWithSpares
 from tests.lab.test_protect import ALLOW_CLIENTS, DISK_MB, KAGE_FOR_GUESTS
+from tests.lab.test_protect_restore import BackedUpInstances
 from tests.lab.uml import SoftdogGuest
 from tests.machines.machine import wait_until
 from tests.machines.records import missing
@@ -58,8 +60,9 @@ db-01 = "10.0.3.4"
 db-02 = "10.0.6.4"
 """
 # An inconclusive check of the standby makes the command fail, and its message advises a repetition.
-PROTECT = f"""
-set -- app postgresql --name shop --data /var/lib/app --mirror {DISK} --check tcp://:8000 --no-vip --yes
+PROTECT = """
+set -- app postgresql --name shop --data /var/lib/app --mirror DISKS --check tcp://:8000 --no-vip --yes \
+    --backup-every 744h
 ./kage protect "$@" || ./kage protect "$@"
 """
 BALANCER = f"""
@@ -146,7 +149,11 @@ def _find_haproxy_files() -> dict[str, Path]:
     return {HAPROXY: Path(HAPROXY)} | {f"/usr/local/lib/{name}": Path(path) for name, path in libraries}
 
 
-class PackagedCluster(Instances):
+class SoftdogGuestWithSpares(GuestWithSpares, SoftdogGuest):
+    """An instance to which volumes can be attached."""
+
+
+class PackagedCluster(BackedUpInstances):
     """A context manager that provides the instances, with package files in /root."""
 
     def __init__(self, *packages: Path) -> None:
@@ -157,7 +164,7 @@ class PackagedCluster(Instances):
         self._first_numbers = count(1, 1_000_000)
 
     def _guest(self, name: str) -> Guest:
-        return SoftdogGuest(name, self.vpc, self.directory, self.ROOT.image)
+        return SoftdogGuestWithSpares(name, self.vpc, self.directory, self.ROOT.image)
 
     @property
     def standby(self) -> str:
@@ -179,7 +186,8 @@ class PackagedCluster(Instances):
         self.run(self.owner, SHARE_CONFIG)
         runner.run_step(Step(NODES, "systemctl enable --now kagemusha"))
         self.wait(self._are_connected, "the agents are connected")
-        self.run(self.owner, PROTECT)
+        self.run_with_volumes(self.owner, PROTECT.replace("DISKS", self.attach_volumes()))
+        self.serve_until(lambda: "backup_timestamp_seconds{" in self.api(self.owner).metrics())
         self.configure("$r /root/lb.toml")
 
     def run(self, node: str, script: str) -> str:
@@ -187,6 +195,13 @@ class PackagedCluster(Instances):
         output = self.guests[node].shell(f"cd /root\nexec 2>&1\n{script}", 2 * WAIT_TIMEOUT_S)
         print(f"{node}$ {script}\n{output}", flush=True)
         return output
+
+    def run_with_volumes(self, node: str, script: str) -> str:
+        """Run a script that takes a snapshot or attaches a volume, and return its output."""
+        with ThreadPoolExecutor(1) as pool:
+            output = pool.submit(self.run, node, script)
+            self.serve_until(output.done)
+        return output.result()
 
     def query(self, text: str) -> str:
         """Run SQL with psql on the owner, and return the output."""

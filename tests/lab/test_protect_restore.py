@@ -26,6 +26,7 @@ __all__ = ["shop"]
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_600)]
 
 FIRST, ROOT = "db-01", "/mnt/postgresql"
+LINK_AT_BOOT = "/etc/tmpfiles.d/volume.conf"
 
 
 class InstanceWithSpares(GuestWithSpares, InstalledGuest):
@@ -51,7 +52,8 @@ class BackedUpInstances(SnapshotDisks, Instances):
         self._replace_replicas()
         self.cloud.set_faults(HOLD_SNAPSHOT)
         for node, volume in self._replicas.items():
-            self.guests[node].shell(f"mkdir -p /dev/disk/by-id; ln -s /dev/vda {device_link(volume)}")
+            self.guests[node].write(LINK_AT_BOOT, f"L {device_link(volume)} - - - - /dev/vda\n")
+            self.guests[node].run("systemd-tmpfiles", "--create", LINK_AT_BOOT)
         return ",".join(f"{node}={device_link(volume)}" for node, volume in self._replicas.items())
 
     def replace_instances(self) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.cli.operate.snapshot_retention import TESTED
 from packages.wheel import wheel_version
 from tests.lab import image
 from tests.lab.packaged_cluster import CONFIG_FILE, HAPROXY, Disruption, PackagedCluster
@@ -121,6 +122,16 @@ def switch_over(shop: PackagedCluster, title: str) -> None:
     assert disruption.lost_connections > 0
 
 
+def require_backups(shop: PackagedCluster, count: int) -> None:
+    """Assert that the installed release lists all backups as complete, and misses none."""
+    listing = shop.run(shop.owner, "kage mirror backups")
+    assert len(shop.images) == count
+    for backup in shop.images:
+        assert re.search(rf"{backup}.*\bcomplete\b|\bcomplete\b.*{backup}", listing)
+    for node in shop.guests:
+        assert "backup-missing" not in {found.kind for found in shop.api(node).status().conditions}
+
+
 def test_upgrade_needs_no_action_and_disturbs_no_client(shop: PackagedCluster, new: Path) -> None:
     unpack = documented("dpkg-deb --extract FILE new")
     show = documented("new/opt/kagemusha/bin/python -I new/opt/kagemusha/bin/kage upgrade --plan FILE")
@@ -134,6 +145,16 @@ def test_upgrade_needs_no_action_and_disturbs_no_client(shop: PackagedCluster, n
 
 def test_upgraded_standby_takes_over_with_every_write(shop: PackagedCluster) -> None:
     switch_over(shop, "after the upgrade")
+
+
+def test_upgraded_nodes_test_the_old_backup_and_take_a_new_one(shop: PackagedCluster) -> None:
+    (old_backup,) = shop.images
+    with undisturbed(shop, "backups after the upgrade"):
+        shop.run_with_volumes(shop.standby, "kage mirror restore shop --test")
+        shop.query("CREATE TABLE backed_up AS SELECT 42 AS answer")
+        shop.run_with_volumes(shop.owner, "kage mirror snapshot --hierarchy shop")
+    assert shop.snapshot_tags(old_backup)[TESTED].endswith(" passed")
+    require_backups(shop, 2)
 
 
 def test_reboot_of_standby_disturbs_no_client(shop: PackagedCluster) -> None:
@@ -166,3 +187,11 @@ def test_downgrade_disturbs_no_client(shop: PackagedCluster, old: Path) -> None:
 
 def test_downgraded_standby_takes_over_with_every_write(shop: PackagedCluster) -> None:
     switch_over(shop, "after the downgrade")
+
+
+def test_downgraded_owner_restores_the_backup_of_the_new_release(shop: PackagedCluster) -> None:
+    require_backups(shop, 2)
+    shop.query("DROP TABLE backed_up")
+    shop.run_with_volumes(shop.owner, "echo shop | kage mirror restore shop")
+    shop.wait_protected()
+    assert shop.query("SELECT answer FROM backed_up").split() == ["42"]
