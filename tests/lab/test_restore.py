@@ -277,11 +277,13 @@ def test_backup_is_restored_after_every_disk_has_become_blank(scene: Scene) -> N
         data.replace(data.image.stat().st_size)
     cluster.start()
     cluster.wait_connected(FIRST)
+    cluster.kage(FIRST, "stop", HIERARCHY)
     # The directory that the bind mount needs does not exist yet, so the start fails.
-    cluster.finish(cluster.spawn(FIRST, "create", TAG, FIRST, "--mkfs", cluster.filesystem), 1)
+    output = cluster.finish(cluster.spawn(FIRST, "create", TAG, FIRST, "--mkfs", cluster.filesystem), 1)
+    assert "refused" not in output
     cluster.kage(FIRST, "stop", HIERARCHY)
     node = cluster.mirror(FIRST).in_sync[0]  # The other node may have tried the start too.
-    cluster.restore(node, "--yes", "--from-cluster", cluster.status(node).cluster, "--backup", scene.backup)
+    cluster.restore(node, "--yes", "--backup", scene.backup)
     assert scene.version(node) == "old"
 
 
