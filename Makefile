@@ -49,8 +49,6 @@ BESIDE := nice -n 15 $(PYTEST) --durations $(SLOWEST) --timeout 3600 --numproces
 GUESTS := tests/lab tests/terraform
 # Even idle guests use processor time, so more of them at once would only slow each other down.
 FEWER_WORKERS := --numprocesses $(shell expr 3 \* $$(nproc) / 2)
-# Its two guests need a processor each.
-ALONE := tests/lab/test_protect.py
 IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS) $(CPU_BOUND))
 
 test: setup-lint+test$(if $(ONLY),+slow) $(if $(ONLY),lint,ruff) $(if $(findstring tests/lab,$(ONLY)),lab-database) ## Run lint, type checks and the quick tests (select with ONLY="tests/core -k lost")
@@ -86,8 +84,7 @@ test-lab: lab lab-database setup-terraform ## Run the virtual machine and Terraf
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
-	@$(PYTEST) --durations $(SLOWEST) -m lab $(ALONE); status=$$?; \
-	KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) $(FEWER_WORKERS) -m lab $(GUESTS) --ignore $(ALONE) && exit $$status
+	KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) $(FEWER_WORKERS) -m lab $(GUESTS)
 endif
 
 test-apps: setup-test+slow ## Damage the standbys of real applications, or compare them with a plain host (as root; ARGS=redis, ARGS=--twin)

@@ -167,7 +167,7 @@ def list_files(guest: Guest) -> set[str]:
 @pytest.mark.parametrize(
     "shop",
     [
-        pytest.param(PostgresqlInstances, id="postgresql", marks=pytest.mark.lab),
+        pytest.param(PostgresqlInstances, id="postgresql"),
         pytest.param(MariadbInstances, id="mariadb"),
     ],
     indirect=True,
