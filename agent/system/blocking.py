@@ -111,3 +111,21 @@ class BlockingRunner:
         exit.
         """
         return start_thread(self._name, work, self._thread_setup)
+
+
+class QueueingRunner(BlockingRunner):
+    """A `BlockingRunner` for many independent callers, which wait for a free thread instead of failing.
+
+    A call is rejected only because of earlier calls that have timed out, and never because the host is busy.
+    """
+
+    def __init__(self, name: str, *, timeout_s: float, max_pending: int = 4) -> None:
+        super().__init__(name, timeout_s=timeout_s, max_pending=max_pending)
+        self._turns = asyncio.Semaphore(max_pending)
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Run `work` in a thread once one is free. The call of a cancelled caller keeps its turn."""
+        await self._turns.acquire()
+        call = asyncio.ensure_future(super().run(work))
+        call.add_done_callback(lambda _: self._turns.release())
+        return await shielded(call)

@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 
-from agent.system.blocking import DiskRunner
+from agent.system.blocking import DiskRunner, QueueingRunner
 from tests.support.waiting import on_loop, until
 
 
@@ -107,7 +107,7 @@ async def test_failure_to_start_thread_raises_oserror(monkeypatch: pytest.Monkey
 def test_process_exits_while_disk_call_hangs() -> None:
     program = """
 import asyncio, threading
-from agent.system.blocking import DiskRunner
+from agent.system.blocking import DiskRunner, QueueingRunner
 async def main():
     try:
         await DiskRunner(0.05).run(threading.Event().wait)
@@ -129,3 +129,14 @@ async def test_error_after_cancellation_is_not_logged(caplog):
     release.set()
     await disk.run(int)
     assert caplog.text == ""
+
+
+@on_loop
+async def test_queueing_runner_still_rejects_calls_once_every_thread_hangs() -> None:
+    runner = QueueingRunner("the kernel", timeout_s=0.05, max_pending=2)
+    back = threading.Event()
+    calls = (runner.run(lambda: back.wait(30)) for _ in range(4))
+    errors = await asyncio.gather(*calls, return_exceptions=True)
+    back.set()
+    assert ["earlier requests" in str(error) for error in errors] == [False, False, True, True]
+    assert all(isinstance(error, TimeoutError) for error in errors)

@@ -31,7 +31,7 @@ from pathlib import Path
 from uuid import UUID, uuid5
 
 from agent.system import file_labels
-from agent.system.blocking import BlockingRunner
+from agent.system.blocking import BlockingRunner, QueueingRunner
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.kernel import explained_by_kernel
 from recovery_kits.mirror.md.bitmap import HEADER_BYTES, Bitmap, with_events
@@ -125,7 +125,7 @@ class Array:
         """
         self.device, self.uuid, self.disk = device, uuid, disk
         self._run, self._blocking, self._sys_block = run, blocking, sys_block
-        self._sysfs_reader = BlockingRunner(f"{device} in sysfs", timeout_s=_SYSFS_TIMEOUT_S)
+        self._sysfs_reader = QueueingRunner(f"{device} in sysfs", timeout_s=_SYSFS_TIMEOUT_S)
         self.needs_sweep = True  # A resync may have run since the last sweep (see replication/sweep.py).
         self._pass_lock = asyncio.Lock()  # Starting or stopping a sweep would interrupt a new `check` pass.
 

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import io
 import os
+import threading
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -229,3 +230,22 @@ def test_traffic_separates_the_reads_of_a_resync_from_those_of_the_application(t
         add_member(block, name, "in_sync", "0")
         (block / f"md/dev-{name}/block/stat").write_text(counters)
     assert asyncio.run(array_in(tmp_path, ScriptedRunner()).traffic()) == Traffic(30, 1 << 20, 320)
+
+
+def test_many_concurrent_reads_of_a_responsive_array_all_succeed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_array(tmp_path, "md127", ARRAY_UUID, STARTED)
+    array = array_in(tmp_path, ScriptedRunner())
+    read = array._read
+    is_scheduled = threading.Event()  # On a busy host, the threads run only after every caller has arrived.
+    monkeypatch.setattr(array, "_read", lambda: is_scheduled.wait(30) and read())
+
+    async def read_together() -> list[Any]:
+        reads = [asyncio.create_task(array.state()) for _ in range(10)]
+        for _ in range(5):
+            await asyncio.sleep(0)
+        is_scheduled.set()
+        return await asyncio.gather(*reads)
+
+    assert [state.name for state in asyncio.run(read_together())] == ["md127"] * 10
