@@ -132,6 +132,17 @@ async def test_unreadable_store_is_unknown_and_current_booleans_are_still_compar
 
 
 @on_loop
+async def test_selinux_kernel_without_a_configured_policy_counts_as_disabled(tmp_path):
+    owner = make_host(tmp_path / "a", mode="disabled")
+    standby = make_host(tmp_path / "b", mode="permissive")
+    enforcing = make_host(tmp_path / "c")
+    for host in "bc":
+        (tmp_path / host / "etc/selinux/config").unlink()
+    assert await compare(owner, standby) == []
+    assert (await enforcing.read()).mode == "enforcing"
+
+
+@on_loop
 async def test_settings_are_read_again_only_after_a_change(tmp_path, monkeypatch):
     reader = make_host(tmp_path)
     first = await reader.read()

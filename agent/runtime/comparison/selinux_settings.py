@@ -82,6 +82,9 @@ class SettingsReader:
     def _refresh(self) -> Settings:
         try:
             is_enforcing = (self._selinuxfs / "enforce").read_text().strip() == "1"
+            if not is_enforcing:
+                # A kernel can offer SELinux on a host that has no policy. `getenforce` calls that disabled.
+                (self._root / CONFIG.removeprefix("/")).stat()
         except FileNotFoundError:
             self._settings = Settings()
             return self._settings
