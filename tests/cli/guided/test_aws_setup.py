@@ -17,6 +17,7 @@ import pytest
 from botocore.loaders import create_loader
 
 from agent.cli.guided.aws import network
+from agent.cli.guided.aws.access import _describe_statement
 from agent.cli.guided.aws.items import alerts
 from agent.cli.main import main
 from agent.config.ports import NODE_TRAFFIC, TUNNEL
@@ -402,6 +403,7 @@ def test_role_that_another_instance_shares_is_a_warning(account: NewAccount) -> 
     account.call("ec2", "associate_iam_instance_profile", InstanceId=other, IamInstanceProfile=profile)
     assert account.set_up(*NODES, "--dry-run") == 0, account.err
     assert f"share their IAM role with other instances ({other})" in account.err
+    assert "terminate a replaced host" in account.err
 
 
 def test_foreign_role_with_the_clusters_name_is_not_attached(account: NewAccount) -> None:
@@ -453,3 +455,14 @@ def test_backup_options_allow_snapshots_of_the_data_volumes_only(account: NewAcc
     assert "Nothing needs to be changed" in account.out
     main(["aws", "teardown", "shop", "--vpc", account.world.vpc_id, "--assume-destroyed", "--dry-run"])
     assert account.capsys.readouterr().out.count("removal of the policy") == 1
+
+
+def test_plan_describes_null_condition_as_presence_of_its_key() -> None:
+    statement = {
+        "Action": ["ec2:DeleteVolume"],
+        "Resource": ["arn:aws:ec2:*:*:volume/*"],
+        "Condition": {"Null": {"aws:ResourceTag/temporary": "false"}, "Bool": {"aws:ViaAWSService": "false"}},
+    }
+    assert _describe_statement(statement) == (
+        "ec2:DeleteVolume on volume/* if aws:ResourceTag/temporary is present if aws:ViaAWSService is false"
+    )

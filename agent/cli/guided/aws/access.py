@@ -164,10 +164,15 @@ def _describe_statement(statement: Statement) -> str:
     if all(action.startswith("ec2:Describe") for action in actions):
         return f"{len(actions)} read-only ec2:Describe actions"
     resources = ", ".join(arn.rpartition(":")[2] for arn in statement["Resource"])
-    tests = statement.get("Condition", {}).values()
     conditions = "".join(
-        f" if {key} is {value if isinstance(value, str) else ' or '.join(value)}"
-        for test in tests
+        f" if {key} is {_describe_value(operator, value)}"
+        for operator, test in statement.get("Condition", {}).items()
         for key, value in test.items()
     )
     return f"{', '.join(actions)} on {resources}{conditions}"
+
+
+def _describe_value(operator: str, value: str | Sequence[str]) -> str:
+    if operator == "Null":  # This operator tests whether the key is absent, and not its value.
+        return "present" if value == "false" else "absent"
+    return value if isinstance(value, str) else " or ".join(value)

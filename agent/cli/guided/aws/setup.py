@@ -167,9 +167,10 @@ def _warnings(site: Site, vip: Address | None) -> Iterator[tuple[str, str]]:
     if site.role_sharers:
         count = len(site.role_sharers)
         others = site.role_sharers[0] + (f" and {count - 1} more" if count > 1 else "")
+        guide = page("docs/tutorials/aws.md")
         yield (
             f"the nodes share their IAM role with other instances ({others}), which could vote and route too",
-            f"give the nodes a role of their own first; see {page('docs/tutorials/aws.md')}",
+            f"terminate a replaced host, or give the nodes a role of their own; see {guide}",
         )
     if vip and (routes := network.shadowed_routes(site, vip)):
         yield (
