@@ -42,6 +42,9 @@ T = TypeVar("T")
 DEVICE_TIMEOUT_S = 2.0  # For opening and for closing the device.
 MAX_TESTED_TIMEOUTS = 32  # Each test is a call to the device while it is being opened.
 NEAR_MISS_SHARE = 1 / 3  # A feed is a near miss if less than this share of the timeout was left.
+_LOAD_SOFTDOG = (
+    "run `systemctl enable --now kagemusha-softdog`, or otherwise `modprobe softdog` at every boot"
+)
 
 
 class WatchdogError(Exception):
@@ -239,7 +242,7 @@ def findings(setup: WatchdogSetup, cluster: Cluster) -> list[Finding]:
         )
         found.append(Finding(problem, f"set dead_after to {required_ms}ms or more, or configure fencing"))
     if not setup.device.is_char_device():
-        found.append(Finding(f"there is no watchdog device at {setup.device}", "run `modprobe softdog`"))
+        found.append(Finding(f"there is no watchdog device at {setup.device}", _LOAD_SOFTDOG))
     return found
 
 
@@ -264,10 +267,7 @@ def _remedy(error: OSError) -> str:
         case errno.EBUSY:
             return "another process has the device open: systemd (RuntimeWatchdogSec) or a watchdog daemon"
         case errno.ENOENT | errno.ENODEV | errno.ENXIO:
-            return (
-                "run `modprobe softdog`, and `systemctl enable kagemusha-softdog.service` to load the module "
-                "at every boot"
-            )
+            return _LOAD_SOFTDOG
         case errno.EACCES | errno.EPERM:
             return "run the agent as root"
     return "use another watchdog device, such as softdog"

@@ -364,4 +364,4 @@ def test_findings_report_short_dead_after_and_missing_device(tmp_path: Path) -> 
     assert "dead_after (300 ms) is too short" in too_fast.problem
     assert "dead_after to 1037ms" in too_fast.remedy
     (missing,) = findings(WatchdogSetup(device=tmp_path / "none"), cluster(DEAD_AFTER_MS))
-    assert missing.remedy == "run `modprobe softdog`"
+    assert "systemctl enable --now kagemusha-softdog" in missing.remedy
