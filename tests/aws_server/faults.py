@@ -32,6 +32,7 @@ class Rule:
     operation: str = "*"
     key: str = "*"  # A glob for the access key ID. With one key per node, a rule can target a single node.
     body: str = ""  # Text that the request body must contain, such as a route table ID.
+    skips_dry_runs: bool = False
     fault: Fault = "none"
     status: int = 503  # The HTTP status of an "error" fault.
     code: str = "RequestLimitExceeded"
@@ -47,8 +48,14 @@ class Rule:
 
     def matches(self, operation: str, key: str, body: str) -> bool:
         """Return whether the rule matches the call and has not been used up."""
+        if self.skips_dry_runs and _is_dry_run(body):
+            return False
         wanted = fnmatchcase(operation, self.operation) and fnmatchcase(key, self.key) and self.body in body
         return wanted and self.left != 0
+
+
+def _is_dry_run(body: str) -> bool:
+    return "DryRun=true" in body
 
 
 def throttle(operation: str = "*", *, left: int | None = None, body: str = "") -> Rule:
@@ -125,7 +132,7 @@ class Faults:
                 if rule.left is not None:
                     rule.left -= 1
             fault_rule = next((rule for rule in matching if rule.fault != "none"), Rule(status=200, code=""))
-            self._journal.append(Call(time.time(), key, operation, fault_rule.fault, "DryRun=true" in body))
+            self._journal.append(Call(time.time(), key, operation, fault_rule.fault, _is_dry_run(body)))
             return FaultPlan(
                 fault=fault_rule.fault,
                 status=fault_rule.status,

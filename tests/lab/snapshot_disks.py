@@ -24,7 +24,7 @@ from tests.machines.machine import Machine, wait_until
 
 SPARES = ("/dev/vdc", "/dev/vdd")
 INSTANCE_SPARE_MB = 400
-HOLD_SNAPSHOT = Rule(operation="ec2:CreateSnapshot", fault="late", left=1)
+HOLD_SNAPSHOT = Rule(operation="ec2:CreateSnapshot", skips_dry_runs=True, fault="late", left=1)
 
 
 class GuestWithSpares(UmlGuest):
