@@ -108,7 +108,12 @@ class FakeAgent:
         self.reports = self.core = self
         self.evidence = EvidenceCache(self)
         self.coordinator = _ConfigCoordinator(self)
-        self.records = Mock(synchronize=AsyncMock(), abandon=AsyncMock(), list_open=lambda *_: [])
+        self.records = Mock(
+            synchronize=AsyncMock(),
+            abandon=AsyncMock(),
+            put=AsyncMock(return_value=""),
+            list_open=lambda *_: [],
+        )
         self.services = Services(
             reloader=_Reloader(self),
             config_coordinator=self.coordinator,
@@ -134,6 +139,9 @@ class FakeAgent:
 
     async def announce_sequence(self, *, up: bool) -> bool:
         return False
+
+    def log_restore(self, _text: object) -> None:
+        """Discard the event of a restore."""
 
     def log(self, _severity: object, _text: object) -> None:
         """Discard an event."""
