@@ -6,9 +6,13 @@ import json
 import re
 from contextlib import closing
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tests.aws_server.server import AwsServer
-from tests.aws_server.world import World
+from tests.aws_server.world import World, WorldNode
+
+if TYPE_CHECKING:
+    from mypy_boto3_ec2 import EC2Client
 
 ROLE = "app-server"
 _TRUST = {"Effect": "Allow", "Principal": {"Service": "ec2.amazonaws.com"}, "Action": "sts:AssumeRole"}
@@ -25,17 +29,24 @@ def unprepare(server: AwsServer, world: World) -> str:
         for table in world.route_tables:
             ec2.delete_route(RouteTableId=table, DestinationCidrBlock=world.destination)
         group = ec2.create_security_group(GroupName="app", Description="app", VpcId=world.vpc_id)["GroupId"]
-        profile = create_profile(server, ROLE)
+        create_profile(server, ROLE)
         for node in world.nodes:
-            ec2.associate_iam_instance_profile(
-                InstanceId=node.instance_id, IamInstanceProfile={"Arn": profile}
-            )
-            for interface in node.interfaces:
-                ec2.modify_network_interface_attribute(NetworkInterfaceId=interface.id, Groups=[group])
-                ec2.modify_network_interface_attribute(
-                    NetworkInterfaceId=interface.id, SourceDestCheck={"Value": True}
-                )
+            configure_instance(ec2, node)
     return group
+
+
+def configure_instance(ec2: EC2Client, node: WorldNode) -> None:
+    """Give an instance the role and the security group of `unprepare`, and enable its source/dest checks."""
+    (group,) = ec2.describe_security_groups(Filters=[{"Name": "group-name", "Values": ["app"]}])[
+        "SecurityGroups"
+    ]
+    profile = f"arn:aws:iam::123456789012:instance-profile/{ROLE}-profile"
+    ec2.associate_iam_instance_profile(InstanceId=node.instance_id, IamInstanceProfile={"Arn": profile})
+    for interface in node.interfaces:
+        ec2.modify_network_interface_attribute(NetworkInterfaceId=interface.id, Groups=[group["GroupId"]])
+        ec2.modify_network_interface_attribute(
+            NetworkInterfaceId=interface.id, SourceDestCheck={"Value": True}
+        )
 
 
 def create_profile(server: AwsServer, role: str) -> str:

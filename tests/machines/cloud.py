@@ -189,18 +189,21 @@ class _AwsResources:
         self._server = server
         self._metadata: dict[str, MetadataServer] = {}
         self.world: World
-        self._credentials = (SETUP_KEY, "secret")  # Those of `handle_call`.
+        self._credentials = (SETUP_KEY, "secret")  # Those of `_client`.
         self._clients: dict[str, Any] = {}
 
     def handle_call(self, body: bytes) -> object:
         """Handle `/_test/call`. The JSON body holds a service, an operation and its parameters."""
         service, operation, parameters = json.loads(body)
+        return json.loads(json.dumps(getattr(self._client(service), operation)(**parameters), default=str))
+
+    def _client(self, service: str) -> Any:
         if service not in self._clients:
             key, secret = self._credentials
             self._clients[service] = self._server._session.client(
                 service, endpoint_url=URL, aws_access_key_id=key, aws_secret_access_key=secret
             )
-        return json.loads(json.dumps(getattr(self._clients[service], operation)(**parameters), default=str))
+        return self._clients[service]
 
     def adopt(self, world: World) -> None:
         """Use `world` as the current set of resources, and start an IMDS server for each of its nodes."""
@@ -214,9 +217,13 @@ class _AwsResources:
     def handle_launch(self, body: bytes) -> object:
         """Handle `/_test/launch`. The JSON body holds a node name and the addresses of its new instance."""
         node, addresses = json.loads(body)
-        with closing(self._server.ec2()) as client:
-            self.world = with_instance(client, self.world, node, addresses)
-        self._metadata[node].profile = self.world.profile(node)
+        former = self._metadata[node].profile
+        self.world = with_instance(self._client("ec2"), self.world, node, addresses)
+        profile = self.world.profile(node)
+        if former.role == new_account.ROLE:
+            new_account.configure_instance(self._client("ec2"), self.world.node(node))
+            profile = replace(profile, role=former.role, credentials=former.credentials)
+        self._metadata[node].profile = profile
         return json.loads(self.world.to_json())
 
     def handle_world(self, body: bytes) -> object:
