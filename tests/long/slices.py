@@ -69,6 +69,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     **_slice_per_batch("postgresql-cuts", "postgresql"),
     "postgresql": _lab("postgresql", "pgbench"),
     "guided-setup": _lab("quickstart", "protect"),
+    "handbook": _lab("handbook"),
     "wordpress": _lab("wordpress"),
     "mediawiki": _lab("mediawiki"),
     "selinux": _lab("selinux_*"),
