@@ -71,6 +71,17 @@ def test_response_to_any_request_matches_openapi_document(tmp_path: Path) -> Non
         fuzz(document, check)
 
 
+def test_refused_confirmation_matches_openapi_document(tmp_path: Path) -> None:
+    path = tmp_path / "agent.sock"
+    route = "/v1/protection/confirm"
+    with served(FakeAgent(), path):
+        _, document = socket_request(path, "GET", "/v1/openapi.json")
+        status, answer = socket_request(path, "POST", route, b'{"node": "absent", "id": "plan"}')
+    assert status == 409
+    content = document["paths"][route]["post"]["responses"]["409"]["content"]
+    assert matches_schema(answer, content["application/json"]["schema"], document)
+
+
 ADMIN_TOKEN = tokens.encode_token(tokens.issue_token("right", "m.sato", "administrator"), ADMIN_SECRET)
 TOKENS_BY_CALLER = {
     "nobody": "",

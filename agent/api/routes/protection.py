@@ -50,6 +50,12 @@ class ConfirmBody(msgspec.Struct, forbid_unknown_fields=True):
     disks: dict[str, str] = {}
 
 
+class StartReport(HostReport, frozen=True, kw_only=True):
+    """The response to the start of a dry run or a command. A refusal may name the fields at fault."""
+
+    mistakes: list[Failure] = msgspec.field(default_factory=list)
+
+
 class ProtectionEndpoints:
     """Request handlers for `/v1/protection`."""
 
@@ -69,14 +75,14 @@ class ProtectionEndpoints:
                 "/v1/protection/plan",
                 guard(self.plan),
                 "Start a dry run of kage protect or kage unprotect",
-                answer=HostReport,
+                answer=StartReport,
                 body=PlanBody,
             ),
             console_post(
                 "/v1/protection/confirm",
                 guard(self.confirm),
                 "Start the command of a dry run",
-                answer=HostReport,
+                answer=StartReport,
                 body=ConfirmBody,
             ),
         )
@@ -141,7 +147,7 @@ class ProtectionEndpoints:
 
 
 def _refuse(error: str, hint: str, mistakes: list[Failure]) -> Response:
-    return to_json(msgspec.to_builtins(HostReport(error=error, hint=hint)) | {"mistakes": mistakes}, 409)
+    return to_json(StartReport(error=error, hint=hint, mistakes=mistakes), 409)
 
 
 def _describe_mistyped(request: ConfirmPlan, report: HostReport) -> list[Failure]:
