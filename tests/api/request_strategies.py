@@ -41,7 +41,8 @@ def _route_request(draw: some.DrawFn, document: Any, path: str, method: str) -> 
     for parameter in described.get("parameters", ()):
         value = draw(some.sampled_from(NAMES) | some.integers(-1, 10) | some.text(max_size=20))
         if parameter["in"] == "path":
-            target = target.replace(f"{{{parameter['name']}}}", quote(str(value), safe="") or "x")
+            name = str(value).rstrip("/")  # The server redirects a path that ends with a slash.
+            target = target.replace(f"{{{parameter['name']}}}", quote(name, safe="") or "x")
         elif draw(some.booleans()):
             query[parameter["name"]] = value
     schema = described.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema")
