@@ -330,11 +330,13 @@ class HierarchyMachine:
         """Start the removals, recoveries, initial checks and restores that are possible under the goal UP."""
         effects = list[Effect]()
         for spec, record in due:
-            if record.running is not None or not self._deadlines.passed(record.retry_at, at):
+            if record.running is not None:
                 continue
-            if record.is_excluded:
+            if record.is_excluded:  # A removal does not wait for the backoff of a restore or recovery.
                 if record.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
                     effects.append(self.start_action(spec, Action.REMOVE, at))
+            elif not self._deadlines.passed(record.retry_at, at):
+                continue
             elif record.needs_recovery:
                 if not any(self._may_be_broken(tag) for tag in self.dependencies(spec.tag)):
                     effects += self._start_unless_delayed(spec, Action.RECOVER, at)

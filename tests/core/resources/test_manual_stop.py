@@ -112,3 +112,15 @@ def test_manual_stop_during_failing_recovery_prevents_failover() -> None:
     assert resource_state(world, A, IP) is ResourceState.OSU
     assert FS in world.machines[A].working
     assert start_times(world, Action.RESTORE, B) == []
+
+
+def test_manual_stop_does_not_wait_for_the_next_retry_of_a_start() -> None:
+    world = running()
+    send_resource_command(world, "stop", IP)
+    world.script.always(A, IP, Action.RESTORE, ScriptedResult(Outcome.UNKNOWN))
+    send_resource_command(world, "start", IP)
+    attempts = len(start_times(world, Action.RESTORE))
+    assert world.run_until(lambda: len(start_times(world, Action.RESTORE)) > attempts, within_ms=60_000)
+    world.run(500)
+    world.command(A, AskKit(hierarchy=GROUPWARE, tag=IP, node=None, verb="stop", arguments=()))
+    assert world.run_until(lambda: resource_state(world, A, IP) is ResourceState.OSU, within_ms=1_500)
