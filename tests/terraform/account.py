@@ -34,6 +34,7 @@ class Account:
     """
 
     def __init__(self, server: AwsServer, folder: Path) -> None:
+        server.control.reset()  # Earlier tests of this process may have left resources with the same names.
         self.ec2, self.folder, self.url = server.ec2(), folder, server.url
         self.world = server.load_reference_cluster()
         self.initial_instances = set(self.instances())
