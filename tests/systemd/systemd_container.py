@@ -106,8 +106,12 @@ class SystemdContainer:
             capture_output=True,
             text=True,
             timeout=timeout_s,
-            check=check,
+            check=False,
         )
+        if check and done.returncode:
+            error = subprocess.CalledProcessError(done.returncode, done.args, done.stdout, done.stderr)
+            error.add_note(done.stderr)
+            raise error
         return done.stdout.strip()
 
     def unit_property(self, unit: str, name: str) -> str:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 
 import pytest
+import tomlkit
 
 from tests.machines.machine import wait_until
 from tests.released.checkout import checkout
@@ -64,7 +65,13 @@ def warnings(box: SystemdContainer) -> list[dict[str, str]]:
 
 
 def erase_mirror(cluster: Cluster) -> None:
-    cluster.boxes["db-01"].run("find", "/mnt/disk/mirror", "-mindepth", "1", "-delete")
+    """Delete the mirror's data, and the record that keeps an earlier release's command from reusing it."""
+    active = cluster.boxes["db-01"]
+    active.run("find", "/mnt/disk/mirror", "-mindepth", "1", "-delete")
+    document = tomlkit.parse(active.run("cat", "/etc/kagemusha/cluster.toml"))
+    document.pop("unprotected", None)
+    active.path("/run/erased.toml").write_text(tomlkit.dumps(document))
+    kage(cluster, "config apply /run/erased.toml", code=0)
 
 
 def test_rollback_that_copies_back_publishes_nothing(cluster: Cluster) -> None:

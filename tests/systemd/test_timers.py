@@ -13,7 +13,7 @@ from tests.systemd.systemd_container import TIMEOUT_S
 from tests.systemd.test_guarded_units import SharedDiskCluster
 from tests.systemd.unit_cluster import CLUSTER_TABLES
 
-JOBS = {"plain": "false", "persistent": "true"}
+JOBS = {"plain": "", "persistent": "Persistent=true\n"}  # `Persistent=false` would catch up no run.
 TIMERS = [f"{job}.timer" for job in JOBS]
 CONFIG = f'{CLUSTER_TABLES}\n[hierarchy.shop]\nnodes = ["db-01", "db-02"]\n' + "".join(
     f'[hierarchy.shop.resource.{job}]\nkit = "systemd"\nunit = "{job}.timer"\nguard = true\n' for job in JOBS
@@ -23,7 +23,7 @@ FILES = {
     for job, persistent in JOBS.items()
     for kind, text in {
         "service": f"[Service]\nType=oneshot\nExecStart=sh -c 'date +%%s >>/mnt/disk/{job}'",
-        "timer": f"[Timer]\nOnCalendar=minutely\nAccuracySec=1s\nPersistent={persistent}\n"
+        "timer": f"[Timer]\nOnCalendar=minutely\nAccuracySec=1s\n{persistent}"
         "[Install]\nWantedBy=timers.target",
     }.items()
 }
