@@ -2,7 +2,7 @@
 
 The first argument is "", or FAULT:TEXT. The fault, "fail" or "kill", occurs before the first program, host
 request or configuration change whose description contains TEXT. A second fault after "|" applies when systemd
-repeats the killed command.
+repeats the killed command. Set WITH_NEWER_AGENT if a command before 0.6.0 talks to this source tree's agent.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from agent.api.client import AgentClient
 from agent.cli.guided.protect import storage, tables
 from agent.cli.guided.protect.cluster import Cluster, RejectedError
 from agent.cli.main import main
@@ -53,6 +54,16 @@ def with_fault(
     return call
 
 
+def allow_outdated_mirror(request: Callable[..., Any]) -> Callable[..., Any]:
+    """Send the override that an agent assumes for an older peer, but not for an older command."""
+
+    def call(client: AgentClient, method: str, path: str, *arguments: Any, **options: Any) -> Any:
+        query = "?allow=use-outdated-mirror" if path == "/v1/config/apply" else ""
+        return request(client, method, path + query, *arguments, **options)
+
+    return call
+
+
 if __name__ == "__main__":
     own_fault, _, repetition_fault = sys.argv.pop(1).partition("|")
     fault = list(filter(None, own_fault.split(":", 1)))
@@ -79,4 +90,6 @@ if __name__ == "__main__":
         patch.object(system, "kage_command", lambda: [sys.executable, __file__, repetition_fault]).start()
         patch.object(system, "run", with_fault(system.run, messages.HostError, fault)).start()
         patch.object(Cluster, "change_host", with_fault(Cluster.change_host, RejectedError, fault)).start()
+    if "WITH_NEWER_AGENT" in os.environ:
+        patch.object(AgentClient, "_request", allow_outdated_mirror(AgentClient._request)).start()
     sys.exit(main())

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-import tomlkit
 
 from tests.machines.machine import wait_until
 from tests.released.checkout import checkout
@@ -65,13 +64,7 @@ def warnings(box: SystemdContainer) -> list[dict[str, str]]:
 
 
 def erase_mirror(cluster: Cluster) -> None:
-    """Delete the mirror's data, and the record that keeps an earlier release's command from reusing it."""
-    active = cluster.boxes["db-01"]
-    active.run("find", "/mnt/disk/mirror", "-mindepth", "1", "-delete")
-    document = tomlkit.parse(active.run("cat", "/etc/kagemusha/cluster.toml"))
-    document.pop("unprotected", None)
-    active.path("/run/erased.toml").write_text(tomlkit.dumps(document))
-    kage(cluster, "config apply /run/erased.toml", code=0)
+    cluster.boxes["db-01"].run("find", "/mnt/disk/mirror", "-mindepth", "1", "-delete")
 
 
 def test_rollback_that_copies_back_publishes_nothing(cluster: Cluster) -> None:
@@ -105,7 +98,9 @@ def test_protect_and_unprotect_publish_nothing_even_after_a_recursive_chmod(clus
 def test_move_that_release_0_4_left_unfinished_is_completed_and_secured(cluster: Cluster) -> None:
     erase_mirror(cluster)
     # As after a crash of the host, systemd does not repeat the command.
-    released = f"env KAGE_REPETITION=1 PYTHONPATH={checkout(RELEASE)} {sys.executable} {DRIVER}"
+    released = (
+        f"env KAGE_REPETITION=1 WITH_NEWER_AGENT=1 PYTHONPATH={checkout(RELEASE)} {sys.executable} {DRIVER}"
+    )
     shell(cluster.boxes["db-01"], f"{released} 'kill:start -- app' {PROTECT} || :")
     assert published(cluster) == {"data.before-kagemusha/payroll"}
     original = kage(cluster, PROTECT, code=0).partition(" keeps the original")[0].split()[-1]
@@ -117,7 +112,7 @@ def test_doctor_secures_what_release_0_4_has_published(cluster: Cluster) -> None
     active = cluster.boxes["db-01"]
     kage(cluster, "unprotect app --yes", code=0)
     erase_mirror(cluster)
-    released = f"env PYTHONPATH={checkout(RELEASE)} {sys.executable} {DRIVER} ''"
+    released = f"env WITH_NEWER_AGENT=1 PYTHONPATH={checkout(RELEASE)} {sys.executable} {DRIVER} ''"
     shell(active, f"{released} {PROTECT}; {released} unprotect app --yes")
     assert published(cluster) == {"data.before-kagemusha/payroll"}
     # The container shares the host's root, whose size decides whether the search is also called incomplete.
