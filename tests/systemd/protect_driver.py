@@ -91,5 +91,5 @@ if __name__ == "__main__":
         patch.object(system, "run", with_fault(system.run, messages.HostError, fault)).start()
         patch.object(Cluster, "change_host", with_fault(Cluster.change_host, RejectedError, fault)).start()
     if "WITH_NEWER_AGENT" in os.environ:
-        patch.object(AgentClient, "_request", allow_outdated_mirror(AgentClient._request)).start()
+        patch.object(AgentClient, "_exchange", allow_outdated_mirror(AgentClient._exchange)).start()
     sys.exit(main())
