@@ -21,6 +21,13 @@ RELEASE = "05dac57c"  # 0.4.0 knows nothing of wrappers.
 STEPS = ("_write_ones", "load", "write_back", "resume")
 HALF_BYTES = BLOCKS * BLOCK_BYTES // 2
 CGROUP = "/sys/fs/cgroup/agent"
+# A guest mounts the kernel's modules read-only from the host.
+MAKE_MODULES_WRITABLE = """
+changes=$(mktemp -d)
+mount -t tmpfs tmpfs $changes
+mkdir $changes/upper $changes/work
+mount -t overlay -o lowerdir=/lib/modules,upperdir=$changes/upper,workdir=$changes/work overlay /lib/modules
+"""
 
 
 def stop_table_change(rig, step):
@@ -319,6 +326,7 @@ def test_mirror_runs_without_module(module):
     with fine_mirror() as rig:
         standby = rig.lab.guests[rig.target]
         rig.mirror.kill_driver(rig.target)
+        standby.shell(MAKE_MODULES_WRITABLE)
         standby.shell(f"modprobe -r {module}; rm $(modinfo -n {module}); depmod")
         rig.mirror.start_driver(rig.target)
         rig.switch_over()

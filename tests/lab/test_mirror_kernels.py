@@ -43,7 +43,7 @@ def initialize(mirror: MirrorLab, verb: str) -> None:
     """Make the first replica with the newer kernel, and bring it in service."""
     for node in NODES:
         mirror.start_driver(node)
-    mirror.call(NEW, "validate")  # This inspects the disk.
+    mirror.call(NEW, "stand_by")  # This inspects the disk.
     mirror.control(NEW, verb)
     assert (job := mirror.wait_job(NEW))["state"] == "done", job
     mirror.call(OLD, "stand_by")
