@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from recovery_kits.mirror.fine.helper import PROCESS_NAME
@@ -20,6 +22,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500), pytest.mark.usefi
 RELEASE = "05dac57c"  # 0.4.0 knows nothing of wrappers.
 STEPS = ("_write_ones", "load", "write_back", "resume")
 HALF_BYTES = BLOCKS * BLOCK_BYTES // 2
+CLEAR_DELAY_S = 5  # md clears a mark after three passes, which a `time_base` of 1 makes a second apart.
 CGROUP = "/sys/fs/cgroup/agent"
 # A guest mounts the kernel's modules read-only from the host.
 MAKE_MODULES_WRITABLE = """
@@ -73,6 +76,14 @@ def halt_resync_after(rig, offset_bytes):
     throttle(rig, 1)
 
 
+def heat_without_marks(rig):
+    """Make every page hot, and let md clear its marks of those writes, whose number depends on the host."""
+    rig.guest.shell("echo 1 | tee /sys/block/md*/md/bitmap/time_base")
+    rig.heat()
+    rig.write(FEW_BLOCKS)
+    time.sleep(CLEAR_DELAY_S)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_interrupted_resync_continues_without_copying_hot_pages(mode):
@@ -93,7 +104,7 @@ def test_interrupted_resync_continues_without_copying_hot_pages(mode):
         for offset_mib in (30, 70):
             rig.write(FEW_BLOCKS)
             halt_resync_after(rig, offset_mib << 20)
-            rig.heat()
+            heat_without_marks(rig)
             rig.cut(rig.target)
             throttle(rig, 8 << 20)  # md sends data that never arrives.
             rig.mirror.wait_leg(rig.source, "unreachable")
@@ -124,8 +135,7 @@ def test_crashes_during_resync_after_crash_lose_no_write():
         rig.cut(rig.source)
         rig.boot_source()
         rig.mirror.wait_leg(rig.source, "copying")
-        rig.heat()
-        rig.write(FEW_BLOCKS)
+        heat_without_marks(rig)
         halt_resync_after(rig, 60 << 20)
         rig.cut(rig.target)
         throttle(rig, 0)
