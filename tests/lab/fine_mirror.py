@@ -154,9 +154,10 @@ class FineMirror(RecordedMirror):
         self.guest.shell(f"for leg in /sys/block/nbd*/pid; do {read}; done", TIMEOUT_S)
         legs = [self.read_leg(node) for node in self.lab.nodes]
         lost = [block for leg in legs for block in self.history.lost_blocks(leg)]
-        return lost + [
-            block for pair in combinations(legs, 2) for block in self.history.diverged_blocks(*pair)
-        ]
+        diverged = [block for pair in combinations(legs, 2) for block in self.history.diverged_blocks(*pair)]
+        if lost or diverged:
+            print(f"{len(lost)} lost: {lost[:10]}; {len(diverged)} diverged: {diverged[:10]}")
+        return lost + diverged
 
     def check_rejoin(self):
         """Assert that the replicas become identical and have every write, and return the last resync."""

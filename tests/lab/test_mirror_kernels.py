@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab import kernels
-from tests.lab.guest import Guest
+from tests.lab.guest import Guest, poll_until
 from tests.lab.lab import NODES, STABLE_GUEST, VmLab
 from tests.lab.leg_images import read_image, record_block_size
 from tests.lab.mirror_lab import MirrorLab, count_differing_blocks, shut_down
-from tests.lab.writes import MOUNT
+from tests.lab.writes import MOUNT, TIMEOUT_S
 from tests.support.logs import LOGS, tails
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(900)]
@@ -43,7 +43,8 @@ def initialize(mirror: MirrorLab, verb: str) -> None:
     """Make the first replica with the newer kernel, and bring it in service."""
     for node in NODES:
         mirror.start_driver(node)
-    mirror.call(NEW, "stand_by")  # This inspects the disk.
+    mirror.call(NEW, "stand_by")
+    poll_until(lambda: "this disk:" in mirror.drivers[NEW].output, TIMEOUT_S, "the disk has been inspected")
     mirror.control(NEW, verb)
     assert (job := mirror.wait_job(NEW))["state"] == "done", job
     mirror.call(OLD, "stand_by")
