@@ -340,6 +340,7 @@ def test_mirror_runs_without_module(module):
         standby.shell(f"modprobe -r {module}; rm $(modinfo -n {module}); depmod")
         rig.mirror.start_driver(rig.target)
         rig.switch_over()
+        rig.mirror.wait_requested_set(rig.source, rig.lab.nodes)  # Only an in-sync replica may take over.
         rig.choose("all")
         rig.write(BLOCKS)
         poll_until(lambda: f"{module} is not available" in rig.log, TIMEOUT_S, "the log names the module")
