@@ -29,6 +29,8 @@ def test_start_and_switchover_follow_dependency_order_and_lose_no_record(
     source, target = NODES
     already = [tag for tag in ORDER if tag != "route-vip"]  # The routes initially point to the source.
     assert cluster.restored(source) in ([*ORDER], already)
+    # The first resync can leave marks that a switchover would copy. Their sweep precedes the equalization.
+    cluster.wait_equalized(source)
     records = cluster.start_records()
     cluster.switch_over(target)
     assert cluster.removed(source) == [*reversed(ORDER)]
