@@ -76,9 +76,12 @@ def halt_resync_after(rig, offset_bytes):
     throttle(rig, 1)
 
 
+def clear_marks_quickly(rig):
+    rig.guest.shell("echo 1 | tee /sys/block/md*/md/bitmap/time_base")
+
+
 def heat_without_marks(rig):
     """Make every page hot, and let md clear its marks of those writes, whose number depends on the host."""
-    rig.guest.shell("echo 1 | tee /sys/block/md*/md/bitmap/time_base")
     rig.heat()
     rig.write(FEW_BLOCKS)
     time.sleep(CLEAR_DELAY_S)
@@ -92,8 +95,9 @@ def test_interrupted_resync_continues_without_copying_hot_pages(mode):
         rig.mirror.wait_leg(rig.source, "copying")
         return rig.leg()["bytes_left"]
 
-    with fine_mirror(mode=mode) as rig:
-        rig.guest.shell("echo 1 | tee /sys/block/md*/md/bitmap/time_base")  # A lost mark is soon cleared.
+    # If an async relay could queue the whole remainder, md would complete the resync without the target.
+    with fine_mirror(mode=mode, lag_most_bytes=16 << 20) as rig:
+        clear_marks_quickly(rig)  # A lost mark is soon cleared.
         rig.heat()
         rig.stop_writers()
         rig.mirror.control(rig.source, "pause", node=rig.target)
@@ -135,6 +139,7 @@ def test_crashes_during_resync_after_crash_lose_no_write():
         rig.cut(rig.source)
         rig.boot_source()
         rig.mirror.wait_leg(rig.source, "copying")
+        clear_marks_quickly(rig)
         heat_without_marks(rig)
         halt_resync_after(rig, 60 << 20)
         rig.cut(rig.target)
