@@ -27,6 +27,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500), pytest.mark.usefi
 RELEASE = "6b329d11"  # 0.3.0 knows nothing of recordings.
 THREE_NODES = tuple(ADDRESSES)
 MAX_RECORDED_BYTES = 48 << 20  # A bitmap resync copies 190 MiB.
+# Each write in an async relay's queue adds a region of 64 KiB to the record, and a fast host fills the queue.
+MAX_LAG_BYTES = 4 << 20
 CLEAR_DELAY_S = 16  # md would have cleared an unprotected bit after three of its passes.
 TRAPS = {
     "starting-trusted": "write faulty",
@@ -77,7 +79,7 @@ def assert_target_is_marked_or_complete(rig: RecordedMirror) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_rebooted_target_gets_only_missed_blocks_across_agent_restarts(mode: str) -> None:
-    with recorded_mirror(mode=mode, tls=True) as rig:
+    with recorded_mirror(mode=mode, tls=True, lag_most_bytes=MAX_LAG_BYTES) as rig:
         rig.lose_target()
         rig.restart_agent()
         rig.wait_recording()
@@ -193,7 +195,7 @@ def test_target_of_earlier_release_gets_only_missed_blocks_and_takes_over() -> N
 )
 def test_third_node_takes_over_during_recording(mode: str, release: str) -> None:
     checkout(RELEASE)
-    with recorded_mirror(THREE_NODES, mode=mode) as rig:
+    with recorded_mirror(THREE_NODES, mode=mode, lag_most_bytes=MAX_LAG_BYTES) as rig:
         first, _, third = THREE_NODES
         rig.lose_target()
         rig.mirror.start(rig.target)
