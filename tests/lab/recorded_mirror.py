@@ -19,7 +19,7 @@ from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab, live_pids, wait_settled
 from tests.lab.write_history import WriteHistory
 from tests.lab.writes import TIMEOUT_S
-from tests.machines.machine import PROJECT, wait_until
+from tests.machines.machine import PROJECT, WaitTimeoutError, wait_until
 from tests.released.checkout import checkout
 from tests.support.logs import tails
 
@@ -29,6 +29,13 @@ FEW_BLOCKS = 1_024  # Writes during a rejoin stay here, so that they do not hide
 _BURST_MS = 500
 # The writers have a low priority, because they would starve the kit on the single core of a guest.
 _PROGRAM = ("nice", "-n", "15", sys.executable, "-I", "-S", block_writers.__file__)
+_DESCRIBE_STALL = """
+cat /proc/mdstat
+grep . /sys/block/{md,nbd0,vd}*/inflight /sys/block/md*/md/{array_state,suspend_hi,dev-*/state} || true
+dmesg --clear
+echo w >/proc/sysrq-trigger
+dmesg
+"""
 
 
 class RecordedMirror:
@@ -86,7 +93,11 @@ class RecordedMirror:
             return self._writers.output.count("\n")
 
         wanted = count() + more
-        wait_until(lambda: count() >= wanted, TIMEOUT_S, f"{more} more writes are acknowledged")
+        try:
+            wait_until(lambda: count() >= wanted, TIMEOUT_S, f"{more} more writes are acknowledged")
+        except WaitTimeoutError:
+            print(self.guest.shell(_DESCRIBE_STALL))
+            raise
 
     def stop_writers(self) -> None:
         """Stop the writers, and assert that none of their writes has failed."""
