@@ -93,11 +93,7 @@ class RecordedMirror:
             return self._writers.output.count("\n")
 
         wanted = count() + more
-        try:
-            wait_until(lambda: count() >= wanted, TIMEOUT_S, f"{more} more writes are acknowledged")
-        except WaitTimeoutError:
-            print(self.guest.shell(_DESCRIBE_STALL))
-            raise
+        wait_until(lambda: count() >= wanted, TIMEOUT_S, f"{more} more writes are acknowledged")
 
     def stop_writers(self) -> None:
         """Stop the writers, and assert that none of their writes has failed."""
@@ -252,6 +248,11 @@ def recorded_mirror(nodes: Sequence[str] = NODES, **parameters: Any) -> Iterator
         try:
             lab.start()
             yield RecordedMirror(lab, **parameters)
+        except WaitTimeoutError:
+            for name, guest in lab.guests.items():
+                if guest.on:
+                    print(f"--- {name}", guest.shell(_DESCRIBE_STALL), sep="\n")
+            raise
         finally:
             for log in sorted(lab.logs.glob("*.hands.*")):
                 print(f"--- {log.name}", log.read_text(), sep="\n")
