@@ -288,8 +288,9 @@ def test_manual_mount_of_standby_replica_is_blocked_or_undone_by_recover(
             WAIT_TIMEOUT_S,
             "it is told what is wrong",
         )
-        assert cluster.hierarchy(owner).in_sync == [owner]
+        # The warning can precede the exclusion of the replica, for which writes wait up to `dead_after`.
         records.wait_more(20, WAIT_TIMEOUT_S)
+        assert cluster.hierarchy(owner).in_sync == [owner]
         guest.shell(f"umount {MANUAL_MOUNT}")
         cluster.kage(other, "recover", TAG)
         cluster.wait_in_sync(owner)
