@@ -26,7 +26,9 @@ def try_damage(hierarchy: Hierarchy, damage: Damage, seed: str) -> None:
         outcome = _ask(hierarchy, damage) or _take_over(hierarchy, damage)
         hierarchy.report.add_outcome(outcome)
     if outcome.verdict != "caught":
-        _return_to_owner(hierarchy, damage, has_failed=outcome.verdict == "fatal")
+        # A blocked port fails the node's trial even if the client has used another one, as Samba's does.
+        has_failed = outcome.verdict == "fatal" or damage.kind == "firewall"
+        _return_to_owner(hierarchy, damage, has_failed=has_failed)
     hierarchy.expect_ready(f"the repair of {damage}")
 
 
