@@ -32,7 +32,7 @@ from agent.executor.overtime import END_WAIT, SAMPLES_PER_TIMEOUT, Overtime
 from agent.executor.probe import Symptom
 from agent.executor.start_watch import StartWatch
 from agent.process.runner import ABANDONED
-from agent.system.spawner import wait_for_cancelled_spawns
+from agent.system.spawner import count_pending_spawns, wait_for_cancelled_spawns
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.sdk.workload import ShowsWorkload
@@ -44,6 +44,8 @@ BATCH_THRESHOLD = (
     8  # If at least this many more results are queued, the core defers its decision until later ones.
 )
 SLOW_ITERATION_S, MAX_PAUSE_S = 0.01, 0.05
+SPAWN_BACKLOG = 8  # While this many spawns are pending, each action pauses for `SPAWN_PAUSE_S`.
+SPAWN_PAUSE_S = 0.01
 # The time to find out whether an unhealthy application is still running. If it does not respond, the kit's
 # check may hang as well, and must not hold up the recovery.
 DIAGNOSIS_TIMEOUT_S, HUNG_DIAGNOSIS_TIMEOUT_S = 10.0, 1.0
@@ -216,6 +218,10 @@ class ActionRunner:
 
         A pause after a slow iteration lets votes and disk writes, which need several iterations, finish
         before the next action starts.
+
+        A pause during a backlog of spawns keeps the further actions in this queue, where their timeouts have
+        not begun. The first results then wait behind them, and share a few reports instead of each causing
+        one. The pause is limited, because a stalled disk can block the spawns indefinitely.
         """
         clock = asyncio.get_running_loop().time
         async with self._yield_lock:
@@ -223,6 +229,8 @@ class ActionRunner:
             await asyncio.sleep(0)
             if (took_s := clock() - started_s) > SLOW_ITERATION_S:
                 await asyncio.sleep(min(took_s / 4, MAX_PAUSE_S))
+            if count_pending_spawns() >= SPAWN_BACKLOG:
+                await asyncio.sleep(SPAWN_PAUSE_S)
 
     async def _wait_for_turn(self, request: StartAction) -> None:
         """Let lease renewals go first, except before a remove, which may have to meet a fencing deadline."""

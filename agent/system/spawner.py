@@ -48,6 +48,7 @@ class Lane(Enum):
 # Each loop has its own threads, so a child inherits the namespaces of the thread that runs the loop.
 _pools = WeakKeyDictionary[asyncio.AbstractEventLoop, dict[Lane, ThreadPool]]()
 _cancelled: set[_Spawn] = set()  # The cancelled spawns whose programs may still start.
+_awaited: set[_Spawn] = set()  # The spawns that are queued or in progress, and whose callers still wait.
 
 
 async def spawn(
@@ -58,12 +59,20 @@ async def spawn(
     If the caller is cancelled too late to prevent the start, `kill` must terminate and reap the child.
     """
     pending = _Spawn(lane, launch)
+    _awaited.add(pending)
     try:
         await pending.finished.wait()
     except asyncio.CancelledError:
         await run_shielded(pending.cancel(kill))
         raise
+    finally:
+        _awaited.discard(pending)
     return Child(pending.result.result())
+
+
+def count_pending_spawns() -> int:
+    """Return the number of spawns that are queued or in progress."""
+    return len(_awaited)
 
 
 async def wait_for_cancelled_spawns() -> None:

@@ -6,8 +6,11 @@ import asyncio
 import errno
 import gc
 import sys
+import threading
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -18,6 +21,7 @@ from agent.executor import actions as module
 from agent.executor.actions import ActionRunner
 from agent.executor.fault_injection import FaultInjector
 from agent.process.runner import Runner
+from agent.system.spawner import Lane, count_pending_spawns, spawn
 from recovery_kits.contract import Check, KitError, Unanswered
 from tests.support.fake_kit import (
     TAG,
@@ -364,6 +368,49 @@ def test_simultaneous_actions_yield_to_loop_between_starts_and_results() -> None
     asyncio.run(body())
     assert len(set(begun)) == 50
     assert len(set(ended)) == 50
+
+
+@asynccontextmanager
+async def stalled_spawns(count: int):
+    """Start `count` actions whose spawns wait for the disk, and yield their kit."""
+    disk_responds = threading.Event()
+
+    def launch(_execute):
+        disk_responds.wait(60)
+        raise OSError(errno.EIO, "the disk has failed")
+
+    async def behave(_kit: FakeKit) -> None:
+        await spawn(Lane.LABELLED, launch, AsyncMock())
+
+    kit = FakeKit(behave)
+    async with asyncio.TaskGroup() as group:
+        actions = ActionRunner(group, lambda: Instant(0), lambda _result: None)
+        actions.use({TAG: kit})
+        for number in range(count):
+            actions.start(StartAction(ActionId(number), HierarchyId("app"), TAG, Action.RESTORE, 60_000))
+        try:
+            yield kit
+        finally:
+            disk_responds.set()
+            actions.abandon()
+
+
+@on_loop
+async def test_actions_pause_during_a_backlog_of_spawns(monkeypatch) -> None:
+    monkeypatch.setattr(module, "SPAWN_PAUSE_S", 60)
+    monkeypatch.setattr(module, "SLOW_ITERATION_S", 60)
+    async with stalled_spawns(50) as kit:
+        for _ in range(1_000):
+            await asyncio.sleep(0)
+        assert module.SPAWN_BACKLOG <= len(kit.called) <= module.SPAWN_BACKLOG + 1
+
+
+@on_loop
+async def test_stalled_spawns_do_not_block_further_actions() -> None:
+    async with stalled_spawns(20) as kit:
+        await until(lambda: len(kit.called) == 20)
+        assert count_pending_spawns() == 20
+    await until(lambda: count_pending_spawns() == 0)
 
 
 def test_injected_fault_is_cleared_by_remove_or_expiry() -> None:
