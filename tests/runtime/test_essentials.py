@@ -104,6 +104,39 @@ async def test_log_directory_without_an_open_log_is_needed_if_a_setting_names_it
     assert [finding.code for _, finding in found] == expected
 
 
+@pytest.mark.parametrize(
+    ("file", "line", "is_problem"),
+    [
+        ("app.conf", "ssl_cert_file = '{etc}/host.pem'", True),
+        ("app.conf", "ssl_cert = <{etc}/link.pem", True),
+        ("app.conf", "# ssl_cert_file = '{etc}/host.pem'", False),
+        ("sites-available/default-ssl.conf", "SSLCertificateFile {etc}/host.pem", False),
+    ],
+    ids=["named", "behind a link", "comment", "disabled site"],
+)
+@on_loop
+async def test_certificate_of_the_host_is_needed_if_a_setting_names_it(
+    tmp_path, monkeypatch, file, line, is_problem
+):
+    certificate = tmp_path / "host.pem"
+    monkeypatch.setattr("agent.runtime.essentials.standby.ETC", tmp_path)
+    monkeypatch.setattr("agent.runtime.essentials.standby._GENERATED_CREDENTIALS", (str(certificate),))
+    (tmp_path / "link.pem").symlink_to(certificate)
+    (tmp_path / "sites-available").mkdir()
+    (tmp_path / file).write_text(line.format(etc=tmp_path))
+    check = standby(units.UnitNeeds(tag="web", unit="web.service"))
+    needs = OwnerNeeds([], {}, 0, {str(tmp_path / file): "contents"})
+
+    found = [finding for _, finding in await check.check("a", "app", needs, is_fresh=True)]
+    assert [(finding.code, finding.path) for finding in found] == [
+        ("needed-file", str(certificate))
+    ] * is_problem
+    assert all("make-ssl-cert" in finding.remedy for finding in found)
+
+    certificate.write_text("another certificate than the owner's")
+    assert await check.check("a", "app", needs, is_fresh=True) == []
+
+
 @on_loop
 async def test_missing_local_image_is_a_problem():
     unit = units.UnitNeeds(tag="web", unit="web.service", images=["localhost/notes:1"])
