@@ -16,6 +16,7 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
+from agent.runtime.comparison.discovery import read_properties
 from agent.runtime.comparison.needs import OwnerNeeds
 from agent.runtime.comparison.packages import Package
 from agent.runtime.comparison.scope import Scope
@@ -23,6 +24,7 @@ from agent.runtime.essentials import accounts, code, owner, units
 from agent.runtime.essentials.faults import Fault, FileUse, Permissions, find_occupants
 from agent.runtime.essentials.standby import EssentialsCheck
 from agent.system.blocking import DiskRunner
+from agent.system.programs import find_program
 from tests.runtime.test_comparison import create
 from tests.support.waiting import on_loop
 
@@ -141,6 +143,32 @@ async def test_certificate_of_the_host_is_needed_if_a_setting_names_it(
 async def test_missing_local_image_is_a_problem():
     unit = units.UnitNeeds(tag="web", unit="web.service", images=["localhost/notes:1"])
     assert await codes(standby(unit)) == ["needed-file"]
+
+
+@on_loop
+async def test_missing_podman_is_a_problem_although_the_images_cannot_be_listed(tmp_path):
+    podman = str(tmp_path / "podman")
+    unit = units.UnitNeeds(tag="web", unit="web.service", programs=[podman], images=["localhost/notes:1"])
+    check = standby(unit)
+    check._run.side_effect = FileNotFoundError("podman")
+    found = await check.check("a", "app", NEEDS, is_fresh=False)
+    assert [(finding.code, finding.path) for _, finding in found] == [("needed-file", podman)]
+
+
+@pytest.mark.parametrize("has_search_path", [False, True])
+@on_loop
+async def test_program_that_a_unit_names_without_its_directory_is_located(tmp_path, has_search_path):
+    (tmp_path / "sleep").touch(0o755)
+    command = "{ path=%s ; argv[]=sleep { path=sleep ; ignore_errors=no }"
+    output = (
+        f"ExecStart={command % 'sleep'}\nExecStart={command % 'absent'}\nExecStart={command % '/opt/sleep'}\n"
+        f"ExecSearchPath={f'/absent {tmp_path}' if has_search_path else ''}\n"
+    )
+    properties = await read_properties(AsyncMock(return_value=output), "web.service", ["ExecStart"])
+    located = tmp_path / "sleep" if has_search_path else find_program("sleep")
+    assert properties["ExecStart"].splitlines() == [
+        command % path for path in (located, "absent", "/opt/sleep")
+    ]
 
 
 def test_faults_of_files(tmp_path):

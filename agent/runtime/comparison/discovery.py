@@ -12,6 +12,7 @@ import grp
 import os
 import pwd
 import re
+import shutil
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -21,6 +22,7 @@ from typing import NamedTuple
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide
 from agent.runtime.comparison.usage import paths_in_use
+from agent.system.programs import PATH
 from agent.system.text import is_nameable
 from recovery_kits.contract import Run, Same
 from recovery_kits.systemd.unit import query_unit, split_list
@@ -32,6 +34,7 @@ _PROPERTIES = (
     *("Id", "Names", "FragmentPath", "SourcePath", "DropInPaths", "EnvironmentFiles", "Environment"),
     *("WorkingDirectory", "ConfigurationDirectory", "User", "Group", "SupplementaryGroups", *_COMMANDS),
 )
+_PROGRAM_NAME = re.compile(r"(?<=^\{ path=)[^/\s]+(?= ;)", re.MULTILINE)
 _DYNAMIC_IDS = range(61184, 65520)  # systemd allocates these at each start of a unit with DynamicUser.
 # The packages of these programs do not belong to the application that they start.
 _LAUNCHER = re.compile(
@@ -75,7 +78,7 @@ async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], sc
     commands = list[str]()
     await packages.refresh()
     for unit, status in statuses.items():
-        properties = await _show(run, unit)
+        properties = await read_properties(run, unit, _PROPERTIES)
         commands.append(properties["ExecStart"])
         related = await _related_packages(packages, properties)
         conffiles = await packages.conffiles(related)
@@ -113,11 +116,20 @@ async def discover_by_data(
     return sorted(entry for entry in entries if not is_host_wide(entry))
 
 
-async def _show(run: Run, unit: str) -> Properties:
-    output = await run("systemctl", "show", f"--property={','.join(_PROPERTIES)}", "--", unit)
+async def read_properties(run: Run, unit: str, keys: Iterable[str]) -> defaultdict[str, str]:
+    """Return properties of a unit. A command that has only its program's name gets the program's path."""
+    output = await run("systemctl", "show", f"--property={','.join(keys)},ExecSearchPath", "--", unit)
     properties = defaultdict[str, str](str)
     for key, _, value in (line.partition("=") for line in output.splitlines()):
         properties[key] = f"{properties[key]}\n{value}".strip()
+    search_path = ":".join(split_list(properties["ExecSearchPath"])) or PATH
+
+    def locate(match: re.Match[str]) -> str:
+        return shutil.which(match[0], path=search_path) or match[0]
+
+    for key in _COMMANDS:
+        if _PROGRAM_NAME.search(properties[key]):
+            properties[key] = await asyncio.to_thread(_PROGRAM_NAME.sub, locate, properties[key])
     return properties
 
 

@@ -9,7 +9,6 @@ Invariants:
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -19,6 +18,7 @@ import msgspec
 from agent.comm.rpc import Method, PeerRpc, compressed, json_of
 from agent.core.ids import HierarchyId
 from agent.core.node import Node
+from agent.runtime.comparison.discovery import read_properties
 from agent.runtime.comparison.needs import NeedsCollector
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import TREE, is_distributed, selects
@@ -202,7 +202,7 @@ class HostEssentials:
                 statuses[unit] = tag, await query_unit(self._run, unit)
         units = []
         for unit, (tag, status) in statuses.items():
-            properties = await self._show(unit)
+            properties = await read_properties(self._run, unit, ("Id", *PROPERTIES))
             pids = await self.disk.run(status.pids)
             units.append(
                 await self.disk.run(partial(describe_unit, tag, status.name, properties, pids, scope=scope))
@@ -213,13 +213,6 @@ class HostEssentials:
         self._units = {other: entry for other, entry in self._units.items() if other in machines}
         self._units[name] = basis, time.monotonic() + age_s, units
         return units, False
-
-    async def _show(self, unit: str) -> defaultdict[str, str]:
-        output = await self._run("systemctl", "show", f"--property=Id,{','.join(PROPERTIES)}", "--", unit)
-        properties = defaultdict[str, str](str)
-        for key, _, value in (line.partition("=") for line in output.splitlines()):
-            properties[key] = f"{properties[key]}\n{value}".strip()
-        return properties
 
     async def _handle_confirm_request(self, suspects: Suspects) -> Confirmation:
         def confirm() -> list[str]:

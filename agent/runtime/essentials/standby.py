@@ -146,7 +146,9 @@ class EssentialsCheck:
                 findings.append(
                     _finding(CheckId.PORT_OCCUPIED, problem, "stop that program, or change its port")
                 )
-            for image in unit.images:
+            # A Podman that cannot run would make the whole check inconclusive.
+            lacks_program = any(finding.path in unit.programs for _, finding in found)
+            for image in () if lacks_program else unit.images:
                 if not (await self._run("podman", "images", "--quiet", image)).strip():
                     remedy = f"copy the image from {owner} with podman save and podman load"
                     problem = self._describe(image, message("needed-missing"))
