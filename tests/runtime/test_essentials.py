@@ -20,7 +20,7 @@ from agent.runtime.comparison.discovery import read_properties
 from agent.runtime.comparison.needs import OwnerNeeds
 from agent.runtime.comparison.packages import Package
 from agent.runtime.comparison.scope import Scope
-from agent.runtime.essentials import accounts, code, owner, units
+from agent.runtime.essentials import accounts, code, credentials, owner, units
 from agent.runtime.essentials.faults import Fault, FileUse, Permissions, find_occupants
 from agent.runtime.essentials.standby import EssentialsCheck
 from agent.system.blocking import DiskRunner
@@ -106,28 +106,36 @@ async def test_log_directory_without_an_open_log_is_needed_if_a_setting_names_it
     assert [finding.code for _, finding in found] == expected
 
 
+SNIPPET = {"snippets/host.conf": "ssl_certificate ETC/host.pem;"}
+
+
 @pytest.mark.parametrize(
-    ("file", "line", "is_problem"),
+    ("settings", "is_problem"),
     [
-        ("app.conf", "ssl_cert_file = '{etc}/host.pem'", True),
-        ("app.conf", "ssl_cert = <{etc}/link.pem", True),
-        ("app.conf", "# ssl_cert_file = '{etc}/host.pem'", False),
-        ("sites-available/default-ssl.conf", "SSLCertificateFile {etc}/host.pem", False),
+        pytest.param({"app.conf": "ssl = on\nssl_cert_file = 'ETC/host.pem'"}, True, id="named"),
+        pytest.param({"app.conf": "ssl = off\nssl_cert_file = 'ETC/host.pem'"}, False, id="without TLS"),
+        pytest.param({"app.conf": "ssl_cert = <ETC/link.pem"}, True, id="behind a link"),
+        pytest.param({"app.conf": "# ssl_cert_file = 'ETC/host.pem'"}, False, id="comment"),
+        pytest.param({"sites-available/ssl": "SSLCertificateFile ETC/host.pem"}, False, id="disabled site"),
+        pytest.param(SNIPPET | {"app.conf": "include snippets/host.conf;"}, True, id="included snippet"),
+        pytest.param(SNIPPET | {"app.conf": "include ETC/snippets/*.conf;"}, True, id="all snippets"),
+        pytest.param(SNIPPET | {"app.conf": "include snippets/php.conf;"}, False, id="unused snippet"),
     ],
-    ids=["named", "behind a link", "comment", "disabled site"],
 )
 @on_loop
 async def test_certificate_of_the_host_is_needed_if_a_setting_names_it(
-    tmp_path, monkeypatch, file, line, is_problem
+    tmp_path, monkeypatch, settings, is_problem
 ):
     certificate = tmp_path / "host.pem"
-    monkeypatch.setattr("agent.runtime.essentials.standby.ETC", tmp_path)
-    monkeypatch.setattr("agent.runtime.essentials.standby._GENERATED_CREDENTIALS", (str(certificate),))
+    monkeypatch.setattr(credentials, "ETC", tmp_path)
+    for module in ("credentials", "standby"):
+        monkeypatch.setattr(f"agent.runtime.essentials.{module}.GENERATED_CREDENTIALS", (str(certificate),))
     (tmp_path / "link.pem").symlink_to(certificate)
-    (tmp_path / "sites-available").mkdir()
-    (tmp_path / file).write_text(line.format(etc=tmp_path))
+    for name, text in settings.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text.replace("ETC", str(tmp_path)))
     check = standby(units.UnitNeeds(tag="web", unit="web.service"))
-    needs = OwnerNeeds([], {}, 0, {str(tmp_path / file): "contents"})
+    needs = OwnerNeeds([], {}, 0, {str(tmp_path / name): "contents" for name in settings})
 
     found = [finding for _, finding in await check.check("a", "app", needs, is_fresh=True)]
     assert [(finding.code, finding.path) for finding in found] == [

@@ -23,14 +23,18 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, message
 from agent.executor.check_runner import own_finding
-from agent.executor.data_placement import resolve
-from agent.runtime.comparison.discovery import ETC, PACKAGED_CODE, packages_of
+from agent.runtime.comparison.discovery import PACKAGED_CODE, packages_of
 from agent.runtime.comparison.links import find_named_paths
 from agent.runtime.comparison.needs import USES, NeedsCollector, OwnerNeeds, doubt
 from agent.runtime.comparison.packages import PackageDatabase, spellings
 from agent.runtime.comparison.scope import TREE, Scope, is_distributed
 from agent.runtime.essentials.accounts import compare_accounts, without_directory_users
 from agent.runtime.essentials.code import CodeTree, is_code, list_code
+from agent.runtime.essentials.credentials import (
+    GENERATE_COMMAND,
+    GENERATED_CREDENTIALS,
+    find_named_credentials,
+)
 from agent.runtime.essentials.faults import Fault, FileUse, Permissions, find_occupants, has_other_version
 from agent.runtime.essentials.owner import (
     CONFIRM,
@@ -55,10 +59,6 @@ MAX_NAMED_FILES = 5
 MAX_CONCURRENT_CHECKS = 1  # The owner handles few requests at a time, and the comparison of files needs most.
 _EMPTY_DIGESTS = {hashlib.new(name, usedforsecurity=False).hexdigest() for name in ("md5", "sha1", "sha256")}
 _READ_BY_ROOT = re.compile(r"/etc/(default|sysconfig|init\.d)/|.*/systemd/")
-# Debian generates these for each host, so their contents are not compared.
-_GENERATED_CREDENTIALS = ("/etc/ssl/certs/ssl-cert-snakeoil.pem", "/etc/ssl/private/ssl-cert-snakeoil.key")
-_GENERATE_COMMAND = "make-ssl-cert generate-default-snakeoil --force-overwrite"
-_INACTIVE_SETTINGS = re.compile(r"/(\w+-available|snippets)/")
 
 _Found = list[tuple[str, Finding]]
 
@@ -198,7 +198,7 @@ class EssentialsCheck:
             with suppress(OSError):  # The comparison of the code reports this.
                 observed += await self._host.disk.run(partial(list_code, tree, scope))
         compared = _compared_files(needs)
-        observed += await self._host.disk.run(partial(_find_named_credentials, compared))
+        observed += await self._host.disk.run(partial(find_named_credentials, compared))
         suspects = await self._host.disk.run(
             lambda: _find_suspects(_list_uses(units, listed, observed, compared), compared, scope)
         )
@@ -243,8 +243,8 @@ class EssentialsCheck:
     def _suggest(self, path: str, fault: Fault, owner: NodeId, *, ours: str, theirs: str) -> str:
         if fault in {Fault.UNREADABLE, Fault.NOT_EXECUTABLE}:
             return f"give it and its directories the owner and mode that they have on {owner}"
-        if path in _GENERATED_CREDENTIALS:
-            return f"on {self._node.state.me}, install the package ssl-cert and run `{_GENERATE_COMMAND}`"
+        if path in GENERATED_CREDENTIALS:
+            return f"on {self._node.state.me}, install the package ssl-cert and run `{GENERATE_COMMAND}`"
         if ours or theirs:
             command = self._packages.reinstall_command(ours) if ours else ""
             step = f"run `{command}`" if command else f"install the package {theirs}"
@@ -326,13 +326,6 @@ def _find_named_logs(units: Sequence[UnitNeeds], settings: Collection[str]) -> l
     ]
     named = find_named_paths(map(Path, sorted(settings))) if missing else {}
     return [path for path in missing if any(Path(path) in file.parents for file in named)]
-
-
-def _find_named_credentials(settings: Collection[str]) -> list[str]:
-    """Return the host's generated certificate and key, if the active settings name them or links to them."""
-    active = [Path(path) for path in settings if not _INACTIVE_SETTINGS.search(path)]
-    named = {str(resolve(path)) for path in find_named_paths(active) if path.is_relative_to(ETC)}
-    return [path for path in _GENERATED_CREDENTIALS if path in named]
 
 
 def _list_uses(
