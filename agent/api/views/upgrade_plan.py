@@ -65,7 +65,8 @@ def parse_release(version: str) -> tuple[int, ...]:
 
 
 def _commands(node: NodeView, package: str, checks: list[str]) -> list[str]:
-    path = package if "/" in package else f"./{package}"
+    # apt would read dist/FILE as the package "dist" from the release FILE.
+    path = package if package.startswith(("/", "./", "../", "~")) or "://" in package else f"./{package}"
     release = package_release(package)
     is_downgrade = bool(release) and release < parse_release(node.version)
     apt = "apt install --allow-downgrades" if is_downgrade else "apt install"

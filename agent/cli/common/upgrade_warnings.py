@@ -269,7 +269,16 @@ def _exposed_originals(_config: Config) -> Iterator[Finding]:
         )
 
 
+def _unverified_mirrors(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _resources(config, lambda resource: resource.kit == "mirror"),
+        "a fault of an earlier release may have left the replicas of {} different",
+        'run `kage mirror verify TAG`, and see "Check mirrors" in the changelog of 0.6.0',
+    )
+
+
 _V4, _V5 = (0, 4, 0), (0, 5, 0)
+_V6 = (0, 6, 0)
 _OUTSIDE = Undetectable("the cluster does not know the programs that call it")
 
 REQUIRED_ACTIONS = (
@@ -318,4 +327,5 @@ REQUIRED_ACTIONS = (
         is_due_afterwards=True,
         is_advice=True,
     ),
+    RequiredAction(_V6, "A mirror", _unverified_mirrors, is_due_afterwards=True, is_advice=True),
 )

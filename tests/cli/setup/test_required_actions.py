@@ -111,6 +111,12 @@ def test_plan_ignores_script_in_a_probe_list(plan, key):
     assert "probe_" not in plan(SCRIPT, target="0.5.0", **{key: ["shop"]})
 
 
+def test_plan_advises_to_verify_the_mirrors_of_earlier_releases(plan):
+    advice = r"After every node has 0.6.0 \(advice\): .*shop.*kage mirror verify"
+    assert re.search(advice, plan(MIRROR, ("0.5.0", "0.5.0"), "0.6.0"))
+    assert not re.search(advice, plan(UNIT, ("0.5.0", "0.5.0"), "0.6.0"))
+
+
 def test_plan_names_disabled_metadata_only_if_cluster_uses_aws(plan, monkeypatch, tmp_path):
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "")  # Otherwise the file's value outlasts this test.
     (tmp_path / "environment").write_text("AWS_EC2_METADATA_DISABLED=True\n")

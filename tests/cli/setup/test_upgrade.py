@@ -40,6 +40,14 @@ def test_upgrade_plan_uses_package_manager_matching_file(
     assert f"dnf install {RPM}" in capsys.readouterr().out.splitlines()
 
 
+@pytest.mark.parametrize(
+    ("directory", "expected"), [("dist", "./dist"), ("../dist", "../dist"), ("/a", "/a")]
+)
+def test_upgrade_plan_names_package_so_that_apt_takes_it_for_a_file(kage, agent, capsys, directory, expected):
+    assert kage("upgrade", "--plan", f"{directory}/{DEB}") == 0
+    assert f"apt install {expected}/{DEB}" in capsys.readouterr().out.splitlines()
+
+
 def test_upgrade_plan_skips_upgraded_or_unreachable_node_with_reason(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
