@@ -25,7 +25,14 @@ from recovery_kits import registry
 _WILDCARD_HOSTS = 3  # `*.example.com` in the `hosts` of a rule.
 FIRST_CHECKED_VERSION = 3  # The additions of earlier versions are not checked.
 # The protocol version of each earlier release, by its major and minor number.
-RELEASED_VERSIONS: dict[tuple[int, ...], int] = {(0, 1): 1, (0, 2): 2, (0, 3): 3, (0, 4): 4, (0, 5): 5}
+RELEASED_VERSIONS: dict[tuple[int, ...], int] = {
+    (0, 1): 1,
+    (0, 2): 2,
+    (0, 3): 3,
+    (0, 4): 4,
+    (0, 5): 5,
+    (0, 6): 6,
+}
 
 
 def find_additions(document: dict[str, Any], kits: Kits | None = None) -> dict[str, int]:

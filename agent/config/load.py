@@ -202,6 +202,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         uses=hierarchies.used_files(draft.hierarchies),
         backups=hierarchies.backup_schedules(draft.hierarchies),
         with_new_defaults=hierarchies.with_new_defaults(draft.hierarchies),
+        with_0_7_defaults=hierarchies.with_new_defaults(draft.hierarchies, "0.7"),
         client_probes=hierarchies.client_probes(draft.hierarchies),
         follow=hierarchies.following(draft.hierarchies),
         may_differ=hierarchies.accepted_differences(draft.hierarchies),

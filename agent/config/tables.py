@@ -28,8 +28,10 @@ from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits
 MAX_KEPT_BACKUPS = 3_000  # Every pass of the schedule lists all of them.
 # The values of a hierarchy's `defaults`, and the protocol version that introduced the key.
 ORIGINAL_DEFAULTS: Final = "0.5"
-RECOMMENDED_DEFAULTS: Final = "0.6"
+RECOMMENDED_DEFAULTS: Final = "0.7"
 DEFAULTS_SINCE = 6
+# The protocol version that introduced each later value. A value includes what the earlier ones change.
+DEFAULTS_VERSIONS: Final = {"0.6": DEFAULTS_SINCE, RECOMMENDED_DEFAULTS: 7}
 RECORDS_SINCE = 5  # The protocol version that introduced the keys of `agent.config.records`.
 
 Preset = Literal["fast", "balanced", "conservative"]
@@ -427,11 +429,12 @@ class HierarchyTable:
         ),
     ]
     defaults: Annotated[
-        Literal["0.5", "0.6"],
+        Literal["0.5", "0.6", "0.7"],
         Meta(
             description="The release whose default behaviour the hierarchy uses. An upgrade never changes "
-            "it. `0.6` is recommended, and `kage protect` and the console choose it for a new hierarchy.",
-            extra={"since": DEFAULTS_SINCE},
+            "it. `0.7` is recommended, and includes what `0.6` changes. For a new hierarchy, `kage protect` "
+            "and the console choose the newest value that every node can read.",
+            extra={"since": DEFAULTS_SINCE, "values_since": {"0.7": DEFAULTS_VERSIONS["0.7"]}},
         ),
     ] = ORIGINAL_DEFAULTS
     switchback: Annotated[
@@ -577,7 +580,8 @@ class HierarchyTable:
 
 def new_hierarchy_keys(protocol_version: int) -> dict[str, str]:
     """Return the keys that every new hierarchy gets in a cluster with this protocol version."""
-    return {"defaults": RECOMMENDED_DEFAULTS} if protocol_version >= DEFAULTS_SINCE else {}
+    readable = [value for value, since in DEFAULTS_VERSIONS.items() if since <= protocol_version]
+    return {"defaults": readable[-1]} if readable else {}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -35,8 +35,9 @@ IDENTITIES = """
 systemctl show --property MainPID app postgresql@15-main
 stat --format '%i %n' /sys/block/md*/md/dev-*
 """
-NEW_KEY = "defaults"  # The last release cannot read this key.
-NEW_SETTING = f'{NEW_KEY} = "0.6"'
+NEW_KEY = "defaults"
+OLD_SETTING = f'{NEW_KEY} = "0.6"'
+NEW_SETTING = f'{NEW_KEY} = "0.7"'  # The last release cannot read this value.
 # Like a DHCP client, this unit takes the network down before systemd kills the disk server.
 STOP_NETWORK_AT_SHUTDOWN = """
 systemd-run --unit link --remain-after-exit --property Before=network.target \
@@ -170,13 +171,13 @@ def test_upgraded_cluster_accepts_the_setting_that_doctor_recommends(shop: Packa
     # The lab is no production system, so the doctor has other findings too.
     assert NEW_SETTING in shop.run(shop.owner, f"{documented('kage doctor')} || [ $? = 1 ]")
     with undisturbed(shop, "new setting"):
-        shop.configure(f"/^nodes = /a {NEW_SETTING}")
+        shop.configure(f"s/^{OLD_SETTING}/{NEW_SETTING}/")
 
 
 def test_plan_lists_the_new_setting_until_it_is_removed(shop: PackagedCluster, old: Path) -> None:
     with undisturbed(shop, "removal of the new setting"):
-        assert re.search(rf"before downgrading: .*\.{NEW_KEY}", plan(shop, shop.owner, old))
-        shop.configure(f"/^{NEW_KEY} /d")
+        assert re.search(rf"before downgrading: .*{NEW_SETTING}", plan(shop, shop.owner, old))
+        shop.configure(f"s/^{NEW_SETTING}/{OLD_SETTING}/")
     assert "before downgrading" not in plan(shop, shop.owner, old)
 
 

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 VIP = "10.9.9.9"
 RETURNED = (
     f"app has returned to a, because {VIP}:80 on b did not answer a: timed out. If only the probe is "
-    'blocked, set client_probes = "owner", or with defaults = "0.6", run: '
+    'blocked, set client_probes = "owner", or with defaults = "0.6" or later, run: '
     "kage switchover app --node b --force"
 )
 SHORT_BACKOFF = '[hierarchy.app]\nfailure_timeout = "10s"\n'

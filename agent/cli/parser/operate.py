@@ -36,7 +36,7 @@ def _switchover(commands: CommandGroup) -> None:
         "--force",
         action="store_true",
         help="move even if the stop may fail or the target is not ready or has no access to AWS; "
-        'with defaults = "0.6", also stay there if a client probe fails',
+        'with defaults = "0.6" or later, also stay there if a client probe fails',
     )
     add_wait_options(parser)
 

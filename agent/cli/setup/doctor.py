@@ -107,11 +107,11 @@ async def _build_report(config: Config, node: NodeId) -> DoctorReport:
 
 def _recommend_defaults(config: Config) -> Iterator[str]:
     """Yield a note that names the hierarchies which still have the defaults of an earlier release."""
-    names = [spec.name for spec in config.cluster.hierarchies if spec.name not in config.with_new_defaults]
+    names = [spec.name for spec in config.cluster.hierarchies if spec.name not in config.with_0_7_defaults]
     if names:
         yield (
-            f"these hierarchies keep the defaults of release 0.5.0: {', '.join(names)}. Once no node is "
-            f'older than 0.6.0, add defaults = "{RECOMMENDED_DEFAULTS}" to their tables, which restarts '
+            f"these hierarchies keep the defaults of an earlier release: {', '.join(names)}. Once no node is "
+            f'older than 0.7.0, set defaults = "{RECOMMENDED_DEFAULTS}" in their tables, which restarts '
             f"nothing. {page('docs/reference/compatibility.md')} lists what that changes."
         )
 

@@ -228,10 +228,12 @@ def test_doctor_recommends_new_defaults_in_a_note_until_they_are_set(file, monke
     monkeypatch.setattr(doctor, "run_checks", AsyncMock(return_value=[]))
     command = ["--config", str(file), "doctor", "--node", "db-01"]
     assert main(command) == exits.OK
-    assert 'defaults = "0.6"' in capsys.readouterr().out
-    file.write_text(file.read_text().replace("\nnodes = ", '\ndefaults = "0.6"\nnodes = '))
-    assert main(command) == exits.OK
-    assert 'defaults = "0.6"' not in capsys.readouterr().out
+    assert 'defaults = "0.7"' in capsys.readouterr().out
+    original = file.read_text()
+    for value, is_recommended in (("0.6", True), ("0.7", False)):
+        file.write_text(original.replace("\nnodes = ", f'\ndefaults = "{value}"\nnodes = '))
+        assert main(command) == exits.OK
+        assert ('defaults = "0.7"' in capsys.readouterr().out) is is_recommended
 
 
 @pytest.mark.parametrize(("outcome", "code"), [("unknown", exits.OK), ("problem", exits.REFUSED)])
