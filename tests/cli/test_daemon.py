@@ -56,15 +56,11 @@ def exit_log(agent: AgentProcess) -> str:
 def startup_error(agent: AgentProcess) -> str:
     """Return the single error line of an agent that exits with code 2.
 
-    Ignore warnings about features that the test host does not permit, such as scheduling priority.
+    Ignore the INFO lines, which name the features that the test host lacks, such as process events.
     """
     text = exit_log(agent)
     assert agent.process.returncode == 2, text
-    lines = [
-        line
-        for line in text.splitlines()
-        if not re.search("running without |by its next periodic check", line)
-    ]
+    lines = [line for line in text.splitlines() if not re.match(r"[\d:.]+ INFO ", line)]
     assert len(lines) == 1, text
     return lines[0]
 

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -52,21 +53,27 @@ def test_cached_program_starts_without_setpriv(run: Runner, monkeypatch: pytest.
     assert asyncio.run(run(BY_SETPRIV)) == "launched sh\n"
 
 
+@pytest.mark.parametrize("evicted", ["script", "interpreter", None])
 def test_script_whose_read_would_block_is_not_in_memory(
-    on_root: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, evicted: str | None
 ) -> None:
-    """Evicting the script proves nothing, because a fast disk completes the readahead during the query."""
-    path, no_wait = script(on_root, "true"), getattr(os, "RWF_NOWAIT", 8)
-    assert load_into_cache(path)
+    """The kernel's caches are simulated, because any other process can fill, evict or invalidate them."""
+    path = script(tmp_path, "true")
+    no_wait = getattr(os, "RWF_NOWAIT", 8)
+    on_disk = {"script": path, "interpreter": DIRECTLY}.get(evicted)
+
+    def open_from_cache(_call: int, _directory: int, name: bytes, *_how: object) -> int:
+        return os.open(name, os.O_RDONLY)
 
     def read_from_slow_disk(file: int, buffers: list[bytearray], _offset: int, flags: int = 0) -> int:
-        if flags & no_wait:
+        if flags & no_wait and on_disk and os.path.samestat(os.fstat(file), Path(on_disk).stat()):
             raise BlockingIOError
         return os.readv(file, buffers)
 
+    monkeypatch.setattr("agent.process.launcher._libc", SimpleNamespace(syscall=open_from_cache))
     monkeypatch.setattr(os, "RWF_NOWAIT", no_wait, raising=False)
     monkeypatch.setattr(os, "preadv", read_from_slow_disk)
-    assert not is_in_memory(path)
+    assert is_in_memory(path) is (evicted is None)
 
 
 def test_path_crossing_other_filesystem_is_not_in_memory(on_root: Path) -> None:
