@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -103,10 +104,15 @@ class MariadbInstances(PostgresqlInstances):
 
 @pytest.fixture
 def shop(request: pytest.FixtureRequest) -> Iterator[PostgresqlExample]:
-    """Provide two hosts, whose route tables are tagged as by `kage aws setup`."""
+    """Provide two hosts with the package file of this source tree."""
     (package,) = build_cache.current().glob("*.deb")
+    yield from provide_hosts(request, {f"/root/{package.name}": package})
+
+
+def provide_hosts(request: pytest.FixtureRequest, files: dict[str, Path]) -> Iterator[PostgresqlExample]:
+    """Yield two hosts that have `files`, and whose route tables are tagged as by `kage aws setup`."""
     try:
-        lab = getattr(request, "param", PostgresqlInstances)(DISK_MB, {f"/root/{package.name}": package})
+        lab = getattr(request, "param", PostgresqlInstances)(DISK_MB, files)
     except image.LabUnavailableError as exc:
         pytest.skip(str(exc))
     with lab:
