@@ -244,9 +244,9 @@ def forbidden_kit_imports(found: list[Import], kits: set[str]) -> list[str]:
     ]
 
 
-def importers_of_agent(root: Path) -> set[str]:
-    """Return the modules that import the module of `Agent`, even if only for type checking."""
-    return {found.importer for found in imports(root, for_types=True) if found.target == AGENT}
+def importers_of_agent(found: list[Import]) -> set[str]:
+    """Return the modules that import the module of `Agent`."""
+    return {edge.importer for edge in found if edge.target == AGENT}
 
 
 def kits(root: Path) -> set[str]:
@@ -259,16 +259,21 @@ def project_imports() -> list[Import]:
     return imports(ROOT)
 
 
+@pytest.fixture(scope="module")
+def imports_with_types() -> list[Import]:
+    return imports(ROOT, for_types=True)
+
+
 def test_core_and_planners_import_only_pure_modules(project_imports: list[Import]) -> None:
     assert impure_imports(project_imports) == []
 
 
-def test_imports_respect_layers_even_under_type_checking() -> None:
-    assert layer_violations(imports(ROOT, for_types=True)) == []
+def test_imports_respect_layers_even_under_type_checking(imports_with_types: list[Import]) -> None:
+    assert layer_violations(imports_with_types) == []
 
 
-def test_product_has_no_import_cycles_even_under_type_checking() -> None:
-    assert find_import_cycle(imports(ROOT, for_types=True)) == []
+def test_product_has_no_import_cycles_even_under_type_checking(imports_with_types: list[Import]) -> None:
+    assert find_import_cycle(imports_with_types) == []
 
 
 def test_core_config_and_comm_import_no_specific_kit(project_imports: list[Import]) -> None:
@@ -276,8 +281,8 @@ def test_core_config_and_comm_import_no_specific_kit(project_imports: list[Impor
     assert forbidden_kit_imports(project_imports, kits(ROOT)) == []
 
 
-def test_only_the_composition_root_imports_agent() -> None:
-    assert importers_of_agent(ROOT) == {COMPOSITION_ROOT}
+def test_only_the_composition_root_imports_agent(imports_with_types: list[Import]) -> None:
+    assert importers_of_agent(imports_with_types) == {COMPOSITION_ROOT}
 
 
 def test_import_scan_finds_product_modules(project_imports: list[Import]) -> None:
@@ -357,7 +362,7 @@ def test_import_under_type_checking_creates_no_cycle(tree: Path) -> None:
 def test_import_of_agent_under_type_checking_is_found(tree: Path, statement: str) -> None:
     (tree / "agent/runtime/agent.py").touch()
     (tree / "agent/runtime/service.py").write_text(f"if TYPE_CHECKING:\n    {statement}\n")
-    assert importers_of_agent(tree) == {"agent.runtime.service"}
+    assert importers_of_agent(imports(tree, for_types=True)) == {"agent.runtime.service"}
 
 
 def test_import_of_specific_kit_by_config_is_detected(tree: Path) -> None:

@@ -65,6 +65,7 @@ def message_searches(source: str) -> Iterator[str]:
             yield ast.unparse(node)
 
 
+@pytest.mark.slow
 def test_only_legacy_text_searches_messages() -> None:
     paths = (path for package in ("agent", "recovery_kits") for path in (ROOT / package).rglob("*.py"))
     found = {str(path.relative_to(ROOT)): set(message_searches(path.read_text())) for path in paths}

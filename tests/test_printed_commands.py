@@ -8,6 +8,8 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from agent.i18n import LANGUAGES, texts
 from recovery_kits.linux.script_checks import script_findings
 
@@ -42,6 +44,7 @@ def test_scan_finds_unquoted_value() -> None:
     assert list(unquoted_values('f"{path}: run `chmod +x {script} {shell_word(path)}`"')) == ["script"]
 
 
+@pytest.mark.slow
 def test_commands_in_source_quote_free_form_values() -> None:
     files = [*ROOT.glob("agent/**/*.py"), *ROOT.glob("recovery_kits/**/*.py")]
     sources = {file: text for file in files if re.search(rf"({PROGRAMS}) .*\{{", text := file.read_text())}

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from agent.comm.keys import generate
 from tests.support.loopback import AgentProcess, loopback
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.slow
 def test_cluster_key_mismatch_raises_warning_on_both_nodes(tmp_path: Path) -> None:
     def warns(agent: AgentProcess, of: str) -> bool:
         status = agent.status()

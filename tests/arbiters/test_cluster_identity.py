@@ -159,6 +159,7 @@ def test_cloned_cluster_is_name_collision_but_replaced_node_is_not() -> None:
     assert "a (10.9.1.1), b (10.9.1.2)" in in_english(found.problem)
 
 
+@pytest.mark.slow
 def test_stored_fingerprints_survive_stale_write_and_validation(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         one = await bench.arbiter(0)

@@ -16,6 +16,8 @@ from agent.core.messages import Register
 from tests.arbiters.benches import Bench
 from tests.arbiters.records import HIERARCHY, NODE_A, NODE_B, record
 
+pytestmark = pytest.mark.slow
+
 ROUNDS, WRITERS = 25, 4
 FOREIGN_REGISTER = Register(hierarchy=HierarchyId("other"))
 

@@ -20,6 +20,8 @@ from tests.arbiters.benches import Bench
 from tests.arbiters.fake import TIMEOUT_FAULTS, Call, StoreFault
 from tests.arbiters.records import HIERARCHY, NODE_A, NODE_B, record
 
+pytestmark = pytest.mark.slow
+
 TEST_TIMEOUT_S = 30.0  # Longer than any call should take, and a tenth of the duration of a hang fault.
 
 first_and_next = pytest.mark.parametrize("first", [True, False], ids=["first", "next"])

@@ -22,6 +22,8 @@ from agent.aws import AwsError, AwsFault, AwsSession
 from recovery_kits.contract import ALWAYS, Authority
 from tests.aws_server import REGION, AwsServer
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 30.0
 RESPONSE_BODY = b"<ReplaceRouteResponse><return>true</return></ReplaceRouteResponse>"
 ROUTE = {

@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.in_process_agent import write_config
 
+pytestmark = pytest.mark.slow
+
 HEAVY_MODULES = ("boto3", "botocore", "urllib3", "s3transfer")
 START = """
 import asyncio, sys

@@ -19,6 +19,8 @@ from agent.aws import AwsError, AwsFault, AwsSession, metadata
 from recovery_kits.contract import ALWAYS, Service
 from tests.aws_server import REGION, AwsServer, World
 
+pytestmark = pytest.mark.slow
+
 PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
 
 

@@ -16,6 +16,8 @@ from recovery_kits.contract import ALWAYS
 from tests.aws.conftest import LONG_TIMEOUTS
 from tests.aws_server import REGION, AwsServer, World
 
+pytestmark = pytest.mark.slow
+
 SLOW = Rate(burst=3, per_s=0.1)  # The fourth call would have to wait for ten seconds.
 
 

@@ -21,6 +21,8 @@ from tests.aws.conftest import LONG_TIMEOUTS
 from tests.aws_server import REGION, AwsServer, MetadataServer
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 20.0
 
 

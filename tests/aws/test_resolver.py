@@ -21,6 +21,8 @@ from tests.aws.conftest import LONG_TIMEOUTS
 from tests.aws_server import REGION
 from tests.notify.servers import make_certificate, server_context
 
+pytestmark = pytest.mark.slow
+
 HOST = "ec2.test"
 TIMEOUT_S = 30.0
 

@@ -13,6 +13,8 @@ from tests.aws.conftest import LONG_TIMEOUTS
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.aws_server.fixtures import KEY
 
+pytestmark = pytest.mark.slow
+
 NETWORK_ROLE = "arn:aws:iam::123456789012:role/network"
 DNS_ROLE = "arn:aws:iam::210987654321:role/dns"
 

@@ -22,6 +22,8 @@ from botocore.exceptions import ClientError, ConnectionClosedError, ReadTimeoutE
 from tests.aws_server import REGION, AwsServer, Rule, World, latency, throttle
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from mypy_boto3_ec2 import EC2Client
 

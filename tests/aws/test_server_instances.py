@@ -13,6 +13,8 @@ import pytest
 from tests.aws_server import REGION, AwsServer
 from tests.aws_server.world import IMAGE
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from mypy_boto3_ec2 import EC2Client
     from mypy_boto3_ec2.type_defs import InstanceNetworkInterfaceSpecificationTypeDef

@@ -27,6 +27,8 @@ from tests.aws_server import REGION, ApiBehavior, AwsServer, MetadataServer, Rul
 from tests.aws_server.fixtures import KEY
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 IMDS_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"
 
 

@@ -16,6 +16,8 @@ from agent.aws.setup import CallLimits
 from recovery_kits.contract import Service
 from tests.aws_server import REGION, AwsServer, Rule
 
+pytestmark = pytest.mark.slow
+
 BUCKET, KEY = "example", "a"
 READ: dict[Service, dict[str, Any]] = {
     "dynamodb": {"operation": "get_item", "TableName": "votes", "Key": {"id": {"S": "a"}}},

@@ -14,6 +14,8 @@ from agent.aws.session import THREADS
 from tests.aws.dripping_server import DrippingServer
 from tests.aws_server import AwsServer, Rule
 
+pytestmark = pytest.mark.slow
+
 
 async def until_in_flight(session: AwsSession, calls: int) -> None:
     async with asyncio.timeout(10):

@@ -42,6 +42,7 @@ def test_timeouts_stay_between_configured_values_and_share_of_budget() -> None:
     assert 3.5 <= grown.read_s == grown.total_s <= 10
 
 
+@pytest.mark.slow
 def test_retries_outlast_api_that_is_slower_than_read_timeout(
     runner: asyncio.Runner, aws_server: AwsServer
 ) -> None:

@@ -87,6 +87,7 @@ def test_types_are_checked_only_if_typed_code_changed(tmp_path: Path) -> None:
     assert not select(tmp_path, ["tests/api/test_routes.py", "recovery_kits/ip/README.md"]).types
 
 
+@pytest.mark.slow
 def test_every_kit_has_own_tests_and_every_listed_test_exists() -> None:
     tree = SourceTree(PROJECT)
     assert [prefix for prefix in OWNERS | READERS if not tree.tests_below(prefix)] == []

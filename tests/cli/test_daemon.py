@@ -35,6 +35,8 @@ from tests.support.loopback import (
 )
 from tests.support.waiting import on_loop, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Loopback]:
@@ -120,7 +122,6 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-@pytest.mark.slow
 def test_agent_exits_promptly_when_kit_ignores_cancellation(cluster: Loopback) -> None:
     agent = cluster.start("a", program=(sys.executable, "-c", IGNORES_CANCELLATION))
     wait_until(lambda: "ownership-taken" in agent.log.read_text())

@@ -5,7 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.slow
 def test_daemon_import_defers_web_server_file_watcher_and_botocore() -> None:
     late = ("agent.api.server", "uvicorn", "starlette", "watchdog", "botocore")
     looking = f"import sys, agent.daemon; print([each for each in {late} if each in sys.modules])"

@@ -90,6 +90,7 @@ def test_kage_without_arguments_prints_grouped_help_and_exits_2(capsys: pytest.C
     )
 
 
+@pytest.mark.slow
 def test_parser_for_one_subcommand_equals_that_part_of_full_parser() -> None:
     full = {command.name: command.parser.format_help() for command in iter_subcommands(build_parser())}
     for name in (name for name in full if " " not in name):

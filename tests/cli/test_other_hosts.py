@@ -13,6 +13,8 @@ from agent.cli.parser.introspection import iter_subcommands
 from agent.system import support
 from tests.machines.machine import PROJECT
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = "examples/garoon/cluster.toml"
 HANDLERS = {command.parser.get_default("run") for command in iter_subcommands(build_parser())} - {None}
 

@@ -19,6 +19,8 @@ from tests.api.example_reports import event, hierarchy, status
 from tests.api.fake_agent import FakeAgent
 from tests.support.messages import english
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 20
 

@@ -58,6 +58,8 @@ from tests.comm.harness import (
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @on_loop
 async def test_heartbeats_are_accepted_on_every_path_in_both_directions() -> None:

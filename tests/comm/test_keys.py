@@ -157,6 +157,7 @@ subprocess.run([sys.executable, "-c", "{DUMPABLE}"], check=True)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "key", ["Keyring([bytes(32)])", 'RelayCredentials("", "", "")', "Acceptor(export, Path('/nowhere'))"]
 )

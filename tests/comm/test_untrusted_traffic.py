@@ -40,6 +40,8 @@ from tests.comm.harness import (
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 BALANCED = Heartbeat(interval_ms=250, dead_after_ms=2_000)
 RELAY_AT = "127.10.0.9"
 GREETING_BYTES, HELLO_BYTES = 37, 98

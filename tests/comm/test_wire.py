@@ -249,6 +249,7 @@ def test_decoder_ignores_unknown_fields_and_reads_envelope_of_unknown_messages()
         assert decode_message(msgspec.msgpack.encode(body)) == (4, UnreadableMessage(request))
 
 
+@pytest.mark.slow
 @given(st.text(), st.text(), st.text(), st.text())
 def test_unknown_enum_values_fall_back_without_losing_report(
     phase: str, reason: str, state: str, action: str

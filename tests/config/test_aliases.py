@@ -162,6 +162,7 @@ def test_original_key_has_same_alias_in_every_table() -> None:
     assert len(dict(pairs)) == len(pairs)
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(KEYS), unique=True) | st.just(KEYS))
 def test_any_mix_of_spellings_gives_same_model_digest_and_warnings(preferred: list[tuple[str, str]]) -> None:
     original, mixed = parsed(spell([])), parsed(spell(preferred))

@@ -204,6 +204,7 @@ def test_edits_work_in_every_spelling_and_keep_comments_and_line_endings(seed: i
         assert edited.count("\n") == edited.count(ending)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.text(min_size=1, max_size=8), max_size=4),
     st.sampled_from(["app", "shop", "the web"]),

@@ -175,6 +175,7 @@ def test_wait_that_forms_a_cycle_is_named_at_the_dependencies():
     assert list(depend(text, ["web", "db"], wait_for=["db"]).errors) == ["depends_on"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped", ["web", "db"])
 def test_joined_resources_run_and_move_together_without_a_restart_of_the_others(stopped):
     async def scenario(cluster: VirtualCluster) -> None:

@@ -22,6 +22,8 @@ from agent.config.toml.positions import find_lines
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 TEXT = """# The head of the file.
 [cluster]

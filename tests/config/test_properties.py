@@ -58,6 +58,7 @@ def test_arbitrary_text_raises_only_config_error(text: str) -> None:
     check(text)
 
 
+@pytest.mark.slow
 @given(st.text(alphabet=st.characters(codec=None, categories=["Cs", "Lu"]), max_size=5))
 def test_lone_surrogates_raise_only_config_error(text: str) -> None:
     check(f'{GOOD}\n[hierarchy.app.resource.vip.node.db-01]\ndevice = "{text}"')
@@ -71,6 +72,7 @@ def test_arbitrary_bytes_raise_config_error(tmp_path_factory: pytest.TempPathFac
         load(path, KITS)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_mutated_valid_file_raises_only_config_error(data: st.DataObject) -> None:
     lines = list(LINES)

@@ -133,6 +133,7 @@ def test_blank_field_deletes_its_key():
     assert "lease" not in written(submit(text, table, {"lease": "\u3000"}), table)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", BUILT_IN)
 def test_each_mistake_is_named_at_its_field_with_valid_examples(kind):
     text, table = load_example(kind)

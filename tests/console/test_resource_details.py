@@ -21,6 +21,8 @@ from tests.console.conftest import Node
 from tests.console.http_requests import console_request, session_token
 from tests.support.messages import english
 
+pytestmark = pytest.mark.slow
+
 RESOURCE = "/v1/resources/ip-vip"
 PRINTED = "<b>listening</b> on port 80"
 CHECK = ActionResult(action="quick-check", outcome="failed", why="no reply", time=time.time(), took_ms=12)
@@ -87,7 +89,6 @@ def open_details(browser: Any, node: Node, role: tokens.Role) -> ConsolePage:
     return window
 
 
-@pytest.mark.slow
 def test_dialog_shows_guest_no_output_and_no_actions(node: Node, browser: Any) -> None:
     window = open_details(browser, node, "guest")
     window.wait_for(english("page.output-needs-role"))
@@ -96,7 +97,6 @@ def test_dialog_shows_guest_no_output_and_no_actions(node: Node, browser: Any) -
     assert window.errors == []
 
 
-@pytest.mark.slow
 def test_dialog_shows_output_as_text_and_reveals_secrets_on_request(node: Node, browser: Any) -> None:
     window = open_details(browser, node, "administrator")
     window.wait_for(PRINTED)
@@ -110,7 +110,6 @@ def test_dialog_shows_output_as_text_and_reveals_secrets_on_request(node: Node, 
     assert window.errors == []
 
 
-@pytest.mark.slow
 def test_maintenance_dialog_sends_what_its_command_shows(node: Node, browser: Any) -> None:
     window, why = open_details(browser, node, "operator"), '-Sato\'s $(patch) `1`; "2"'
     page = window.page
@@ -135,7 +134,6 @@ def test_maintenance_dialog_sends_what_its_command_shows(node: Node, browser: An
     assert window.errors == []
 
 
-@pytest.mark.slow
 def test_chart_breaks_line_at_gap_and_describes_it(node: Node, browser: Any) -> None:
     values = [*[None] * 234, 1.0, 4.0, None, None, 2.0, None]
     chart = {"metric": "rtt", "tag": "", "subject": "db-02", "lines": {"net": values}}

@@ -28,6 +28,8 @@ from tests.api.mirror_reports import mirrored
 from tests.console.conftest import ADMIN_SECRET, SECRET, Node
 from tests.console.http_requests import console_request, session_token
 
+pytestmark = pytest.mark.slow
+
 STATIC = Path(server.__file__).with_name("static")
 LOADED = time.time()
 MOVE = "/v1/hierarchies/groupware/in-service"

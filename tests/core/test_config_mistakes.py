@@ -54,6 +54,7 @@ def test_new_resource_with_missing_script_does_not_disturb_hierarchy() -> None:
     assert host.notices_containing("the other resources of the hierarchy work on this node")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", [Action.RESTORE, Action.CHECK])
 def test_new_resource_causes_no_failover_until_it_has_worked(action: Action) -> None:
     host = Host()

@@ -22,6 +22,8 @@ from tests.core.reference import (
 )
 from tests.simulated.script import FAILS, ScriptedResult
 
+pytestmark = pytest.mark.slow
+
 
 def test_failed_check_with_old_parameters_triggers_no_recovery() -> None:
     world = running()

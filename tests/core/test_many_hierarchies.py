@@ -28,6 +28,8 @@ from tests.simulated.rule import Checker
 from tests.simulated.setting import Setting
 from tests.simulated.world import World
 
+pytestmark = pytest.mark.slow
+
 NODES = A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 PATH, FIRST = PathId("eth0"), HierarchyId("h0")
 

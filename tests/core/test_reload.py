@@ -30,6 +30,8 @@ from tests.core.reference import (
 )
 from tests.simulated.script import FAILS, ScriptedResult
 
+pytestmark = pytest.mark.slow
+
 MAIL = Tag("mail")
 OTHER = Hierarchy(
     name=HierarchyId("other"), nodes=(A, B), resources=(Resource(tag=Tag("o1"), kit="generic"),)

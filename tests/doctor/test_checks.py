@@ -24,6 +24,8 @@ from recovery_kits.registry import kits
 from tests.aws_server import REGION, AwsServer, Rule, World, throttle
 from tests.support.small_cluster import cluster_tables
 
+pytestmark = pytest.mark.slow
+
 TEXT = (
     cluster_tables()
     + """

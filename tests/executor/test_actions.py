@@ -313,6 +313,7 @@ async def test_abandon_cancels_all_action_tasks() -> None:
     assert each.kit.cancelled == 1
 
 
+@pytest.mark.slow
 @on_loop
 async def test_thousands_of_actions_leak_no_memory_or_tasks() -> None:
     async with action_harness(returning(Check.ok())) as each:

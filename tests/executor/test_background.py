@@ -30,6 +30,8 @@ from tests.support.in_process_agent import (
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 STOP = TakeOutOfService(hierarchy=NAME)
 START = BringInService(hierarchy=NAME, node=ME)
 

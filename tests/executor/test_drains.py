@@ -23,6 +23,8 @@ from tests.support.in_process_agent import ME, NAME, PEER, make_agent, make_back
 from tests.support.in_process_pair import running_pair, until_b_stands_by
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 STOP, START = TakeOutOfService(hierarchy=NAME), BringInService(hierarchy=NAME, node=ME)
 
 

@@ -120,6 +120,7 @@ async def test_sigterm_and_unrelated_processes_are_not_reported() -> None:
         assert both.killed == [DB]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("each_source")
 @on_loop
 async def test_killed_application_is_recovered_before_next_periodic_check(

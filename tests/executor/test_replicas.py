@@ -23,6 +23,8 @@ from tests.simulation.directed import CANDIDATE, GRANT_MS, OWNER, SERVICE, VOTER
 from tests.support.in_process_agent import ME, NAME, PEER, make_agent, notices_of_kind, running
 from tests.support.waiting import ends_when_cancelled, on_loop, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def replicated(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,8 @@ from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
 from tests.support.capabilities import needs, program
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 ME, OTHER = NodeId("db-01"), NodeId("db-02")
 SECRET = "correct horse"  # A secret that contains a space must also be masked completely.
 INDETERMINATE_STATUS = 'echo "Failed: Unable to obtain correct plug status or plug is not available"; exit 1'

@@ -21,6 +21,8 @@ from agent.fencing.ec2 import Ec2Fence
 from recovery_kits.contract import ALWAYS
 from tests.aws_server import REGION, ApiBehavior, AwsServer, Rule, World, throttle
 
+pytestmark = pytest.mark.slow
+
 ME, OTHER = NodeId("db-01"), NodeId("db-02")
 INSTANCE, OWN_INSTANCE = "i-0123456789abcdef0", "i-0aaaaaaaaaaaaaaaa"
 SHORT_TIMEOUT_MS = 700  # Shorter than the minimum that the configuration allows.

@@ -25,6 +25,8 @@ from agent.system.clock import boottime_ms
 from tests.fencing.guardian_harness import Node
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 20.0
 SHORT_MS = 200  # A deadline that is meant to expire.
 LONG_MS = 1_000  # A deadline that outlasts the test's next steps.

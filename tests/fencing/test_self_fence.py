@@ -20,6 +20,8 @@ from agent.fencing import self_fence
 from agent.fencing.self_fence import fence_self
 from agent.system import command as process
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 30.0
 
 

@@ -107,6 +107,7 @@ FAMILIES = {
 NO_LONGER_EMITTED = {"halt-no-start"}
 
 
+@pytest.mark.slow
 def test_message_calls_match_catalogue_ids_and_placeholders_exactly() -> None:
     calls, known = list(message_calls()), texts().phrase
     assert {id_ for id_, _, _ in calls} == set(known) - NO_LONGER_EMITTED

@@ -113,6 +113,7 @@ def run_plugin(folder: Path, kit: str, example: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 @needs(NOT_A_NODE)
 def test_plugin_tests_kit_from_example_config_alone(tmp_path: Path) -> None:
     example = f'kit = "flag"\npath = "{tmp_path}/flag"'

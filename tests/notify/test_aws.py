@@ -40,6 +40,8 @@ from tests.notify.test_incident import incident, stored_message
 from tests.support.services import make_conditions
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from mypy_boto3_cloudwatch import CloudWatchClient
     from mypy_boto3_ses import SESClient

@@ -10,6 +10,7 @@ import pytest
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["node-lost", "leave"])
 def test_only_the_unattended_hierarchy_survives_the_last_agent(event: str) -> None:
     async def scenario(cluster: VirtualCluster) -> None:

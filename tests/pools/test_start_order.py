@@ -6,6 +6,7 @@ import signal
 import subprocess
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,8 @@ from agent.pools.start_order import Together, ordering_constraints
 from tests.support.loopback import KAGE, ROOT
 from tests.support.waiting import wait_until
 from tests.support.workers import POOL_TIMEOUT_S, WorkerCluster, workers
+
+pytestmark = pytest.mark.slow
 
 
 def constraints_by_name(after: dict[str, list[str]], *balancers: str) -> dict[str, Together]:

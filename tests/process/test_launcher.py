@@ -18,6 +18,8 @@ from recovery_kits.contract import CommandFailed
 from tests.support.commands import is_process_running, pids_in, script
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 DIRECTLY, BY_SETPRIV = "/bin/sh", "sh"  # A bare name is never looked up in PATH on the event loop.
 BOTH_LAUNCH_METHODS = pytest.mark.parametrize("shell", [DIRECTLY, BY_SETPRIV])
 

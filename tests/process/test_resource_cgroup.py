@@ -16,6 +16,8 @@ from recovery_kits.testing import tools
 from tests.kits.fakes import ScriptedRunner
 from tests.support.control_groups import apps
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["apps"]
 
 DAEMON = """

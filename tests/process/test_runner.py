@@ -17,6 +17,8 @@ from recovery_kits.contract import CommandFailed
 from tests.support.commands import is_process_running, pids_in, script
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:

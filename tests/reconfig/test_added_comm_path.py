@@ -10,6 +10,8 @@ from agent.cli import exits
 from tests.support.messages import english
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("dry_run", [(), ("--dry-run",)])
 def test_comm_path_with_address_that_its_node_lacks_is_rejected(dry_run):

@@ -27,6 +27,8 @@ from tests.support.in_process_pair import DEAD_AFTER, WEB, running_node, running
 from tests.support.messages import english, fields, shows
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["text"]
 
 

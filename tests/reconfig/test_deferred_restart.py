@@ -25,6 +25,8 @@ from tests.support.in_process_pair import (
 )
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["text"]
 
 

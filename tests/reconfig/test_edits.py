@@ -26,6 +26,8 @@ from tests.support.edits import (
 from tests.support.in_process_agent import make_agent, notices_of_kind, running, write_config
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """#!/bin/sh
 echo "$KAGE_TAG $KAGE_ACTION" >> {home}/calls
 case $KAGE_ACTION in

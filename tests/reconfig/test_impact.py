@@ -28,6 +28,8 @@ from tests.support.in_process_agent import make_agent, notices_of_kind, read_con
 from tests.support.messages import english
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 CHECK = 'quick_check = "/bin/true"'
 SHOP = """
 [pool.shop]

@@ -184,6 +184,7 @@ async def review(host, text):
     return kinds, {item["hierarchy"]: item for item in report["hierarchies"]}, shown.stdout
 
 
+@pytest.mark.slow
 def test_plan_and_dry_run_judge_each_change_from_the_side_of_the_clients():
     async def scenario(cluster: VirtualCluster) -> None:
         base, web = cluster_toml("ab"), resource_toml("app", "web")

@@ -14,6 +14,8 @@ from tests.support.messages import fields
 from tests.support.waiting import on_loop, until, wait_until
 from tests.support.workers import POOL_TIMEOUT_S, WORKERS, WorkerCluster
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["text"]
 
 ORIGINAL, PREFERRED = (f'{WEB}{key}.restore = "3min"\n' for key in ("limits", "timeouts"))
@@ -64,7 +66,6 @@ async def test_spelling_that_was_active_at_startup_is_rejected_only_for_peer_kno
         assert (await a.reloader.preview(changed, committed=True)).accepted
 
 
-@pytest.mark.slow
 def test_preferred_spelling_is_rejected_until_every_worker_confirms_its_version(tmp_path: Path) -> None:
     cluster = WorkerCluster(tmp_path)
     respelled = (tmp_path / "cluster.toml").read_text().replace("least = 2", "min = 2")

@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
+pytestmark = pytest.mark.slow
+
 
 async def miss_change(cluster: VirtualCluster, nodes: str, *, by_apply: bool) -> str:
     """Replace the resource while b is off, power a off and boot b. Return the new configuration."""

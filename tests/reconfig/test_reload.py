@@ -39,6 +39,8 @@ from tests.support.in_process_agent import (
 from tests.support.messages import english, fields
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 
 @on_loop
 async def test_valid_change_is_activated_and_reported(tmp_path: Path) -> None:

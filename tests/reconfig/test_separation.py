@@ -225,6 +225,7 @@ def active(cluster):
     return {cluster[name].agent.config.text for name in "abc"}
 
 
+@pytest.mark.slow
 def test_every_proposal_is_rejected_until_the_operator_overrides(run):
     async def scenario(cluster):
         host = cluster["a"]
@@ -251,6 +252,7 @@ def test_every_proposal_is_rejected_until_the_operator_overrides(run):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["catch-up", "file", "file while isolated", "next change"])
 def test_node_that_was_down_accepts_the_committed_version(run, monkeypatch, way):
     if way in {"file", "next change"}:
@@ -276,6 +278,7 @@ def test_node_that_was_down_accepts_the_committed_version(run, monkeypatch, way)
     run(scenario)
 
 
+@pytest.mark.slow
 def test_older_coordinator_cannot_drop_a_directory_but_can_protect_again(run):
     async def scenario(cluster):
         host = cluster["b"]

@@ -16,6 +16,8 @@ from tests.released.answers import ASKING, LOOKING, agent_for_commands, agent_fo
 from tests.released.checkout import RELEASED, recorded
 from tests.released.offered import breaking_changes
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).parent
 released = pytest.mark.parametrize("commit", RELEASED)
 

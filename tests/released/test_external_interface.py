@@ -49,6 +49,7 @@ def without_wording(value: Any) -> Any:
     return [without_wording(item) for item in value] if isinstance(value, list) else value
 
 
+@pytest.mark.slow
 @released
 def test_external_interface_of_release_has_no_breaking_changes(
     commit: str, monkeypatch: pytest.MonkeyPatch
@@ -73,6 +74,7 @@ def test_abbreviated_options_of_release_keep_their_meaning(commit: str) -> None:
     assert changed == []
 
 
+@pytest.mark.slow
 @released
 def test_json_output_of_every_subcommand_keeps_its_fields(commit: str, tmp_path: Path) -> None:
     assert list(breaking_changes(dict(answers(tmp_path)), recorded(commit, "answers.json"))) == []

@@ -58,7 +58,7 @@ ADDED_FIELDS = {
     "pool-show": {"drain", "in_maintenance", "maintenance"},
     "takeover-needs": {"path", "phrase"},
 }
-COMPRESSED = {"files response", "file-manifest response"}
+ZLIB_HEADER = b"x"  # No JSON document begins with it.
 
 
 def without_additions(topic: str, body: bytes) -> bytes:
@@ -126,7 +126,7 @@ def test_worker_poll_shares_the_topic_of_worker_reports(commit: str) -> None:
 def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
     for name, body in bodies(commit).items():
         if name in FORMATS and name != "state response":
-            document = zlib.decompress(body) if name in COMPRESSED else body
+            document = zlib.decompress(body) if body.startswith(ZLIB_HEADER) else body
             assert losses(document, FORMATS[name]) == [], name
 
 

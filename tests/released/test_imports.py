@@ -11,6 +11,8 @@ import pytest
 from agent._moved import load_tables
 from tests.released.checkout import LATER_RELEASES, RELEASED, ROOT, VERSIONS, checkout, recorded
 
+pytestmark = pytest.mark.slow
+
 MODULES, NAMES = load_tables()
 # Internal modules whose content was spread over several others.
 WITHOUT_SUCCESSOR = {

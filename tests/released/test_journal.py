@@ -39,6 +39,7 @@ def test_replay_states_once_that_decisions_cannot_be_compared(commit: str) -> No
     assert not [line for line in lines if DIFFERENT in line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", FORMER_CHECKSUMS)
 def test_released_replay_refuses_a_current_journal(commit: str, tmp_path: Path) -> None:
     """A release cannot compute the current checksums, and would report every decision as different."""

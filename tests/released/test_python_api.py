@@ -14,6 +14,8 @@ from tests.released.checkout import RELEASED, ROOT, recorded
 from tests.released.offered import breaking_changes
 from tests.released.signatures import describe
 
+pytestmark = pytest.mark.slow
+
 CONFIG = Path(__file__).parent / "files" / "bucket.toml"
 # 7f8967e2 inserted `limits` before these two, so no order satisfies both releases. Their keywords work.
 SUPERSEDED = {

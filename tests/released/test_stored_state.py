@@ -84,6 +84,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_release_reads_current_state_db_after_downgrade(commit: str, state: Path) -> None:
     """After a downgrade, the release can use the database, and the current code can read it again
     afterwards.
@@ -205,6 +206,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", LATER_RELEASES)
 def test_release_reads_current_mirror_state_after_downgrade(release: str, tmp_path: Path) -> None:
     leg = UUID(int=7)

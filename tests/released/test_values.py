@@ -8,6 +8,8 @@ import sys
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from agent.cli.parser import parse_arguments
 from agent.config.forms import Form, FormRequest
 from agent.config.load import parse
@@ -19,6 +21,8 @@ from tests.config.kit_examples import load_example
 from tests.config.typing_habits import retype
 from tests.released.checkout import release_environment
 from tests.released.verdicts import judge
+
+pytestmark = pytest.mark.slow
 
 RELEASE = "f90a3c59"
 SCRIPT = Path(__file__).parent / "verdicts.py"

@@ -32,6 +32,8 @@ from tests.support.in_process_agent import (
 )
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 STOP = TakeOutOfService(hierarchy=NAME)
 START = BringInService(hierarchy=NAME, node=ME)
 
@@ -216,7 +218,6 @@ def open_files() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-@pytest.mark.slow
 @on_loop
 async def test_long_run_leaks_no_memory_tasks_or_file_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -57,6 +57,7 @@ def test_systemd_is_not_queried_without_pending_probes(monkeypatch, tmp_path):
     assert run(monkeypatch, tmp_path, [], pending=()) == ([], 0)
 
 
+@pytest.mark.slow
 def test_status_notes_instance_from_boot_on_every_node_and_stays_healthy(monkeypatch, tmp_path):
     monkeypatch.setattr(boot, "SYSTEMD_MARKER", tmp_path / "missing")
     monkeypatch.setattr(hierarchies, "_with_probes", lambda _, resource: as_script(resource))

@@ -25,6 +25,8 @@ from tests.support.in_process_agent import ME, NAME, PEER, make_backend, read_co
 from tests.support.in_process_pair import running_node, running_pair, until_b_stands_by
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 VIP = "127.92.9.9"
 
 

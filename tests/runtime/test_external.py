@@ -209,6 +209,7 @@ async def test_isolation_probe_counts_successful_connections(
     await asked.external.close()
 
 
+@pytest.mark.slow
 @on_loop
 async def test_isolation_probe_uses_cached_addresses_while_dns_is_dead(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

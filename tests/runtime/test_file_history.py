@@ -15,6 +15,8 @@ from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.versions import Change
 from tests.support.waiting import on_loop
 
+pytestmark = pytest.mark.slow
+
 FILE = "/app.conf"
 TICK_S = 0.02  # The kernel stamps files with a clock that lags by up to 10 ms.
 

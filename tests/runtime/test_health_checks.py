@@ -28,6 +28,8 @@ from tests.support.in_process_pair import (
 from tests.support.messages import fields
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 WEB = Tag("web")
 
 
@@ -360,7 +362,6 @@ async def test_background_task_runs_while_only_health_check_fails(
             assert WEB in attended
 
 
-@pytest.mark.slow
 @on_loop
 async def test_slow_server_is_reported_once_and_not_recovered(tmp_path, monkeypatch):
     monkeypatch.setattr("agent.executor.adaptive_timeout.LASTING_S", 0)

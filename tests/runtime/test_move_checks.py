@@ -13,6 +13,8 @@ from recovery_kits.contract import Finding
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 
+pytestmark = pytest.mark.slow
+
 MASKED = Finding("app.service is masked", "unmask it", code="masked")
 EVACUATE = ("maintenance", "on", "a", "--move")
 
@@ -168,7 +170,6 @@ def test_failure_that_dependency_may_repair_refuses_no_move(monkeypatch, kind, c
 THROTTLED = Finding("EC2 throttles the requests", "retry", certain=False, access=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("end", ["recovery", "scheduled event", "shutdown"])
 def test_maintenance_keeps_service_running_while_aws_throttles_target(findings, monkeypatch, end) -> None:
     async def scenario(cluster: VirtualCluster) -> None:
@@ -190,7 +191,6 @@ def test_maintenance_keeps_service_running_while_aws_throttles_target(findings, 
     simulate(scenario, seed=1)
 
 
-@pytest.mark.slow
 def test_maintenance_command_that_times_out_while_aws_throttles_cancels_its_move(
     findings, monkeypatch
 ) -> None:

@@ -31,6 +31,8 @@ from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, writ
 from tests.support.in_process_pair import DEAD_AFTER, WEB, InProcessNode, running_pair, until_b_stands_by
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 NO_RESPONSE = Finding("EC2 did not respond", "retry when AWS responds", certain=False, access=True)
 Findings = dict[str, list[Finding]]
 

@@ -24,6 +24,8 @@ from tests.support.ports import free_port
 from tests.support.services import reraise
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 NODES = (A, B, C)
 
 

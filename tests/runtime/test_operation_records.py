@@ -14,6 +14,8 @@ from agent.system.operation_lock import Holder, hold_lock
 from agent.system.operation_record import OperationRecord
 from tests.support.virtual_cluster import cluster_toml, simulate
 
+pytestmark = pytest.mark.slow
+
 RECORD = OperationRecord(hierarchy="app", id="1", kind="restore", node="", user="root", command="kage")
 
 

@@ -33,6 +33,8 @@ from tests.kits.ip.conftest import NetworkNamespace, network_namespace
 from tests.support.services import make_conditions
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 PORT, MIRROR_PORT = 7_400, 7_500
 HEARTBEAT = Heartbeat(interval_ms=50, dead_after_ms=4_000)
 ON_SECOND_PATH = f"ip daddr {address(B, ENI_1)}"

@@ -53,6 +53,8 @@ from tests.support.in_process_agent import (
 from tests.support.in_process_pair import DEAD_AFTER
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def only_requested_checks(monkeypatch: pytest.MonkeyPatch) -> None:

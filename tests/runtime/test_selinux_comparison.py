@@ -156,6 +156,7 @@ async def test_settings_are_read_again_only_after_a_change(tmp_path, monkeypatch
     assert (await without.read()).compute_digest() == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("defaults", ["0.5", "0.6"])
 @on_loop
 async def test_agents_report_a_lacking_boolean_and_an_earlier_release(tmp_path, monkeypatch, defaults):

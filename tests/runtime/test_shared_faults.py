@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from agent.core.enums import Phase, ResourceState
 from agent.core.policy import failover
 from tests.runtime.test_health_checks import (
@@ -18,6 +20,8 @@ from tests.support.health_server import health_server, response
 from tests.support.in_process_agent import ME
 from tests.support.in_process_pair import running_node, running_pair, until_b_stands_by
 from tests.support.waiting import on_loop, until
+
+pytestmark = pytest.mark.slow
 
 
 @on_loop

@@ -17,6 +17,8 @@ from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, writ
 from tests.support.in_process_pair import DEAD_AFTER, WEB, running_pair, until_b_stands_by
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 NODES = 'nodes = ["a", "b"]\n'
 SWITCHBACK = f'{NODES}switchback = "automatic"\nswitchback_after = "100ms"\n'
 

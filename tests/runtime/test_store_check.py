@@ -84,6 +84,7 @@ async def test_write_that_completes_just_after_its_timeout_is_repeated(
     assert (await check.check(), pauses) == ([], [0.05])
 
 
+@pytest.mark.slow
 def test_standby_is_not_ready_while_witness_cannot_store_its_vote(write: Mock, monkeypatch) -> None:
     def fail_on(directory: Path, path: Path) -> None:
         if path.parent == directory:

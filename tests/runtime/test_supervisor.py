@@ -76,6 +76,8 @@ from tests.support.services import FakeClock, make_conditions
 from tests.support.virtual_time import VirtualTime
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 RESTARTABLE: dict[str, tuple[object, str]] = {
     "notices": (NoticeLog, "run"),
     "notify": (Notifier, "run"),

@@ -15,6 +15,8 @@ from agent.api.reports import StatusReport
 from tests.support.loopback import LONG_DEAD_AFTER, AgentProcess, Loopback, is_alive, loopback
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Loopback]:

@@ -11,9 +11,13 @@ import pytest
 from tests.scenarios.player import duration_ms, replay_transcript
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
+SLOW = ("nowhere-to-go", "remove-hangs", "restore-fails")  # These simulate many minutes of retries.
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+@pytest.mark.parametrize(
+    "file",
+    [pytest.param(file, id=file.stem, marks=pytest.mark.slow if file.stem in SLOW else ()) for file in FILES],
+)
 def test_replay_matches_recorded_transcript(file: Path) -> None:
     text = file.read_text()
     assert replay_transcript(text) == text

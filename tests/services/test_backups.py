@@ -184,6 +184,7 @@ def test_standby_tests_one_backup_per_interval_and_the_next_after_a_failure(star
     assert node.wait(HOUR_S + 300) == ["backup-test-error"]
 
 
+@pytest.mark.slow
 def test_schedule_follows_a_failover_and_its_alarm_does_not_prevent_one(monkeypatch):
     passes = []
 

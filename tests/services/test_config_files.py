@@ -68,6 +68,7 @@ def test_only_links_of_root_are_followed(tmp_path: Path) -> None:
         disk.write_file(link / path.name, source.state, b"new", {})
 
 
+@pytest.mark.slow
 @on_loop
 async def test_file_that_is_not_compared_is_neither_served_nor_changed(tmp_path: Path) -> None:
     path, difference, _ = prepare(tmp_path)

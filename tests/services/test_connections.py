@@ -30,6 +30,8 @@ from tests.kits.aws_harness import no_command
 from tests.support.services import FakeClock, Unavailable, make_config, make_context, reraise
 from tests.support.virtual_time import VirtualTime
 
+pytestmark = pytest.mark.slow
+
 NODES = (NodeId("a"), NodeId("b"), NodeId("c"))
 TAG, VIP = Tag("vip"), IPv4Address("10.1.0.10")
 HIERARCHY = Hierarchy(name=HierarchyId("app"), nodes=NODES, resources=())

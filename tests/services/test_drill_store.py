@@ -6,12 +6,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from agent.comm.rpc import TEXT
 from agent.services import drill_store
 from agent.services.drill_store import DrillStore
 from tests.support.in_process_pair import running_pair, text
 from tests.support.waiting import on_loop
+
+pytestmark = pytest.mark.slow
 
 __all__ = ["text"]
 

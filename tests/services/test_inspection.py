@@ -14,6 +14,8 @@ from agent.services.inspection import Activity, KitSample
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 
+pytestmark = pytest.mark.slow
+
 TAG = Tag("app-db")
 SECRET = "Zq7-very-Secret-41"
 

@@ -54,6 +54,7 @@ def test_directory_above_the_limit_is_listed_and_hides_no_other(
     assert [item.path for item in found] == [str(etc / "small/1")]
 
 
+@pytest.mark.slow
 @on_loop
 async def test_owner_serves_no_file_that_identifies_its_host(tmp_path: Path) -> None:
     async with pair(tmp_path) as agents:
@@ -66,6 +67,7 @@ async def test_owner_serves_no_file_that_identifies_its_host(tmp_path: Path) -> 
     assert (manifest.survey.files["/etc/passwd"], served.content) == (survey.EXISTS, b"")
 
 
+@pytest.mark.slow
 @on_loop
 async def test_data_named_after_the_owner_is_a_note(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "first")

@@ -17,8 +17,6 @@ from tests.simulated.world import World
 from tests.simulation import faults, mutants, options, run
 from tests.simulation.random_script import RandomScript
 
-pytestmark = pytest.mark.quick
-
 SEEDS = int(os.environ.get("KAGE_SIMULATION_SEEDS", "4"))  # Per batch.
 
 # A seed that detects each of these mutants. `make mutants` tests all mutants over many seeds.

@@ -267,6 +267,7 @@ async def test_journal_of_real_agent_replays_to_same_decisions(tmp_path: Path) -
     assert any("CommandGiven" in line for lines in walked for line in lines)
 
 
+@pytest.mark.slow
 def test_journal_of_killed_agent_replays_without_divergence(tmp_path: Path) -> None:
     with loopback(tmp_path) as cluster:
         a, b = cluster.start_both()

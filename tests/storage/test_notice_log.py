@@ -24,6 +24,8 @@ from agent.storage import notice_log as module
 from agent.storage.notice_log import MAX_NOTICES, NoticeLog
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 ME = NodeId("db-01")
 
 

@@ -20,6 +20,8 @@ _SLOW = (
     # These run every combination of an action and a fault, or many random histories.
     *("aws_faults/", "simulation/", "doctor/test_iam_enforcement.py", "console/test_request_fuzzing.py"),
     *("kits/mirror/relay/test_admission.py", "kits/mirror/test_three_legs.py"),
+    # These simulate whole clusters. The quick suite has the transcripts in `scenarios` instead.
+    *("core/authority/", "core/policy/"),
     # These simulate minutes of whole agents, or start programs, and need about a second for each test.
     *("aws/test_server_process.py", "cli/lab/test_lab_check.py", "docs/test_writing_kits.py"),
     *(f"cli/operate/test_{name}.py" for name in ("daily_commands", "moves", "quorum_guards", "restart")),

@@ -45,6 +45,7 @@ def test_probe_runs_once_and_only_if_prerequisites_are_met() -> None:
     assert (bool(mirror), bool(program("sh")), calls) == (False, True, ["disk"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("no_skips", "code"), [("", 0), ("1", 1)])
 def test_bare_pytest_runs_quick_suite_and_reports_reasons_for_skips(
     tmp_path: Path, no_skips: str, code: int

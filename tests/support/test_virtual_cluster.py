@@ -15,6 +15,8 @@ from tests.support.virtual_cluster import (
     simulate,
 )
 
+pytestmark = pytest.mark.slow
+
 
 async def _fail_over(cluster: VirtualCluster) -> list[str]:
     await cluster.start(cluster_toml("ab"))

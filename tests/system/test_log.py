@@ -13,6 +13,8 @@ import pytest
 
 from agent.system.log import BackgroundHandler
 
+pytestmark = pytest.mark.slow
+
 # The test never reads this program's stderr, as when journald hangs. The program must still finish.
 FLOOD_LOG_PROGRAM = """
 import logging, sys

@@ -39,6 +39,7 @@ def test_every_referenced_page_exists():
     assert [page for page in pages if not (ROOT / page).is_file()] == []
 
 
+@pytest.mark.slow
 def test_no_message_names_a_page_only_by_its_path_in_the_repository():
     found = []
     for path in (*ROOT.glob("agent/**/*.py"), *ROOT.glob("recovery_kits/**/*.py")):

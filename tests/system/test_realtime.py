@@ -7,7 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from agent.system.clock import boot_id, boottime_ms
+
+pytestmark = pytest.mark.slow
 
 ENABLE_REALTIME_PROGRAM = """
 import os, subprocess

@@ -13,8 +13,6 @@ from tests.systemd.test_config_files import ready
 from tests.systemd.test_guarded_units import DATA, DATABASE, QUERY, VERSION, SharedDiskCluster, shell
 from tests.systemd.unit_cluster import CLUSTER_TABLES, Cluster
 
-pytestmark = pytest.mark.long
-
 WITHIN_S = 60.0
 CONFIG = f"""{CLUSTER_TABLES}
 [hierarchy.shop]

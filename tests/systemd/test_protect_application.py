@@ -1,6 +1,7 @@
 """Injects a failure into each step of `kage protect` for the tutorial's application, under real systemd.
 
-A container cannot have a mirror, which tests/lab/test_protect.py covers. The tests run in order.
+A container cannot have a mirror, which tests/lab/test_protect.py covers. The tests run in order, and
+every run of CI includes the rollback that has to copy data back.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from tests.systemd.systemd_container import SystemdContainer
 from tests.systemd.test_guarded_units import DATA, DATABASE, VERSION, SharedDiskCluster, shell
 from tests.systemd.unit_cluster import CLUSTER_TABLES, Cluster
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
+pytestmark = pytest.mark.timeout(1_200)
 
 VIP, DRIVER = "10.1.0.10", Path(__file__).with_name("protect_driver.py")
 ACCOUNTS, APPLICATION, *_ = steps((PROJECT / "docs/tutorials/application.md").read_text())
@@ -80,6 +81,7 @@ def host_states(cluster: Cluster) -> list[str]:
     return [shell(box, HOST_STATE) for box in cluster.boxes.values()]
 
 
+@pytest.mark.long
 def test_dry_run_for_database_includes_its_dependents_and_changes_nothing(cluster: Cluster) -> None:
     before = host_states(cluster)
     plan = kage(cluster, "protect postgresql --mirror /dev/none --name groupware --dry-run", code=0)
@@ -88,6 +90,7 @@ def test_dry_run_for_database_includes_its_dependents_and_changes_nothing(cluste
     assert host_states(cluster) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "step",
     [
@@ -123,6 +126,7 @@ def test_service_that_fails_on_the_mirror_returns_with_what_a_client_wrote_there
     assert uploads(active)[: len(expected) + 1] == [*expected, "late"]
 
 
+@pytest.mark.long
 def test_late_failures_leave_the_service_on_the_mirror_until_the_command_resumes(cluster: Cluster) -> None:
     active, standby = cluster.boxes.values()
     expected, output = uploads(active), ""
@@ -147,6 +151,7 @@ def test_late_failures_leave_the_service_on_the_mirror_until_the_command_resumes
     assert standby.run("cat", rules) == active.run("cat", rules)
 
 
+@pytest.mark.long
 def test_killed_unprotect_is_repeated_and_returns_the_application_with_its_data(cluster: Cluster) -> None:
     active, standby = cluster.boxes.values()
     kage(cluster, code=0)
@@ -164,6 +169,7 @@ def test_killed_unprotect_is_repeated_and_returns_the_application_with_its_data(
     assert "kagemusha" not in shell(active, HOST_STATE)
 
 
+@pytest.mark.long
 def test_second_protect_names_its_own_copy_of_the_original(cluster: Cluster) -> None:
     active = cluster.boxes["db-01"]
     active.run("find", "/mnt/disk/mirror", "-mindepth", "1", "-delete")

@@ -35,6 +35,8 @@ from tests.support.in_process_pair import DEAD_AFTER
 from tests.support.messages import english
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 LABELS = {"hierarchy": "app", "resource": "db"}
 
 

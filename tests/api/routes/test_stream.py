@@ -24,6 +24,8 @@ from tests.api.mirror_reports import kit_details
 from tests.api.pool_reports import FIRST, balancer_details, with_balancer
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 StreamEvent = tuple[str, int | None, Any]  # The event type, ID and data.
 ON_DB_02 = status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 from tests.support.virtual_cluster.cluster import resource_toml
 
@@ -13,6 +15,7 @@ def drift_warnings(cluster: VirtualCluster) -> list[str]:
     return [warning for warning in warnings if "different active configuration" in warning]
 
 
+@pytest.mark.slow
 def test_successful_apply_raises_no_drift_warning_but_later_drift_does() -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         text, a = cluster_toml("abc"), cluster["a"]

@@ -33,6 +33,8 @@ from tests.support.loopback import LONG_DEAD_AFTER, AgentProcess, Loopback, loop
 from tests.support.messages import english
 from tests.support.waiting import on_loop, until, wait_until
 
+pytestmark = pytest.mark.slow
+
 LO2 = """
 [comm_path.lo2]
 priority = 2

@@ -44,6 +44,8 @@ from tests.support.in_process_agent import ME, NAME, make_agent, make_backend, r
 from tests.support.messages import english, shows
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
+pytestmark = pytest.mark.slow
+
 MINUTE_MS = 60_000
 THREE_VOTERS = {"quorum": Quorum.MAJORITY, "nodes": (A, B, C), "witnesses": (C,)}
 CONFIRMATION = Confirmation(within_ms=MINUTE_MS, default=True)

@@ -18,6 +18,8 @@ from agent.services.topology import LOCATE_INTERVAL_S, MAX_AGE_S, Location, Node
 from recovery_kits.registry import kits
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
+pytestmark = pytest.mark.slow
+
 A, B = NodeId("a"), NodeId("b")
 TABLE = "rtb-0123456789abcdef0"
 ADDRESSES = f"""

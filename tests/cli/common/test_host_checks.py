@@ -25,6 +25,8 @@ from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, wo
 from tests.support.messages import shows
 from tests.support.small_cluster import ALONE, cluster_toml
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["aws_process", "aws_server", "only_loopback", "world"]
 
 ARBITER = '[arbiter]\nkind = "dynamodb"\ntable = "kagemusha"\n'

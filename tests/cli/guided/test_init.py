@@ -39,6 +39,8 @@ from agent.system.instance_lock import lock_directories
 from recovery_kits.registry import kits
 from tests.aws_server.metadata import MetadataServer, Profile
 
+pytestmark = pytest.mark.slow
+
 MAC, OWN, PEER = "02:00:00:00:00:01", "127.0.0.1", "127.0.0.2"
 PROFILE = Profile(
     instance_id="i-1",

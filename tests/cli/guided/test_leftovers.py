@@ -247,6 +247,7 @@ def test_doctor_reports_unmerged_files_in_the_private_directory(data: Path, priv
     assert examine(data)[-1].text.startswith(f"{private_directory}{data}.unused has files")
 
 
+@pytest.mark.slow
 def test_files_that_a_mount_hides_are_found_and_the_remedy_shows_them(tmp_path: Path) -> None:
     require(MOUNTS)
     for name in ("empty", "occupied", "data"):

@@ -14,6 +14,8 @@ from tests.aws_server import REGION, Rule
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 from tests.cli.operate.snapshot_config import CONFIG, LINK
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["aws_process", "aws_server", "only_loopback"]
 
 VOLUMES = {"first": f"{LINK}vol{'a' * 17}", "second": f"{LINK}vol{'b' * 17}"}

@@ -26,6 +26,8 @@ from agent.services.hosts.messages import HostRecord, HostReport, PrepareMirror,
 from agent.services.hosts.record import load_record, save_record
 from recovery_kits.systemd import guard
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("db", "uploads")
 
 

@@ -90,6 +90,7 @@ class Database:
         return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_move_that_is_killed_at_any_step_is_completed_by_the_next_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_restarted: bool

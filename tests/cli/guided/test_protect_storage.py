@@ -87,6 +87,7 @@ def test_new_mirror_has_no_key_for_a_coarse_bitmap() -> None:
     assert "fast_resync" not in Storage(FakeCluster(BLANK, erase=""), "db").tables
 
 
+@pytest.mark.slow
 def test_creation_waits_until_formerly_in_sync_node_has_reported_its_blank_disk(created):
     cluster, reports = FakeCluster(BLANK, erase=""), ["blank", "unknown", "unknown"]
     mirror = cluster.client.mirror("db-mirror")

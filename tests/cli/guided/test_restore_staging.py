@@ -50,6 +50,7 @@ def assert_equal(source, target):
             assert other.read_bytes() == path.read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_copy_equals_its_source_after_any_interruptions(source, seed):
     random = Random(seed)

@@ -33,6 +33,8 @@ from tests.cli.operate.snapshot_config import CONFIG, LINK
 from tests.kits.mirror.legs import DiskLeg
 from tests.support.capabilities import LOOP_DEVICES, NAMESPACES, needs
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["aws_process", "aws_server", "only_loopback"]
 
 TAG = "mirror-dir1"

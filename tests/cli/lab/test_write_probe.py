@@ -15,6 +15,8 @@ import pytest
 from agent.cli.lab.client import probe_command
 from tests.machines.machine import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class Rig:
     """A running probe, and a database whose responses the test sends one by one."""

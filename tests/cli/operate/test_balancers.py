@@ -26,6 +26,8 @@ from tests.api.pool_reports import FIRST, SECOND, balancer_details, managed_pool
 from tests.cli.conftest import Kage
 from tests.support.messages import english
 
+pytestmark = pytest.mark.slow
+
 BALANCER_OUTPUT = """\
 shop  served by db-01  lb-web of groupware, 2 requests queued
   BACKEND         STATE  WEIGHT    REQUESTS  IN FLIGHT  RESPONSE TIME

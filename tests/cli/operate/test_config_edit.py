@@ -17,6 +17,8 @@ from tests.cli.conftest import Kage
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.host import CommandResult
 
+pytestmark = pytest.mark.slow
+
 BASE, JOB = cluster_toml("ab").strip() + "\n", resource_toml("app", "job").rstrip() + "\n"
 Edit = Callable[[str], bytes]
 

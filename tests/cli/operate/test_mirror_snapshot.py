@@ -34,6 +34,8 @@ from tests.cli.conftest import Kage
 from tests.cli.operate.snapshot_config import CONFIG, LINK
 from tests.support.services import make_context
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["aws_process", "aws_server", "only_loopback"]
 
 BOTH, ALONE = mirrored("db-01", "db-02"), mirrored("db-01")
@@ -239,7 +241,6 @@ def test_iam_policy_allows_snapshots_of_mirror_volumes_only(
     assert making["Resource"] == sorted([*volumes_named, f"{start}::snapshot/*"])
 
 
-@pytest.mark.slow
 def test_agent_runs_a_pass_of_the_schedule_as_a_child_process(
     volumes: Volumes, agent: FakeAgent, socket_path: Path, tmp_path: Path
 ) -> None:

@@ -17,6 +17,8 @@ from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 
+pytestmark = pytest.mark.slow
+
 STOPPED = structs.replace(
     hierarchy(None, ("stopped", "stopped"), tree=resources("OSU", "OSU")), held=True, term=3
 )

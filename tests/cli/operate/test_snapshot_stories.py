@@ -8,6 +8,8 @@ import pytest
 
 from tests.cli.operate.schedule_world import CHECK, HOUR_S, NODES, RESOURCES, SECOND, World
 
+pytestmark = pytest.mark.slow
+
 TESTED_HOURLY = {"every": "1h", "keep": 2, "test_every": "1h", "test_command": CHECK}
 
 
@@ -176,7 +178,6 @@ def disturb(world, rng):
             rng.choice(list(region.snapshots.values())).is_locked = True
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_proved_backup_is_never_lost_before_a_newer_one_is_proved(start, seed):
     rng = random.Random(seed)

@@ -12,6 +12,8 @@ from tests.cli.operate.test_daily_commands import succeed
 from tests.cli.operate.test_service_all import not_offered
 from tests.support.virtual_cluster import cluster_toml, resource_toml, simulate
 
+pytestmark = pytest.mark.slow
+
 ALL = {"base-db", "mid-db", "top-db"}
 CHAIN = (
     cluster_toml("ab", hierarchies=dict.fromkeys(("base", "mid", "top"), "ab"), start="3s", stop="3s")

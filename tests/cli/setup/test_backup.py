@@ -25,6 +25,8 @@ from recovery_kits.registry import kits
 from tests.support.loopback import Loopback, loopback
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Loopback]:

@@ -19,6 +19,8 @@ from agent.runtime.result import Status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 
+pytestmark = pytest.mark.slow
+
 CHANGE = "2-0123456789ab"
 PENDING = ChangeResult(
     Status.PENDING,

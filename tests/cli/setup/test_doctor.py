@@ -21,6 +21,8 @@ from tests.aws_server import AwsServer, MetadataServer, World
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
 from tests.support.small_cluster import SCRIPT, cluster_toml
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["aws_process", "aws_server", "only_loopback", "world"]
 
 ROUTE = (

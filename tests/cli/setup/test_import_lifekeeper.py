@@ -174,6 +174,7 @@ def lcdstatus_output(roots: Sequence[Tree], width: int, *, primary: bool) -> str
     return "\n".join([*lines, "", "db-02    TCP     10.0.3.4/10.0.6.4        ALIVE        1"])
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(st.lists(trees, min_size=1, max_size=3), st.integers(1, 4), st.booleans())
 def test_any_resource_tree_translates_with_only_placeholders_missing(

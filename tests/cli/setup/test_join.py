@@ -27,6 +27,8 @@ from agent.comm import keys
 from agent.system.instance_lock import lock_directories
 from tests.support.loopback import KAGE, ROOT, Loopback, loopback
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 30.0
 
 

@@ -17,6 +17,8 @@ from tests.cli.conftest import Kage
 from tests.kits.haproxy.test_toml import WEB
 from tests.machines.settings import Settings, overlay
 
+pytestmark = pytest.mark.slow
+
 BEHIND_ELB = f'{WEB}[hierarchy.web.resource.elb]\nkit = "lb-health"\nport = 8081\ndepends_on = ["lb-web"]\n'
 
 

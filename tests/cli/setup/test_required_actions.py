@@ -13,6 +13,8 @@ from agent.cli.common.upgrade_warnings import REQUIRED_ACTIONS, Undetectable
 from tests.api.example_reports import status
 from tests.machines.settings import overlay
 
+pytestmark = pytest.mark.slow
+
 CHANGELOG = Path(__file__).parents[3] / "CHANGELOG.md"
 BASE = """
 [cluster]

@@ -24,6 +24,8 @@ from tests.cli.conftest import Kage
 from tests.support.loopback import loopback
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SECRETS = ("hunter2-of-smtp", "T0001/B0002/XYZ", "a-typed-password", "in-a-url", "of-a-file")
 
 
@@ -82,7 +84,6 @@ def create_and_read_bundle(kage: Kage, node: Path) -> dict[str, str]:
         return {name: content.read().decode() for name, content in read.items() if content is not None}
 
 
-@pytest.mark.slow
 def test_bundle_contains_diagnostics_and_no_secrets(
     kage: Kage, node: Path, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -101,7 +102,6 @@ def test_bundle_contains_diagnostics_and_no_secrets(
         assert secret not in everything
 
 
-@pytest.mark.slow
 def test_bundle_without_agent_lists_missing_parts(
     kage: Kage, node: Path, capsys: pytest.CaptureFixture[str], socket_path: Path
 ) -> None:

@@ -25,6 +25,8 @@ from agent.cli.tools import completion
 from tests.api.fake_agent import FakeAgent
 from tests.support.capabilities import program, require
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 20.0
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.cluster import LONG_DEAD_AFTER, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.parametrize("cluster", [LONG_DEAD_AFTER], indirect=True)

@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.cluster import RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 MOVES = ("failover-begun", "move-begun", "ownership-released", "ownership-lost")
 SHORT_CHECK_TIMEOUT = {f"{RESOURCE}.cyde_5_0.timeouts": {"quick_check": "5s"}}

@@ -9,9 +9,10 @@ from tests.cluster.cluster import RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 from tests.support.messages import english, fields
 
-pytestmark = [pytest.mark.start_first, pytest.mark.quick, pytest.mark.cluster]
+pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
 
+@pytest.mark.quick
 def test_owner_power_loss_fails_over_and_clients_resume_writing(cluster: Cluster) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)

@@ -7,9 +7,10 @@ import pytest
 from tests.cluster.cluster import TAGS, Cluster, now_ms
 from tests.machines.lab import HIERARCHY
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("asked", ["db-01", "db-02"])
 def test_switchover_from_either_node_follows_plan_in_both_directions(cluster: Cluster, asked: str) -> None:
     client = cluster.start_client()

@@ -14,6 +14,8 @@ from tests.core.replicated import in_sync, report_in_sync, running_mirror, trust
 from tests.simulated.script import ScriptedResult
 from tests.simulated.world import World
 
+pytestmark = pytest.mark.slow
+
 
 def report_replica(world: World, node: NodeId, holds: Holds) -> None:
     """Report the content of the node's replica disk to its core, as the mirror kit does."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from agent.core.effects import Kind
 from agent.core.events import MessageHeard
 from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
@@ -20,6 +22,8 @@ from tests.core.reference import (
     take_out_of_service,
 )
 from tests.support.messages import english
+
+pytestmark = pytest.mark.slow
 
 FOREIGN = Tag("ip-other")
 TIMEOUT_MS = 5_000 + 500  # The forwarding timeout, plus two heartbeat intervals until the next tick.

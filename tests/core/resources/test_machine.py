@@ -33,6 +33,8 @@ from tests.core.reference import (
 from tests.simulated.script import FAILS, HANGS, UNANSWERED, ScriptedResult
 from tests.simulated.world import World
 
+pytestmark = pytest.mark.slow
+
 # Order
 
 

@@ -4,6 +4,8 @@ service.
 
 from __future__ import annotations
 
+import pytest
+
 from agent.core.effects import Answer
 from agent.core.enums import Action, Outcome, ResourceState
 from agent.core.ids import NodeId, Tag
@@ -12,6 +14,8 @@ from tests.core.queries import resource_state, start_times
 from tests.core.reference import CYDE, CYSS, FS, GROUPWARE, IP, ROUTE, A, B, bring_in_service, running
 from tests.simulated.script import ScriptedResult
 from tests.simulated.world import World
+
+pytestmark = pytest.mark.slow
 
 
 def send_resource_command(

@@ -10,6 +10,8 @@ from tests.core.reference import CYDE, GROUPWARE, A, B, bring_in_service, groupw
 from tests.simulated.script import ScriptedResult
 from tests.simulated.world import World
 
+pytestmark = pytest.mark.slow
+
 LIMITS = Limits(restore_ms=5_000, recover_ms=5_000, remove_ms=5_000, restore_most_ms=60_000)
 
 

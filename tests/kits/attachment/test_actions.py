@@ -11,7 +11,10 @@ from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from tests.kits.attachment.harness import FakeAttachable, Zone, snake_case
 
-pytestmark = pytest.mark.usefixtures("at_once")  # These tests assert the exact sequence of EC2 calls.
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("at_once"),
+]  # These tests assert the exact sequence of EC2 calls.
 
 
 def test_restore_attaches_once_and_repeat_only_describes(thing: FakeAttachable, zone: Zone) -> None:

@@ -15,6 +15,8 @@ from tests.kits.attachment.harness import Zone
 from tests.kits.aws_harness import ExpiringAuthority
 from tests.kits.fakes import command_failure
 
+pytestmark = pytest.mark.slow
+
 
 def test_multi_attach_volume_is_rejected_with_reason(zone: Zone, tmp_path: Path) -> None:
     shared = FakeVolume(zone, tmp_path, VolumeType="io2", Iops=100, MultiAttachEnabled=True)

@@ -13,6 +13,8 @@ from tests.kits.attachment.fake_interface import DOWN, UP, FakeInterface, make_l
 from tests.kits.attachment.harness import Zone
 from tests.kits.fakes import command_failure
 
+pytestmark = pytest.mark.slow
+
 
 def test_restore_sets_the_link_up_once(card: FakeInterface) -> None:
     for _ in range(2):

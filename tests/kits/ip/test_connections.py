@@ -26,6 +26,8 @@ from tests.kits.attachment.fake_interface import DOWN, UP, make_link
 from tests.kits.ip.conftest import V4, V6, NetworkNamespace, in_namespace, kit, network_namespace
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 Interface = IPv4Interface | IPv6Interface
 NODE, PORT, TIMEOUT_S = ip_address("10.0.0.1"), 5432, 30.0

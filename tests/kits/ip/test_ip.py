@@ -24,6 +24,8 @@ from recovery_kits.linux import netlink
 from tests.kits.ip.conftest import V4, V6, FakeLinks, FaultyLinks, NetworkNamespace, kit
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("address", [V4, V6, ip_interface("192.168.7.1/24")])
 def test_every_action_is_idempotent(inside: NetworkNamespace, address: IPv4Interface | IPv6Interface) -> None:

@@ -22,6 +22,8 @@ from recovery_kits.contract import KitError, Site
 from recovery_kits.lb_health import LbHealthKit, LbHealthParameters, processes
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 MakeKit = Callable[..., LbHealthKit]
 AGENT = """
 import asyncio, pathlib, signal, sys

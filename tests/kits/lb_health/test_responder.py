@@ -73,6 +73,7 @@ async def test_responder_accepts_proxy_protocol_header(header: bytes) -> None:
         assert b" 200 " in await exchange(port, header + REQUEST)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "garbage",
     [

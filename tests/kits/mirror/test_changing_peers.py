@@ -30,6 +30,8 @@ from tests.kits.mirror.server.helpers import TIMEOUT_S, known_processes, wait_fo
 from tests.support.capabilities import needs, program
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 SOURCE, THIRD = "127.0.0.1", "127.0.0.3"
 
 

@@ -28,6 +28,8 @@ from tests.kits.mirror.server.helpers import wait_for_processes
 from tests.support.capabilities import ROOT, needs
 from tests.support.waiting import on_loop
 
+pytestmark = pytest.mark.slow
+
 SOURCE, THIRD, NOBODY = "127.0.0.1", "127.0.0.3", 65_534
 
 START_TLS = struct.pack(">I8sII", 1, b"IHAVEOPT", 5, 0)

@@ -11,6 +11,8 @@ from recovery_kits.contract import Kit, KitError, Unanswered
 from tests.kits.aws_harness import Agent
 from tests.kits.moved_address.scene import DESCRIBE, MOVE, Run, Scene
 
+pytestmark = pytest.mark.slow
+
 NO_INTERFACE = "eni-0123456789abcdef0"
 
 

@@ -20,6 +20,8 @@ from tests.kits.aws_harness import Agent, FixedIdentitySession
 from tests.kits.moved_address.elastic_ip import ElasticIpScene, make_scene
 from tests.kits.moved_address.scene import Run
 
+pytestmark = pytest.mark.slow
+
 ASSOCIATE, DESCRIBE = "ec2:AssociateAddress", "ec2:DescribeAddresses"
 NO_ALLOCATION = "eipalloc-0123456789abcdef0"
 NO_INTERFACE = "eni-0123456789abcdef0"

@@ -13,6 +13,8 @@ from tests.kits.aws_harness import Agent
 from tests.kits.moved_address.private_ip import ADDRESS, PrivateIpScene, make_scene
 from tests.kits.moved_address.scene import Run
 
+pytestmark = pytest.mark.slow
+
 BOTH_ZONES: dict[str, tuple[str, ...]] = {"db-01": ("10.0.3.4",), "db-02": ("10.0.6.4", "10.0.14.4")}
 
 

@@ -259,6 +259,7 @@ def test_recover_stops_then_starts(agent: ScriptedAgent) -> None:
     assert agent.calls() == ["stop", "monitor", "start", "monitor"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [False, True])
 @pytest.mark.parametrize("at", [0, 1])
 @pytest.mark.parametrize(("action", "found"), [("restore", "0"), ("remove", "7")])

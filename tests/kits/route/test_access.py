@@ -22,6 +22,8 @@ from tests.aws_server import REGION, AwsServer, Rule, World, throttle
 from tests.kits.fault_rules import unauthorized
 from tests.kits.route.harness import Node, operations, targets
 
+pytestmark = pytest.mark.slow
+
 
 def test_validate_dry_runs_each_table_and_moves_nothing(
     db_02: Node, aws_server: AwsServer, world: World

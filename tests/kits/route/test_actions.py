@@ -14,6 +14,8 @@ from recovery_kits.route.tables import parse_tables
 from tests.aws_server import AwsServer, World
 from tests.kits.route.harness import Node, operations, targets
 
+pytestmark = pytest.mark.slow
+
 OTHER_TABLE = "rtb-0123456789abcdef0"
 OTHER_INTERFACE = "eni-0123456789abcdef0"
 

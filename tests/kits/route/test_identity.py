@@ -14,6 +14,8 @@ from tests.aws_server import AwsServer, MetadataServer, Profile, World
 from tests.kits.aws_harness import Agent
 from tests.kits.route.harness import Node, targets
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def agent(imds: MetadataServer) -> Iterator[Agent]:

@@ -33,6 +33,7 @@ def for_action(action: str, **given: Any) -> Permission:
     return permission
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [{}, {"route_tables_by": "vip"}, {"repair_source_dest_check": True}],

@@ -14,6 +14,8 @@ from tests.aws_server.fixtures import KEY
 from tests.kits.aws_harness import Agent
 from tests.kits.route.harness import Node, operations, targets
 
+pytestmark = pytest.mark.slow
+
 # The role is in the same account, because moto resolves an ENI only in its own account.
 ROLE = "arn:aws:iam::123456789012:role/kagemusha-routes"
 REFUSED = Rule(operation="sts:AssumeRole", fault="error", status=403, code="AccessDenied")

@@ -14,6 +14,8 @@ from tests.aws_server import AwsServer, Rule, World, throttle
 from tests.kits.aws_harness import HANG_TIMEOUT_MS
 from tests.kits.route.harness import Node, operations, targets
 
+pytestmark = pytest.mark.slow
+
 MODIFY, DESCRIBE_INTERFACES = "ec2:ModifyNetworkInterfaceAttribute", "ec2:DescribeNetworkInterfaces"
 NOT_PERMITTED = Rule(operation=MODIFY, fault="error", status=403, code="UnauthorizedOperation")
 

@@ -73,6 +73,7 @@ def test_reassert_writes_before_reading(db_01: Node, aws_server: AwsServer) -> N
     assert operations(aws_server) == [REPLACE, REPLACE, DESCRIBE] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held", ["in its thread", "on its way"])
 def test_reassert_overrides_delayed_write_of_former_owner(
     old_agent: Agent,

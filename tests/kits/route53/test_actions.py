@@ -19,6 +19,8 @@ from recovery_kits.route53.records import RecordSnapshot, parse_records
 from tests.kits.fakes import ScriptedRunner
 from tests.kits.route53.harness import NAME, OWNER, Node, Zone, owner
 
+pytestmark = pytest.mark.slow
+
 LIST, CHANGE, GET_CHANGE = "ListResourceRecordSets", "ChangeResourceRecordSets", "GetChange"
 
 

@@ -15,6 +15,8 @@ from tests.kits.aws_harness import CHECKS_PER_CALL, Agent, ExpiringAuthority
 from tests.kits.route53.harness import OWNER, Node, Zone, owner
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 LIST, CHANGE = "ListResourceRecordSets", "ChangeResourceRecordSets"
 
 

@@ -18,6 +18,8 @@ from tests.aws_server.world import IMAGE
 from tests.kits.target_group.harness import PORT, Node, register, registered
 from tests.kits.target_group.operations import DEREGISTER, DESCRIBE, NO_GROUP, REGISTER, operations
 
+pytestmark = pytest.mark.slow
+
 
 def test_restore_registers_node_and_is_idempotent(db_01: Node, aws_server: AwsServer) -> None:
     assert db_01.check().health is Health.FAILED

@@ -17,6 +17,8 @@ from tests.kits.target_group.harness import Node, registered
 from tests.kits.target_group.operations import DEREGISTER, REGISTER, operations
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("action", [Node.restore, Node.recover, Node.reassert])
 def test_action_without_authority_raises_unanswered_and_sends_nothing(

@@ -8,10 +8,14 @@ from ipaddress import ip_address
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from recovery_kits.target_group.validation import TargetGroupValidator
 from tests.aws_server import AwsServer, Rule, World
 from tests.kits.target_group.harness import ELB, PORT, Node
 from tests.kits.target_group.operations import NO_GROUP
+
+pytestmark = pytest.mark.slow
 
 
 def make_group(server: AwsServer, vpc: str, kind: str = "instance") -> str:

@@ -14,6 +14,8 @@ from recovery_kits.transit_gateway_route import TransitGatewayRouteKit, TransitG
 from recovery_kits.transit_gateway_route.routes import Route, describe_mismatch, parse_route
 from tests.kits.transit_gateway_route.harness import DESTINATION, Gateway, Node
 
+pytestmark = pytest.mark.slow
+
 REPLACE, CREATE = "ec2:ReplaceTransitGatewayRoute", "ec2:CreateTransitGatewayRoute"
 SEARCH = "ec2:SearchTransitGatewayRoutes"
 OTHER_TABLE, OTHER_ATTACHMENT = "tgw-rtb-0123456789abcdef0", "tgw-attach-0123456789abcdef0"

@@ -59,6 +59,7 @@ def test_calls_per_round_do_not_grow_with_routed_hierarchies(
     assert node.events == []
 
 
+@pytest.mark.slow
 def test_round_with_dry_runs_on_demand_only_reads_and_still_finds_drift(node, monitor):
     node.configure(node.hierarchy(), '[aws]\ndry_runs = "on-demand"\n')
     _set_source_dest_check(node, enabled=True)
@@ -102,6 +103,7 @@ def test_calls_beyond_burst_are_paced(node: Node, monkeypatch: pytest.MonkeyPatc
     assert delays_s == [0] * 20 + [2] * 30
 
 
+@pytest.mark.slow
 def test_setting_that_several_resources_need_raises_one_alarm(
     node: Node, monitor: AccountMonitor, rechecked: list[str]
 ) -> None:
@@ -114,6 +116,7 @@ def test_setting_that_several_resources_need_raises_one_alarm(
     assert rechecked == ["app10", "app11"] * 2
 
 
+@pytest.mark.slow
 def test_source_dest_check_is_obstacle_only_while_latest_round_has_found_it(node, monitor, obstacles):
     def health_states():
         return {condition.kind.lasting.health for condition in node.context.conditions.active()}
@@ -135,6 +138,7 @@ def test_source_dest_check_is_obstacle_only_while_latest_round_has_found_it(node
     assert obstacles[-1] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "alarms"), [(throttle(), 1), (deny("*"), 2)])
 def test_incomplete_check_ends_no_condition_but_deleting_resource_does(
     node: Node, monitor: AccountMonitor, fault: Rule, alarms: int

@@ -17,6 +17,8 @@ from agent.pools.reports import Order
 from tests.support.messages import english, shows
 from tests.support.virtual_pools import SHOP, WORKERS, PoolSimulation
 
+pytestmark = pytest.mark.slow
+
 LOSSES = (Kind.WORKER_LOST, Kind.WORKER_BACK)
 
 
@@ -155,7 +157,6 @@ def test_proposal_notice_explains_how_to_respond(tmp_path: Path, monkeypatch: py
     farm.run(story)
 
 
-@pytest.mark.slow
 def test_unanswered_proposal_expires_and_is_repeated_after_same_delay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,8 @@ from agent.services.pools.messages import AGREE
 from tests.support.messages import english, shows
 from tests.support.virtual_pools import SHOP, PoolSimulation
 
+pytestmark = pytest.mark.slow
+
 A, B, C = (NodeId(each) for each in "abc")
 
 

@@ -12,6 +12,8 @@ from agent.pools.model import Mode
 from agent.pools.reports import Order
 from tests.support.virtual_pools import SHOP, VOTERS, PoolSimulation
 
+pytestmark = pytest.mark.slow
+
 
 def test_returning_instance_keeps_running_until_replacement_is_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

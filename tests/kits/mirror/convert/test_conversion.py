@@ -30,6 +30,8 @@ from tests.kits.mirror.disk_images import RANDOM, inspect
 from tests.kits.mirror.legs import SPARE
 from tests.support.waiting import on_loop
 
+pytestmark = pytest.mark.slow
+
 KINDS = pytest.mark.parametrize("kind", ["ext4", "xfs"])
 LARGE_PEER_REQUEST = Request(peer_disk_bytes={"db-02": 11 * MIB})
 

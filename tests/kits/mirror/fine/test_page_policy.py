@@ -20,6 +20,7 @@ def run(policy, pages, per_s, seconds):
     return [policy.update(Counter(rng.choices(pages, k=per_s))) for _ in range(seconds)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pages", "per_s", "max_pages", "expected"),
     [

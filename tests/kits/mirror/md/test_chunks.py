@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from recovery_kits.mirror.md.chunks import Chunks
+
+pytestmark = pytest.mark.slow
 
 SETS = st.sets(st.integers(0, 200))
 

@@ -296,6 +296,7 @@ class Simulation:
         assert disk.data == running.data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(start, start + 200) for start in range(0, 1_000, 200)])
 def test_random_two_leg_histories_lose_no_chunk(seeds: range) -> None:
     lives = [Simulation(seed, chunks_to_resync) for seed in seeds]

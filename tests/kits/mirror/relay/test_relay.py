@@ -32,6 +32,8 @@ from tests.kits.mirror.relay.helpers import (
 from tests.kits.mirror.server.helpers import wait_for_processes
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 
 def started_relays(place: NbdSandbox) -> int:
     """Return the number of running relays, or 0 while a relay is still starting."""

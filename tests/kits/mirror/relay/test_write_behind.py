@@ -31,6 +31,8 @@ from tests.kits.mirror.nbd_servers import ACK, GREETING, INFO, NbdSandbox, expor
 from tests.kits.mirror.relay.helpers import NODE_CREDENTIALS, relay_pids
 from tests.support.waiting import on_loop, until, wait_until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 20.0
 SIZE_BYTES = 8 << 20
 READ, WRITE, DISCONNECT, FLUSH = range(4)

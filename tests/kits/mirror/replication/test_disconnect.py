@@ -23,6 +23,8 @@ from tests.kits.mirror.relay.helpers import relay_pids
 from tests.kits.mirror.relay.test_write_behind import TIMEOUT_S, WRITE, Kernel, Target, target
 from tests.support.waiting import on_loop, until
 
+pytestmark = pytest.mark.slow
+
 CHUNK = 1 << 16
 
 

@@ -48,6 +48,7 @@ def test_link_detects_connection_that_died_while_agent_was_down(
     assert dead.dead
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("preferred", "listening", "used"),
     [

@@ -12,6 +12,8 @@ from tests.kits.mirror.legs import DiskLeg
 from tests.kits.mirror.replication.test_leg_controller import complete_requests
 from tests.support.waiting import on_loop
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> World:

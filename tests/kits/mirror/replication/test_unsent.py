@@ -89,6 +89,7 @@ async def test_state_file_for_different_leg_is_ignored(unsent: UnsentWrites, tmp
     assert again.undrained == str(LEG)  # The file is unchanged until a record for the other leg is written.
 
 
+@pytest.mark.slow
 @on_loop
 async def test_drain_waits_while_relay_makes_progress(
     unsent: UnsentWrites, monkeypatch: pytest.MonkeyPatch

@@ -21,7 +21,7 @@ from tests.kits.mirror.server.helpers import TIMEOUT_S, client
 from tests.support.capabilities import LOOP_DEVICES, needs
 from tests.support.waiting import on_loop
 
-pytestmark = needs(LOOP_DEVICES)
+pytestmark = [pytest.mark.slow, needs(LOOP_DEVICES)]
 
 MIB, BLOCK = 1 << 20, 4_096
 

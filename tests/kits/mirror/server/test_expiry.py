@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 
+import pytest
+
 from recovery_kits.mirror.server import expiry
 from recovery_kits.mirror.server.export import PEERS
 from tests.kits.mirror.nbd_servers import NbdSandbox
@@ -12,6 +14,7 @@ from tests.kits.mirror.server.helpers import TIMEOUT_S, client, known_processes,
 from tests.support.waiting import until
 
 
+@pytest.mark.slow
 def test_server_expires_only_without_agent_and_client(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()

@@ -25,6 +25,8 @@ from tests.kits.mirror.server.helpers import TIMEOUT_S, client, known_processes,
 from tests.support.capabilities import LOOP_DEVICES, needs
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 BIGGER_BYTES = 5 << 20
 
 

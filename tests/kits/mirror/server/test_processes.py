@@ -22,6 +22,7 @@ PID = 4711
 PROGRAM = "nbdkit"  # the connection process of earlier releases
 
 
+@pytest.mark.slow
 @needs(program(PROGRAM))
 def test_starting_server_is_not_mistaken_for_exiting_server(place: NbdSandbox, tmp_path: Path) -> None:
     here, there = socket.socketpair()
