@@ -359,6 +359,17 @@ def test_missing_or_empty_secret_file_is_permanent_failure(
     assert not agent.log.exists()
 
 
+def test_undecodable_secret_is_never_sent_to_fence_agent(
+    fence: Callable[..., str], agent: ScriptedFenceAgent, tmp_path: Path
+) -> None:
+    agent.write_script()
+    path = tmp_path / "secret"
+    path.write_text("contraseña\n", encoding="latin-1")
+    with pytest.raises(FenceFailedError, match="is not UTF-8 text"):
+        fence(secrets=(f"password={path}",))
+    assert not agent.log.exists()
+
+
 def test_findings_report_world_readable_secret_file(
     runner: asyncio.Runner, agent: ScriptedFenceAgent, secret_file: Path
 ) -> None:

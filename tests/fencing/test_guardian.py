@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -24,6 +25,7 @@ from agent.fencing.guardian import (
 )
 
 GRACE_MS = 300
+UNUSED_PID = 2**22 + 1  # Above the kernel's PID_MAX_LIMIT.
 
 
 class FencedError(Exception):
@@ -167,6 +169,63 @@ def test_corrupt_shared_memory_keeps_last_valid_deadline(tmp_path: Path) -> None
         assert memory.read_deadline(1_000) == 6_000
         write_deadline(file.fileno(), RETIRE)
         assert memory.read_deadline(1_000) == RETIRE
+
+
+@pytest.mark.parametrize("size", [0, 1])
+def test_truncated_shared_memory_neither_disarms_nor_advances_deadline(tmp_path: Path, size: int) -> None:
+    path = tmp_path / "memory"
+    path.write_bytes((5_000).to_bytes(8, "little") + bytes(8) + encode_settings(tmp_path))
+    with path.open("r+b", buffering=0) as file:
+        memory = GuardianMemory(file.fileno())
+        assert memory.read_deadline(1_000) == 5_000
+        file.truncate(size)
+        assert memory.read_deadline(1_000) == 5_000
+
+
+def test_guardian_reboots_although_it_cannot_wait_for_log_writer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sysrq").touch()
+    monkeypatch.setattr(guardian, "fork", lambda _body: UNUSED_PID)
+    monkeypatch.setattr(guardian, "time", Mock(sleep=Mock(side_effect=FencedError)))
+    with pytest.raises(FencedError):
+        guardian.fence(GuardianSettings(encode_settings(tmp_path)), "the deadline has passed")
+    assert (tmp_path / "sysrq").read_bytes() == guardian.REBOOT
+
+
+def test_kernel_logger_drops_messages_only_while_write_is_blocked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fork(body: Callable[[], None]) -> int:
+        body()
+        return UNUSED_PID
+
+    kernel_log = tmp_path / "kmsg"
+    kernel_log.touch()
+    monkeypatch.setattr(guardian, "fork", fork)
+    monkeypatch.setattr(guardian, "wait_for_exit", lambda *_: False)
+    log = guardian.KernelLogger(bytes(kernel_log))
+    running, exited = (0, 0), (UNUSED_PID, 0)
+    for text, writer_status in (("first", running), ("second", running), ("third", exited)):
+        with patch.object(os, "waitpid", return_value=writer_status):
+            log(text)
+    assert kernel_log.read_text().splitlines() == ["<2>kagemusha: first", "<2>kagemusha: third"]
+
+
+@pytest.mark.parametrize(("mlockall_result", "refused"), [(0, []), (-1, ["locked memory"])])
+def test_guardian_reports_memory_that_it_could_not_lock(
+    monkeypatch: pytest.MonkeyPatch, mlockall_result: int, refused: list[str]
+) -> None:
+    monkeypatch.setattr(guardian, "_libc", Mock(mlockall=Mock(return_value=mlockall_result)))
+    monkeypatch.setattr(guardian, "write", Mock())
+    monkeypatch.setattr(os, "sched_setscheduler", Mock())
+    assert [protection.partition(" (")[0] for protection in guardian.protect()] == refused
+
+
+def encode_settings(directory: Path) -> bytes:
+    """Return the settings of a guardian whose sysrq trigger and kernel log are files in `directory`."""
+    files = bytes(directory / "sysrq"), bytes(directory / "kmsg")
+    return b"\0".join((b"1", b"100", b"10000", *files, b"reboot"))
 
 
 def write_deadline(file: int, deadline: int) -> None:

@@ -156,6 +156,13 @@ def test_blocked_log_handler_does_not_prevent_self_fencing(
     assert sum(thread.name == "self-fence log" for thread in threading.enumerate()) == 1
 
 
+def test_blocked_log_handler_holds_one_thread_however_often_fencing_is_retried(
+    node: Node, stuck_journal: threading.Event
+) -> None:
+    node.fence_until(lambda: node.last_sysrq() == "b", SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
+    assert sum(thread.name == "self-fence log" for thread in threading.enumerate()) == 1
+
+
 def test_command_on_hung_disk_times_out_and_is_retried(node: Node, tmp_path: Path) -> None:
     """Reading a FIFO without a writer blocks, as reading from a hung disk does."""
     fifo = tmp_path / "script"

@@ -141,6 +141,32 @@ def test_open_error_includes_remedy(runner: asyncio.Runner, error: int, says: st
         runner.run(Watchdog(PATH, BALANCED, WatchdogModel().clock, opener).open(None))
 
 
+@pytest.mark.parametrize("in_service", [True, False])
+def test_rejected_device_stays_armed_only_while_resources_are_in_service(
+    node_on: Callable[..., Node], in_service: bool
+) -> None:
+    machine = WatchdogModel(rounds_to_s=2)
+    deadline = machine.now + 2_100 if in_service else None
+    assert "cannot be set to 1 s" in node_on(machine).expect_open_error(deadline)
+    assert machine.fires_at == (machine.now + 2_000 if in_service else None)
+
+
+@pytest.mark.parametrize("in_service", [True, False])
+def test_device_that_fails_to_set_timeout_is_rejected(
+    machine: WatchdogModel, node_on: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, in_service: bool
+) -> None:
+    """The device already reports the wanted timeout, so only the error shows that it is faulty."""
+
+    def fail(seconds: int) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    machine.timeout_s = 1
+    monkeypatch.setattr(machine, "_set_timeout", fail)
+    node = node_on(machine, Timeouts(longest_s=1, safe_s=1))
+    assert "cannot set the timeout" in node.expect_open_error(machine.now + 2_100 if in_service else None)
+    assert (machine.fires_at is not None) is in_service
+
+
 def test_non_watchdog_file_is_rejected_and_left_unchanged(runner: asyncio.Runner, tmp_path: Path) -> None:
     file = tmp_path / "watchdog"
     file.write_text("precious")
@@ -260,6 +286,30 @@ def test_feed_error_is_reported_and_cleared_after_recovery(
     machine.broken = False
     node.feed(None)
     assert node.watchdog.feed_error == ""
+
+
+@pytest.mark.parametrize(
+    ("change", "actual_s"),
+    [({"rounds_to_s": 4}, 4), ({"shortest_s": 2}, 2)],
+    ids=["rounds-up", "refuses"],
+)
+def test_feed_reports_device_that_no_longer_accepts_tested_timeout(
+    machine: WatchdogModel, node_on: Callable[..., Node], change: dict[str, int], actual_s: int
+) -> None:
+    node = node_on(machine)
+    node.open()
+    vars(machine).update(change)
+    node.feed(machine.now + 1_500)
+    assert f"accepted a timeout of 1 s earlier, but now uses {actual_s} s" in node.watchdog.feed_error
+
+
+def test_feed_avoids_timeouts_that_device_rounds_up(node_on: Callable[..., Node]) -> None:
+    machine = WatchdogModel(rounds_to_s=2)
+    node = node_on(machine, Timeouts(longest_s=6, safe_s=4))
+    node.open()
+    node.feed(machine.now + 5_500)
+    assert (machine.fires_at, node.watchdog.feed_error) == (machine.now + 4_000, "")
+    assert node.watchdog.min_timeout_ms == 2_000
 
 
 @pytest.mark.parametrize("seed", range(100))
