@@ -45,3 +45,9 @@ def test_new_xfs_turns_off_only_features_that_mkfs_knows(geometry: str, options:
     run.respond("mkfs.xfs", response=geometry)
     asyncio.run(make_filesystem("xfs", "/dev/md/m", run))
     assert run.calls[-1] == ("mkfs.xfs", "-q", "-f", *options.split(), "/dev/md/m")
+
+
+def test_superblock_of_other_filesystem_is_not_read_as_ext4() -> None:
+    run = ScriptedRunner()
+    run.respond("od", response="ff" * 2_048)
+    assert asyncio.run(read_features("btrfs", "/dev/md/m", run)) == ()
