@@ -2,7 +2,7 @@
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-python test-long test-fresh \
-	test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql python terraform lint bench \
+	test-all test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql python terraform lint bench \
 	soak soak-leaks soak-client ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
@@ -34,51 +34,55 @@ demo-loopback: setup-loopback
 demo-lab: lab ## Run the demo in virtual machines, with a mirror (as root)
 	$(PYTHON) -m tests.demo lab $(ARGS)
 
-PYTEST := $(PYTHON) -m pytest
+# CI sets ROTATION to the date, which selects that day's share of the expensive tests (tests/rotation/schedule.py).
+PYTEST := $(PYTHON) -m pytest$(if $(ROTATION), -p tests.rotation.plugin --rotation $(ROTATION))
 SLOWEST ?= 10 # The number of tests and of files whose durations each parallel run lists.
 # Use two workers per processor, because the tests spend half of their time waiting.
 SHARED := $(PYTEST) --durations $(SLOWEST) --numprocesses $(shell expr 2 \* $$(nproc))
 BY_TEST := $(SHARED) --dist worksteal
 BY_FILE := $(SHARED) --dist loadfile --no-loadscope-reorder
-# CPU-bound tests run at a low priority in parallel with the others, so they get a longer timeout.
+# The slow CPU-bound tests run at a low priority in parallel with the others, so they get a longer timeout.
 CPU_BOUND := tests/core tests/scenarios tests/simulation
 BESIDE := nice -n 15 $(PYTEST) --durations $(SLOWEST) --timeout 3600 --numprocesses $$(nproc) --dist worksteal \
-	$(CPU_BOUND)
+	-m slow $(CPU_BOUND)
 
 # tests/support/suites.py assigns each test to one of the suites quick, slow, lab and long.
 GUESTS := tests/lab tests/terraform
-# Even idle guests use processor time, so more of them at once would only slow each other down.
+# Even idle guests use processor time, and the quick tests hardly wait, so more workers would only slow each other down.
 FEWER_WORKERS := --numprocesses $(shell expr 3 \* $$(nproc) / 2)
-IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS) $(CPU_BOUND))
+IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS))
 
 test: setup-lint+test$(if $(ONLY),+slow) $(if $(ONLY),lint,ruff) $(if $(findstring tests/lab,$(ONLY)),lab-database) ## Run lint, type checks and the quick tests (select with ONLY="tests/core -k lost")
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
-	$(call suite,quick,nice -n 15 $(PYTHON) -m mypy)
+	$(call suite,quick,$(FEWER_WORKERS),nice -n 15 $(PYTHON) -m mypy)
 endif
 
 test-changed: setup-lint+test+slow ## Run the checks and tests closest to the changes since BASE (default: the upstream branch)
 	@$(PYTHON) -m tests.changed $(if $(BASE),--base $(BASE)) $(ARGS)
 
 test-slow: setup-test+slow ## Test the packages, the console in a browser, real servers, AWS faults and more clusters
-	$(call suite,slow,true)
+	$(call suite,slow,$(addprefix --ignore ,$(CPU_BOUND)),$(if $(WITHOUT_CPU_BOUND),true,$(BESIDE)))
 
-# Run the suite $(1). Its CPU-bound tests and the command $(2) run in the background while the other tests, which
-# mostly wait, run in the foreground. CI sets WITHOUT_CPU_BOUND, and runs test-cpu-bound beside all of its steps.
+# Run the suite $(1), first without the real clusters and with the options $(2). The command $(3) runs at the same
+# time. A pipeline starts it, because a shell lets its background jobs ignore Ctrl-C.
 define suite
-	@status=0; mkdir -p build; \
-	{ $(2) || status=1; \
-	  $(if $(WITHOUT_CPU_BOUND),true,$(BESIDE) -m "$(1) and cpu_bound") && exit $$status; \
-	} >build/$@.log 2>&1 & \
-	$(BY_TEST) -m "$(1) and not cpu_bound" $(IN_PROCESS) || status=1; \
-	$(BY_FILE) -m $(1) tests/cluster || status=1; \
-	wait $$! || status=1; cat build/$@.log; \
-	exit $$status
+	@mkdir -p build; rm -f build/$@.passed; \
+	{ $(3) >build/$@.log 2>&1 && touch build/$@.passed; } | { \
+	  trap 'exit 130' INT; status=0; \
+	  $(BY_TEST) $(2) -m $(1) $(IN_PROCESS) </dev/null || status=1; \
+	  $(BY_FILE) -m $(1) tests/cluster </dev/null || status=1; \
+	  exit $$status; }; \
+	status=$$?; cat build/$@.log; test -e build/$@.passed && exit $$status
 endef
 
-test-cpu-bound: setup-test # Run the CPU-bound tests of both suites.
-	$(BESIDE) -m "(quick or slow) and cpu_bound"
+test-cpu-bound: setup-test # CI runs these beside all of its steps, and sets WITHOUT_CPU_BOUND for test-slow.
+	$(BESIDE)
+
+test-all: ## Run every test: CI without its rotation, and then the long tests (as root; 12 hours)
+	KAGE_ROTATION=off .ci/run
+	$(MAKE) test-long
 
 test-lab: lab lab-database setup-terraform ## Run the virtual machine and Terraform tests (as root)
 ifdef ONLY
@@ -95,10 +99,10 @@ test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.
 
 # The tests expect their environment in .venv, so another Python needs another clone.
 OTHER = $(CURDIR)/build/python/$(PYTHON_VERSION)
-test-python: python ## Run `make test demo`, or ONLY some quick tests, on the last commit with conda-forge's PYTHON_VERSION=3.14
+test-python: python ## Run `make test demo`, or ONLY some tests, on the last commit with conda-forge's PYTHON_VERSION=3.14
 	rm -rf "$(OTHER)/clone" && git -c advice.detachedHead=false clone --quiet . "$(OTHER)/clone"
 	cd "$(OTHER)/clone" && ../bin/python requirements/prepare.py lint test && \
-		$(if $(ONLY),$(BY_TEST) -m quick $(ONLY),$(MAKE) test demo)
+		$(if $(ONLY),$(BY_TEST) -m "quick or slow" $(ONLY),$(MAKE) test demo)
 
 test-long: lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux mysql postgresql setup-test+slow ## Run or resume the long tests before a release (select with SLICE="nfs kits")
 	$(PYTHON) -m tests.cluster.servers

@@ -41,7 +41,7 @@ PREPARE_HOST = f"""
 echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/lab
 echo "listen_addresses = '*'" >/etc/postgresql/15/main/conf.d/listen.conf
 {ALLOW_CLIENTS}
-systemctl start postgresql@15-main
+systemctl restart postgresql@15-main
 """
 PROTECT = f"kage protect postgresql --mirror {FIRST}={DISK},{SECOND}={DISK}"
 ERASE_DISK = f"wipefs --all {DISK}; dd if=/dev/zero of={DISK} bs=1M count=1 conv=fsync"

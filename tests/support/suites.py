@@ -37,7 +37,6 @@ _SLOW = (
 )
 _FAULT_MATRIX = "kits/*/test_faults.py"
 _LAB = ("lab/", "terraform/")
-_CPU_BOUND = ("core/", "scenarios/", "simulation/")
 
 
 def assign(items: list[pytest.Item]) -> None:
@@ -46,8 +45,6 @@ def assign(items: list[pytest.Item]) -> None:
         path = os.path.relpath(item.path, TESTS)
         if not any(marker.name in SUITES for marker in item.iter_markers()):
             item.add_marker(_default_suite(path))
-        if path.startswith(_CPU_BOUND):
-            item.add_marker("cpu_bound")
         if path.startswith("core/"):  # `make test-long` repeats these with KAGE_REPLAY=all.
             item.add_marker("exhaustive")
     items.sort(key=lambda item: item.get_closest_marker("start_first") is None)

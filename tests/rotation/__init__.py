@@ -1,0 +1,1 @@
+"""The rotation of CI, which spreads the expensive tests over several days."""

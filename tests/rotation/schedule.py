@@ -1,0 +1,171 @@
+"""Decides which of the expensive tests CI runs on a calendar day. All paths are relative to the checkout.
+
+Invariants:
+- A test that belongs to no part runs every day.
+- Every other test runs at least once in `PERIOD_DAYS` consecutive days.
+- A part runs whole if one of its inputs has changed since the last release, or if that cannot be determined.
+- A test or a part that is listed in `RERUN_FILE` runs every day.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import date
+from enum import Enum
+from fnmatch import fnmatch
+from pathlib import Path
+
+from tests.changed.selection import SelectionError, changed_files
+from tests.released.checkout import PREVIOUS_RELEASE
+
+PERIOD_DAYS = 3
+RERUN_FILE = ".ci/rerun"
+# CI prints these two files at its end, and appends the second one to `RERUN_FILE`.
+LEFT_OUT_FILE = "build/left-out.log"
+FAILED_FILE = "build/rerun.log"
+
+
+class Unit(Enum):
+    """The portion of a part that takes its turn as a whole."""
+
+    PART = "part"
+    FILE = "file"  # The tests of a file may build on each other.
+    CASE = "case"  # The cases of a matrix are independent. A function with only a few cases is no matrix.
+
+
+@dataclass(frozen=True)
+class Part:
+    """A group of tests that rotates. In a pattern, `*` also matches a slash, and a leading `!` excludes."""
+
+    name: str
+    unit: Unit
+    tests: tuple[str, ...] = ()  # A part without tests is a step of .ci/run.
+    inputs: tuple[str, ...] = ()
+    turn: int = 0  # Parts with different turns run on different days.
+
+
+def _lab(*modules: str) -> tuple[str, ...]:
+    return tuple(f"tests/lab/test_{module}.py" for module in modules)
+
+
+_MIRROR_TESTS = _lab("mirror*", "concurrent_writers", "ec2_kernel", "encrypted", "nfs", "restore")
+_LAB_TESTS = _lab("disk", "fault_injectors", "image", "kernel_choice", "uml", "write_history")
+_MATRICES = ("tests/aws_faults/*", "tests/simulation/*", "tests/kits/*/test_faults.py")
+PARTS = (
+    Part(
+        "mirror",
+        Unit.FILE,
+        tests=_MIRROR_TESTS,
+        inputs=(
+            *(f"recovery_kits/{kit}/*.py" for kit in ("mirror", "filesystem", "nfs")),
+            "agent/cli/guided/restore/*",
+            *_MIRROR_TESTS,
+        ),
+    ),
+    Part("lab", Unit.PART, tests=_LAB_TESTS, inputs=("tests/lab/*", "!tests/lab/test_*", *_LAB_TESTS)),
+    Part(
+        "terraform",
+        Unit.PART,
+        tests=("tests/terraform/*",),
+        inputs=("terraform/*", "tests/terraform/*", "agent/cli/guided/aws/*", "!*.md"),
+        turn=1,
+    ),
+    Part(
+        "ansible",
+        Unit.PART,
+        tests=("tests/ansible/test_playbooks.py",),
+        # The version in galaxy.yml changes directly after each release.
+        inputs=("ansible/*", "tests/ansible/*", "!ansible/galaxy.yml", "!*.md"),
+        turn=2,
+    ),
+    Part(
+        "mysql",
+        Unit.PART,
+        inputs=(
+            *(f"recovery_kits/{kit}/*.py" for kit in ("mysql", "mariadb", "databases")),
+            *(f"tests/kits/databases/{name}.py" for name in ("conftest", "servers", "test_mysql")),
+        ),
+    ),
+    Part("python", Unit.PART, inputs=("requirements/*.lock",), turn=2),
+    Part("simulation", Unit.PART),  # The first 300 seeds run every day.
+    Part("matrices", Unit.CASE, tests=_MATRICES),
+)
+MIN_MATRIX_CASES = PERIOD_DAYS  # Each function thus runs every day, with some of its cases.
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The rotation of one checkout on one day."""
+
+    day: date
+    changed: Sequence[str] | None  # The files that differ from the last release, or None if they are unknown.
+    reruns: frozenset[str] = frozenset()
+
+    @classmethod
+    def load(cls, root: Path, day: date) -> Schedule:
+        """Read the changed files and the reruns of the checkout `root`."""
+        try:
+            changed = changed_files(root, PREVIOUS_RELEASE)
+        except SelectionError:
+            changed = None
+        lines = map(str.strip, (root / RERUN_FILE).read_text().splitlines())
+        return cls(day, changed, frozenset(line for line in lines if line and not line.startswith("#")))
+
+    def runs_whole(self, part: Part) -> bool:
+        """Return whether all of a part runs on this day."""
+        if self.changed is None or part.name in self.reruns:
+            return True
+        if any(_matches(path, part.inputs) for path in self.changed):
+            return True
+        return part.unit is Unit.PART and self._is_due(part.turn)
+
+    def find_left_out(self, test_ids: Iterable[str]) -> dict[str, Part]:
+        """Return the pytest node ids that do not run on this day, each with its part."""
+        members = defaultdict[Part, list[str]](list)
+        for test_id in test_ids:
+            if part := find_part(test_id):
+                members[part].append(test_id)
+        return {
+            test_id: part
+            for part, tests in members.items()
+            if not self.runs_whole(part)
+            for test_id in self._find_waiting(part, tests)
+        }
+
+    def _find_waiting(self, part: Part, tests: list[str]) -> Iterable[str]:
+        groups = defaultdict[str, list[str]](list)
+        for test_id in tests:
+            groups[name_for_rerun(test_id, part)].append(test_id)
+        for position, (name, group) in enumerate(sorted(groups.items())):
+            if name in self.reruns or (part.unit is Unit.FILE and self._is_due(position)):
+                continue
+            if part.unit is not Unit.CASE:
+                yield from group
+            elif len(group) >= MIN_MATRIX_CASES:
+                first_turn = zlib.crc32(name.encode())  # Otherwise, one day would get every first case.
+                yield from (case for turn, case in enumerate(group, first_turn) if not self._is_due(turn))
+
+    def _is_due(self, turn: int) -> bool:
+        return turn % PERIOD_DAYS == self.day.toordinal() % PERIOD_DAYS
+
+
+def find_part(test_id: str) -> Part | None:
+    """Return the part that contains a test, or None if the test never rotates."""
+    path = test_id.partition("::")[0]
+    return next((part for part in PARTS if _matches(path, part.tests)), None)
+
+
+def name_for_rerun(test_id: str, part: Part) -> str:
+    """Return the line of `RERUN_FILE` that keeps a test selected: its part, its file or its function."""
+    if part.unit is Unit.PART:
+        return part.name
+    return test_id.partition("[" if part.unit is Unit.CASE else "::")[0]
+
+
+def _matches(path: str, patterns: Sequence[str]) -> bool:
+    """Return whether the last pattern that matches `path` includes it."""
+    matching = [pattern for pattern in patterns if fnmatch(path, pattern.removeprefix("!"))]
+    return bool(matching) and not matching[-1].startswith("!")

@@ -1,0 +1,157 @@
+"""Tests that the rotation of CI delays the expensive tests by at most two days, and loses none."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections import Counter
+from datetime import date, timedelta
+from fnmatch import fnmatch
+from pathlib import Path
+
+import pytest
+
+from tests.machines.machine import PROJECT
+from tests.rotation import schedule
+from tests.rotation.schedule import PARTS, PERIOD_DAYS, Schedule, find_part, name_for_rerun
+
+DAYS = [date(2027, 12, 30) + timedelta(days) for days in range(PERIOD_DAYS)]  # These cross a new year.
+MIRROR = [f"tests/lab/test_mirror_{name}.py::test_{step}" for name in "abcd" for step in ("first", "second")]
+MATRIX = [f"tests/aws_faults/test_a.py::test_fault[case{number}]" for number in range(7)]
+TERRAFORM = ["tests/terraform/test_a.py::test_plan", "tests/terraform/test_b.py::test_plan[a]"]
+ANSIBLE = ["tests/ansible/test_playbooks.py::test_install"]
+LAB = ["tests/lab/test_uml.py::test_isolation"]
+ROTATING = [*MIRROR, *MATRIX, *TERRAFORM, *ANSIBLE, *LAB]
+
+
+def count_runs(changed=(), reruns=()) -> Counter[str]:
+    """Return the number of days in a period on which each test of `ROTATING` runs."""
+    waiting = [Schedule(day, changed, frozenset(reruns)).find_left_out(ROTATING) for day in DAYS]
+    return Counter(test for left_out in waiting for test in ROTATING if test not in left_out)
+
+
+def daily(runs: Counter[str]) -> list[str]:
+    return [test for test in ROTATING if runs[test] == PERIOD_DAYS]
+
+
+def test_each_rotating_test_and_step_runs_once_in_a_period():
+    assert count_runs() == Counter(ROTATING)
+    for step in (part for part in PARTS if not part.tests):
+        assert sum(Schedule(day, ()).runs_whole(step) for day in DAYS) == 1
+
+
+@pytest.mark.parametrize("day", DAYS, ids=str)
+def test_every_day_has_whole_files_of_the_mirror_and_cases_of_each_matrix(day):
+    left_out = Schedule(day, ()).find_left_out(ROTATING)
+    files = Counter(test.partition("::")[0] for test in MIRROR if test not in left_out)
+    assert set(files.values()) == {2}
+    assert len(set(MATRIX) - left_out.keys()) in {2, 3}
+
+
+def test_function_with_few_cases_is_no_matrix():
+    assert [Schedule(day, ()).find_left_out(MATRIX[:2]) for day in DAYS] == [{}] * PERIOD_DAYS
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "tests/cluster/failover/test_guardian.py",
+        "tests/cluster/failover/test_quorum.py",
+        "tests/core/authority/test_arbiter.py",
+        "tests/fencing/test_ec2.py",
+        "tests/lab/test_data_path.py",
+        "tests/lab/test_quickstart.py",  # Its nodes have a real watchdog.
+        "tests/systemd/test_follow.py",
+        "tests/systemd/test_protect_application.py",
+    ],
+)
+def test_quorum_fencing_and_data_path_never_rotate(path):
+    assert (PROJECT / path).exists()
+    assert find_part(f"{path}::test_any[case]") is None
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        ("recovery_kits/mirror/md/array.py", MIRROR),
+        ("tests/lab/test_mirror_fine.py", MIRROR),
+        ("tests/lab/uml_preload.c", LAB),
+        ("tests/lab/test_uml.py", LAB),
+        ("terraform/modules/node/main.tf", TERRAFORM),
+        ("ansible/roles/kagemusha/tasks/main.yml", ANSIBLE),
+        ("ansible/galaxy.yml", []),
+        ("recovery_kits/mirror/README.md", []),
+        ("terraform/README.md", []),
+        ("tests/lab/test_data_path.py", []),
+    ],
+)
+def test_changed_input_makes_only_its_part_run_daily(changed, expected):
+    assert daily(count_runs([changed])) == expected
+
+
+@pytest.mark.parametrize(
+    ("failed", "expected"), [(MIRROR[1], MIRROR[:2]), (MATRIX[3], MATRIX), (TERRAFORM[1], TERRAFORM)]
+)
+def test_failed_test_runs_daily_with_the_tests_that_it_may_need(failed, expected):
+    runs = count_runs(reruns=[name_for_rerun(failed, find_part(failed))])
+    assert daily(runs) == expected
+    assert runs.keys() == set(ROTATING)
+
+
+def test_nothing_rotates_in_a_tree_without_the_last_release(tmp_path: Path):
+    (tmp_path / ".ci").mkdir()
+    (tmp_path / schedule.RERUN_FILE).write_bytes(b"# A comment.\r\n\r\n mysql\r\n")
+    loaded = Schedule.load(tmp_path, DAYS[0])
+    assert (loaded.find_left_out(ROTATING), loaded.reruns) == ({}, {"mysql"})
+
+
+def test_every_pattern_matches_a_file():
+    tops = {pattern.partition("/")[0] for part in PARTS for pattern in (*part.tests, *part.inputs)}
+    files = [
+        os.path.relpath(Path(directory, name), PROJECT)
+        for top in tops
+        for directory, _, names in os.walk(PROJECT / top)
+        for name in names
+    ]
+    patterns = {pattern.removeprefix("!") for part in PARTS for pattern in (*part.tests, *part.inputs)}
+    assert [pattern for pattern in patterns if not any(fnmatch(file, pattern) for file in files)] == []
+
+
+SAMPLE = """
+import pytest
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", range(6))
+def test_matrix(case):
+    assert False
+
+@pytest.mark.quick
+@pytest.mark.parametrize("case", range(6))
+def test_quick(case):
+    pass
+"""
+WITHOUT_CHANGES = "from tests.rotation import schedule\nschedule.changed_files = lambda *_: []\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", ["0", "2"])
+def test_pytest_records_what_it_leaves_out_and_reruns_what_has_failed(tmp_path: Path, workers: str):
+    path = "tests/aws_faults/test_sample.py"
+    files = {path: SAMPLE, "conftest.py": WITHOUT_CHANGES, schedule.RERUN_FILE: "", "pytest.ini": ""}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+
+    def run(day: date) -> str:
+        options = ("-p", "tests.rotation.plugin", f"--rotation={day}", "--numprocesses", workers)
+        argv = (sys.executable, "-P", "-m", "pytest", *options, path)
+        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(PROJECT)}
+        return subprocess.run(
+            argv, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120, check=False
+        ).stdout
+
+    assert "2 failed, 6 passed" in run(DAYS[0])
+    assert (tmp_path / schedule.LEFT_OUT_FILE).read_text() == f"matrices: 4 of 12 in {path}\n"
+    (tmp_path / schedule.FAILED_FILE).rename(tmp_path / schedule.RERUN_FILE)
+    assert "6 failed, 6 passed" in run(DAYS[1])
