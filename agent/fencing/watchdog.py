@@ -222,6 +222,9 @@ class Watchdog:
             watchdog_device.feed(armed.raw)
         # Setting the timeout also feeds the device.
         elif (actual_s := watchdog_device.set_timeout(armed.raw, timeout_s)) != timeout_s:
+            # Otherwise, the next feed could rely on the former timeout, and clear this error.
+            armed.timeout_s = actual_s
+            armed.fires_at = later(now, actual_s * 1_000)
             raise OSError(
                 errno.EINVAL,
                 f"the watchdog device accepted a timeout of {timeout_s} s earlier, but now uses {actual_s} s",

@@ -303,6 +303,18 @@ def test_feed_reports_device_that_no_longer_accepts_tested_timeout(
     assert f"accepted a timeout of 1 s earlier, but now uses {actual_s} s" in node.watchdog.feed_error
 
 
+def test_next_feed_does_not_hide_timeout_that_device_has_changed(
+    machine: WatchdogModel, node_on: Callable[..., Node]
+) -> None:
+    node = node_on(machine)
+    node.open()
+    machine.rounds_to_s = 4
+    node.feed(machine.now + 1_500)
+    machine.now += 250
+    node.feed(machine.now + 2_100)
+    assert "now uses 4 s" in node.watchdog.feed_error
+
+
 def test_feed_avoids_timeouts_that_device_rounds_up(node_on: Callable[..., Node]) -> None:
     machine = WatchdogModel(rounds_to_s=2)
     node = node_on(machine, Timeouts(longest_s=6, safe_s=4))
