@@ -20,6 +20,8 @@ from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.filesystem.mounts import Mount, is_below
 
 _TAGS = ("LABEL=", "UUID=", "PARTLABEL=", "PARTUUID=")
+# The types that the mount table can list for a network share whose configured type leaves the choice open.
+_SHARE_TYPES = {"nfs": ("nfs", "nfs4"), "auto": ("nfs", "nfs4", "cifs")}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +111,8 @@ class FilesystemParameters:
     @property
     def is_image(self) -> bool:
         """Return whether `device` is an image file, for which mount(8) sets up a loop device."""
-        return self.device.startswith("/") and not self.is_bind and not self.is_block_device
+        is_path = self.device.startswith("/") and not self.device.startswith("//")  # //HOST/NAME is a share.
+        return is_path and not self.is_bind and not self.is_block_device
 
 
 class Device:
@@ -148,7 +151,8 @@ class Device:
                 mount.source.startswith("/dev/")
                 and os.path.realpath(mount.source) == os.path.realpath(self.path)
             )
-        return (mount.source, mount.type) == (self.path, self._parameters.type)
+        configured = self._parameters.type
+        return mount.source == self.path and mount.type in _SHARE_TYPES.get(configured, (configured,))
 
     def _bind_origin(self, mounts: Sequence[Mount]) -> tuple[str, str]:
         """Return the device number and root path that a bind mount of this directory has in the mount table.

@@ -33,4 +33,4 @@ async def source_identity(parameters: FilesystemParameters, run: Run) -> str:
 
 
 def _has_local_path(parameters: FilesystemParameters) -> bool:
-    return parameters.is_bind or (parameters.is_image and not parameters.device.startswith("//"))
+    return parameters.is_bind or parameters.is_image

@@ -121,6 +121,41 @@ def test_restore_runs_no_command_beside_conflicting_mount(
     assert host.calls == []
 
 
+@pytest.mark.parametrize(
+    ("source", "configured", "listed"),
+    [
+        ("//files/data", "cifs", "cifs"),
+        ("//files/data", "auto", "cifs"),
+        ("files:/data", "nfs", "nfs"),
+        ("files:/data", "nfs", "nfs4"),
+        ("files:/data", "auto", "nfs4"),
+    ],
+)
+def test_network_share_is_recognized_and_unmounted(
+    host: FakeHost, source: str, configured: str, listed: str
+) -> None:
+    host.mount_adds = [entry(source, type=listed)]
+    host.act("restore", source, type=configured)
+    assert host.mounts == [ROOT, *host.mount_adds]
+    host.act("remove", source, type=configured)
+    assert host.mounts == [ROOT]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [entry("files:/other", type="nfs4"), entry("files:/data", type="fuse.sshfs")],
+    ids=["path", "type"],
+)
+def test_other_share_at_the_mount_point_is_neither_adopted_nor_unmounted(
+    host: FakeHost, other: Mount
+) -> None:
+    host.mounts.append(other)
+    with pytest.raises(KitError, match="instead of"):
+        host.act("restore", "files:/data", type="nfs")
+    host.act("remove", "files:/data", type="nfs")
+    assert host.mounts == [ROOT, other]
+
+
 def test_restore_does_not_accept_foreign_mount_for_missing_label(host: FakeHost) -> None:
     host.mounts.append(FOREIGN)
     host.respond("findfs", response=command_failure("findfs"))
