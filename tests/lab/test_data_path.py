@@ -11,13 +11,16 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
+from pathlib import Path
 
 import pytest
 
+from agent.config.tables import RECOMMENDED_DEFAULTS
 from packages.wheel import wheel_version
 from tests.lab.cluster import GuestClient
 from tests.lab.instances import DISK
 from tests.lab.lab import NODES
+from tests.lab.packaged_cluster import CONFIG_FILE
 from tests.lab.page import Step
 from tests.lab.postgresql_example import WAIT_TIMEOUT_S, PostgresqlExample
 from tests.lab.rows import PORT, SETUP, RowWriter
@@ -78,10 +81,16 @@ class Client:
 
 
 @pytest.fixture
-def shop(request: pytest.FixtureRequest) -> Iterator[PostgresqlExample]:
+def build() -> Path:
+    """Provide the directory with the packages of this source tree."""
+    return build_cache.current()
+
+
+@pytest.fixture
+def shop(request: pytest.FixtureRequest, build: Path) -> Iterator[PostgresqlExample]:
     """Provide two hosts with the last release's package file in /root, and this source tree's in /srv."""
     (old,) = build_cache.released(PREVIOUS_RELEASE).glob("*.deb")
-    (new,) = build_cache.current().glob("*.deb")
+    (new,) = build.glob("*.deb")
     yield from provide_hosts(request, {f"/root/{old.name}": old, f"/srv/{new.name}": new})
 
 
@@ -98,9 +107,8 @@ def protect(shop: PostgresqlExample, node: str) -> None:
     shop.wait_in_sync(node)
 
 
-def upgrade(shop: PostgresqlExample) -> None:
+def upgrade(shop: PostgresqlExample, version: str) -> None:
     """Install this source tree's package on the standby and then on the owner."""
-    version = wheel_version(next(build_cache.current().glob("*.whl")))
     for node in (SECOND, FIRST):
         shop.run_steps(Step((node,), "apt install --yes /srv/kagemusha_*.deb"))
         shop.wait_in_sync(FIRST)
@@ -109,7 +117,9 @@ def upgrade(shop: PostgresqlExample) -> None:
         assert {view.name: view.version for view in views}[node] == version
 
 
-def test_no_row_is_lost_by_protect_upgrade_unprotect_and_power_cut(shop: PostgresqlExample) -> None:
+def test_no_row_is_lost_by_protect_upgrade_unprotect_and_power_cut(
+    shop: PostgresqlExample, build: Path
+) -> None:
     client = Client(shop)
     shop.run_steps(Step(NODES, PREPARE_HOST))
     shop.query(FIRST, SETUP)
@@ -119,7 +129,7 @@ def test_no_row_is_lost_by_protect_upgrade_unprotect_and_power_cut(shop: Postgre
         protect(shop, FIRST)
 
     with client.writing("upgrade and switchover", VIRTUAL_ADDRESS, ends_on=SECOND):
-        upgrade(shop)
+        upgrade(shop, wheel_version(next(build.glob("*.whl"))))
         # Naming the node skips the readiness check, which can time out in a busy guest.
         run(shop, Step((FIRST,), f"kage switchover postgresql --node {SECOND}"))
         shop.wait_in_sync(SECOND)
@@ -131,6 +141,7 @@ def test_no_row_is_lost_by_protect_upgrade_unprotect_and_power_cut(shop: Postgre
 
     with client.writing("protect with this source tree", ADDRESSES[SECOND], ends_on=SECOND):
         protect(shop, SECOND)
+        assert f'defaults = "{RECOMMENDED_DEFAULTS}"' in shop.lab.guests[FIRST].read(CONFIG_FILE)
 
     with client.writing("power cut", VIRTUAL_ADDRESS, ends_on=FIRST):
         shop.lab.power_cut(SECOND)
