@@ -60,7 +60,7 @@ PARTS = (
         Unit.FILE,
         tests=_MIRROR_TESTS,
         inputs=(
-            *(f"recovery_kits/{kit}/*.py" for kit in ("mirror", "filesystem", "nfs")),
+            *(f"recovery_kits/{kit}/*.py" for kit in ("mirror", "nfs")),
             "agent/cli/guided/restore/*",
             *_MIRROR_TESTS,
         ),
