@@ -167,6 +167,7 @@ nav:
       - Virtual machine lab: docs/development/lab.md
       - Soak tests: docs/development/soak.md
       - Application tests: docs/development/applications.md
+      - Continuous integration: docs/development/ci.md
       - Long tests: docs/development/long-tests.md
       - Guarantees and their tests: docs/development/guarantees.md
       - Benchmark methods: docs/development/benchmarks.md
