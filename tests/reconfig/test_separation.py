@@ -55,6 +55,13 @@ AGAIN = RECEIPT + protected("one", "two", disk="/dev/vdc")
 UNMIRRORED = BASE + hierarchy_table("app", "abc") + resource_table("app", "app-unit", "", UNIT)
 UNORDERED = protected("one", "two", awaits=["one"])
 UNCONVERTED = protected("one", disk="", device="/dev/vdb")
+# The service does not declare its dependency on the mounts.
+INDEPENDENT = protected("one", service=None) + resource_table("app", "app-unit", "", UNIT)
+MOVED_OUT = protected("one", service=None) + hierarchy_table("web", "abc")
+MOVED_OUT += resource_table("web", "app-unit", "", UNIT)
+NEIGHBOR = hierarchy_table("web", "abc")
+NEIGHBOR += resource_table("web", "web-copy", "", {"kit": "mirror", "disk": "/dev/vdw", "port": 7_411})
+PLATFORM = render_comment("cluster.platform", "other") + "\n"
 # The versions that have been active, the proposed one, and the reason for its rejection.
 CHANGES = {
     "added directory": (ONE, TWO, None),
@@ -72,6 +79,36 @@ CHANGES = {
         ONE.replace('"/srv/one"', '"/srv/one"\nnode.b.mount_point = "/x"'),
         DETACHES,
     ),
+    "other mount point on a new node": (
+        ONE.replace(hierarchy_table("app", "abc"), hierarchy_table("app", "ac")),
+        ONE.replace('"/srv/one"', '"/srv/one"\nnode.b.mount_point = "/x"'),
+        None,
+    ),
+    "service without dependencies leaves the hierarchy": (INDEPENDENT, MOVED_OUT, DETACHES),
+    "service without dependencies gains them": (INDEPENDENT, ONE, None),
+    "dropped directory beside other records": (PLATFORM + TWO, PLATFORM + ONE, DETACHES),
+    "renamed mirror": (
+        ONE,
+        ONE.replace('name = "app"', 'name = "new"').replace("/dev/md/app", "/dev/md/new"),
+        None,
+    ),
+    "other mirror": (
+        ONE,
+        protected("one", disk="/dev/vdc", device="/dev/md/new").replace('name = "app"', 'name = "new"'),
+        DETACHES,
+    ),
+    "database becomes a plain unit": (database("/mnt/app/15"), protected(), None),
+    "database outside the mirror moves": (database("/var/lib/15"), database("/var/lib/16"), None),
+    "plain unit becomes a database": (protected(), database("/mnt/app/15"), None),
+    "second database in another hierarchy": (
+        database("/mnt/app/15"),
+        database("/mnt/app/15")
+        + hierarchy_table("web", "abc")
+        + resource_table("web", "web-db", "", {"kit": "postgresql", "data": "/var/lib/web"}),
+        None,
+    ),
+    "dropped while replacing the unit": (TWO, ONE.replace("app.service", "new.service"), DETACHES),
+    "replaced disk without a mirror": (UNCONVERTED, UNCONVERTED.replace("/dev/vdb", "/dev/vdc"), None),
     "database leaves": (database("/mnt/app/15"), database("/var/lib/15"), DETACHES),
     "database is upgraded": (database("/mnt/app/15"), database("/mnt/app/16"), None),
     "renamed": (TWO, protected("one", "two", name="new"), None),
@@ -100,6 +137,12 @@ CHANGES = {
     "revived after loss of receipt": (ONE, RETURNED, BASE, ONE, OLD_MIRROR),
     "revived under another name": (ONE, RETURNED, protected("one", name="new"), OLD_MIRROR),
     "revived without history": (RETURNED, ONE, OLD_MIRROR),
+    "revived without history beside another mirror": (
+        BASE + NEIGHBOR,
+        RETURNED + NEIGHBOR,
+        ONE + NEIGHBOR,
+        OLD_MIRROR,
+    ),
     "revived after second protection": (ONE, RETURNED, AGAIN, ONE, OLD_MIRROR),
     "revived after second protection without history": (AGAIN, ONE, OLD_MIRROR),
     "new disks after unprotect": (ONE, RETURNED, AGAIN, None),
@@ -143,6 +186,16 @@ def test_uuid_is_rejected_only_if_it_names_an_unrelated_disk(tmp_path, monkeypat
     reasons = [phrase["id"] for phrase in find_separations(*configs, tmp_path, me="b")]
     assert reasons == [DETACHES] * (target == "vdx")
     assert not find_separations(*configs, tmp_path, me="b", allow=["detach-data"])
+
+
+def test_volume_without_a_mirror_may_be_named_by_the_uuid_of_a_new_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr("agent.reconfig.separation._DISK_LINKS", tmp_path)
+    (disk := tmp_path / "vdb").touch()
+    (tmp_path / "by-uuid").mkdir()
+    (tmp_path / "by-uuid/1").symlink_to("../vdx")
+    texts = (protected("one", disk="", device=device) for device in (str(disk), "UUID=1"))
+    configs = [parse(text, Path("cluster.toml"), kits(), None) for text in texts]
+    assert not find_separations(*configs, tmp_path, me="b")
 
 
 @pytest.mark.parametrize(
