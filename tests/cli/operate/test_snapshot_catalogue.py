@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.cli.operate import snapshot_catalogue
+from agent.cli.operate.snapshot_pruning import schedule_planner
 from agent.cli.operate.snapshot_retention import (
     COPY_OF,
     HELD,
@@ -25,8 +26,10 @@ from agent.cli.operate.snapshot_retention import (
 )
 from agent.cli.operate.snapshot_volumes import SnapshotError
 from agent.config.load import parse
+from agent.config.tables import DAY_MS, BackupTable
 from recovery_kits.registry import kits
 from tests.cli.operate.snapshot_config import CONFIG, LINK
+from tests.support.small_cluster import cluster_toml
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 A, B, C, D = (f"vol-{digit * 17}" for digit in "abcd")
@@ -142,6 +145,11 @@ def test_backup_from_before_a_mirror_was_added_is_complete(tags):
     assert catalogue.choose().missing_mirrors == []
 
 
+def test_backup_of_an_earlier_release_is_complete_while_an_added_mirror_has_no_snapshot():
+    backup = catalogue_of(described(1), extra=LOG).choose()
+    assert (backup.missing_mirrors, backup.snapshots) == (["log"], {"mirror-dir1": "snap-1"})
+
+
 def test_snapshot_that_omits_a_mirror_of_its_time_is_incomplete():
     log = described(2, {MIRROR: "log", VOLUMES: C, MIRROR_COUNT: "2"}, VolumeId=C)
     fragment = described(0, {SET: "one", SCHEDULED: "yes"})
@@ -194,3 +202,38 @@ def test_default_skips_the_backup_that_undoes_a_restore():
 def test_rebuilt_cluster_is_not_pointed_to_the_backup_of_a_damaged_disk():
     undo = described(2, {VOLUMES: "vol-x vol-y", HOLD: "undo"}, VolumeId="vol-x")
     assert catalogue_of(of_other_volumes(1), undo, described(3)).note.endswith("the newest is snap-1")
+
+
+def test_rebuilt_cluster_without_own_backups_is_pointed_to_the_earlier_ones():
+    with pytest.raises(SnapshotError, match=r"no complete backup, but .* the newest is snap-1"):
+        catalogue_of(of_other_volumes(1)).choose(replaces=True)
+
+
+def test_hierarchy_without_a_mirror_has_no_backups():
+    config = parse(cluster_toml(), Path("cluster.toml"), kits(), None)
+    assert snapshot_catalogue.mirrored_hierarchies(config) == {}
+    with pytest.raises(SnapshotError, match="has no mirror"):
+        snapshot_catalogue.mirror_tags(config, "app")
+
+
+@pytest.mark.parametrize(("step", "expired"), [("backup", "snap-1"), ("copy", "snap-2")])
+def test_step_of_the_schedule_counts_and_deletes_only_the_snapshots_that_it_has_made(step, expired):
+    copies = [copied(day, f"{A} {B}") for day in (2, 4)]
+    for copy in copies:
+        copy["Tags"].append({"Key": SCHEDULED, "Value": "yes"})
+    catalogue = catalogue_of(described(0), *copies, *(described(day, {SCHEDULED: "yes"}) for day in (1, 3)))
+    schedule = BackupTable(every_ms=DAY_MS, keep=1, keep_copies=1)
+    now = (START + timedelta(days=100)).timestamp()
+    assert schedule_planner(schedule, {"backup": catalogue, step: catalogue}, step, now)({}).expired == [
+        expired
+    ]
+
+
+def test_note_names_only_a_complete_backup_of_other_volumes():
+    pending = {**of_other_volumes(2), "State": "pending"}
+    assert catalogue_of(pending, described(3)).note == ""
+    assert catalogue_of(of_other_volumes(1), pending, described(3)).note.endswith("the newest is snap-1")
+
+
+def test_first_backup_replaces_the_data_if_there_are_none_of_other_volumes():
+    assert catalogue_of(described(1)).choose(replaces=True).id == "snap-1"

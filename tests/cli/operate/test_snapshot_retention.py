@@ -139,3 +139,57 @@ def test_backups_that_link_a_proved_one_to_the_present_volumes_are_kept() -> Non
     found = plan_retention([passed(snapshot(1, "a b")), *between], ["data"], ["d", "e"], 1)
     assert found.kept == {"data-1": "proved", "data-3": "link", "data-4": "link"}
     assert found.expired == ["data-2"]
+
+
+@pytest.mark.parametrize(
+    ("states", "is_kept"),
+    [
+        (("completed", "completed"), False),
+        (("completed", "pending"), True),
+        (("completed", "error"), True),
+        (("error", "error"), False),
+    ],
+)
+def test_set_stays_while_its_copy_is_pending_or_partial(states: tuple[str, str], *, is_kept: bool) -> None:
+    older = pair(1)
+    copies = [
+        replace(item, id=f"copy-{item.id}", original=item.id, state=state, restorable=state == "completed")
+        for item, state in zip(older, states, strict=True)
+    ]
+    circumstances = Circumstances(counterparts=copies)
+    found = plan_retention([*older, *pair(2)], ["data", "log"], list("abcd"), 1, circumstances=circumstances)
+    assert found.expired == ([] if is_kept else ["data-1", "log-1"])
+
+
+def failed(item: Snapshot, fraction: str) -> Snapshot:
+    return replace(item, tags={**item.tags, TESTED: f"2026-02-01T00:00:00{fraction}Z failed"})
+
+
+@pytest.mark.parametrize(
+    ("fraction", "expired"), [(".003", ["data-2"]), (".033", [])], ids=["never passed", "passed before"]
+)
+def test_backup_that_has_failed_displaces_no_proved_one(fraction: str, expired: list[str]) -> None:
+    snapshots = [passed(snapshot(1), ".003"), failed(snapshot(2), fraction), snapshot(3)]
+    found = plan_retention(snapshots, ["data"], ["a"], 1)
+    assert (found.kept["data-1"], found.expired) == ("proved", expired)
+
+
+def test_every_proved_backup_stays_while_the_second_region_does_not_respond() -> None:
+    snapshots = [snapshot(1), passed(snapshot(2)), passed(snapshot(3))]
+    found = plan_retention(snapshots, ["data"], ["a"], 1, circumstances=Circumstances(counterparts=None))
+    assert (found.kept, found.expired) == ({"data-2": "proved-pair"}, ["data-1"])
+
+
+@pytest.mark.parametrize(("due_day", "hours", "is_kept"), [(1, 1, True), (1, 9, False), (2, 1, False)])
+def test_superseded_backup_stays_while_its_test_may_be_running(
+    due_day: int, hours: int, *, is_kept: bool
+) -> None:
+    now = snapshot(2).started + timedelta(hours=hours)
+    circumstances = Circumstances(now=now.timestamp(), tests_from=snapshot(due_day).started.timestamp())
+    found = plan_retention([snapshot(1), snapshot(2)], ["data"], ["a"], 1, circumstances=circumstances)
+    assert found.expired == ([] if is_kept else ["data-1"])
+
+
+def test_snapshot_of_another_mirror_on_the_same_volume_is_ignored() -> None:
+    snapshots = [snapshot(1, mirror="log"), snapshot(2)]
+    assert plan_retention(snapshots, ["data"], ["a"], 1) == Retention([], [])
