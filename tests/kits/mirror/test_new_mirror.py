@@ -235,3 +235,59 @@ async def test_pass_of_previous_agent_is_interrupted_and_does_not_count(monkeypa
     await mirror.poll(sync_action=action, sync_done_bytes=5 * MIB)
     mirror.array.interrupt_repair.assert_awaited_once()
     assert mirror.notes == {"/dev/sdx": NEW}
+
+
+@pytest.mark.parametrize("action", ["recover", "resync"])
+@on_loop
+async def test_resync_that_has_replaced_the_pass_is_not_interrupted(monkeypatch, action):
+    mirror = Mirror(monkeypatch)
+    await mirror.poll()
+    await mirror.poll(sync_action=action, degraded=1)
+    mirror.array.interrupt_repair.assert_not_called()
+    assert not mirror.equalizer.default_limit
+
+
+@pytest.mark.parametrize("may_run", [True, False])
+@pytest.mark.parametrize("action", ["frozen", "sweep"])
+@on_loop
+async def test_array_that_another_job_uses_is_left_alone(monkeypatch, action, may_run):
+    mirror = Mirror(monkeypatch)
+    mirror.may_run = may_run
+    await mirror.poll(sync_action=action)
+    assert [call[0] for call in mirror.array.method_calls] == ["state"]
+
+
+@on_loop
+async def test_detached_leg_does_not_keep_the_pass_from_being_interrupted(monkeypatch):
+    mirror = Mirror(monkeypatch)
+    await mirror.poll()
+    mirror.leg.is_responsive, mirror.leg.link.device = False, ""
+    await mirror.poll(sync_action="check", degraded=1)
+    mirror.array.interrupt_repair.assert_awaited_once()
+
+
+@on_loop
+async def test_end_of_another_pass_does_not_mark_the_legs_as_identical(monkeypatch):
+    mirror = Mirror(monkeypatch)
+    await mirror.poll()
+    mirror.array.has_reached_end.return_value = True
+    await mirror.poll(last_sync_action="recover")
+    assert set(mirror.notes.values()) == {BlankSpace(FIRST.created)}
+
+
+@pytest.mark.parametrize("chunk_bytes", [64 * MIB, 128 * MIB])
+@on_loop
+async def test_bitmap_with_large_enough_chunks_is_not_replaced(monkeypatch, chunk_bytes):
+    mirror = Mirror(monkeypatch)
+    await mirror.poll(chunk_bytes=chunk_bytes)
+    mirror.array.renew_bitmap.assert_not_called()
+    mirror.array.check_from.assert_awaited_once()
+
+
+@on_loop
+async def test_difference_is_compared_again_while_the_array_has_no_bitmap(monkeypatch):
+    mirror = Mirror(monkeypatch, BlankSpace(FIRST.created, 2 * MIB))
+    await mirror.poll(chunk_bytes=0)
+    await mirror.poll(sync_action="check", mismatch_bytes=512, chunk_bytes=0)
+    mirror.array.start_sweep.assert_not_called()
+    assert mirror.notes["/dev/sdx"].equal_bytes == 2 * MIB

@@ -15,6 +15,7 @@ from recovery_kits.mirror.md.sysfs import Traffic
 from recovery_kits.mirror.replication import generations
 from tests.kits.mirror.controller_harness import SPEC
 from tests.kits.mirror.legs import DEVICES, DiskLeg
+from tests.kits.mirror.virtual_loop import on_virtual_loop
 from tests.support.waiting import on_loop, until
 
 LOCAL, REMOTE = "/dev/sdx", "/dev/nbd0"
@@ -27,21 +28,22 @@ class World:
     disk = LOCAL
     link = SimpleNamespace(device="nbd0")
     now = written_sectors = inclusions = 0
-    in_sync = is_steady = is_delivered = True
+    in_sync = is_local_in_sync = is_steady = is_delivered = True
     has_long_backlog = False
     offered = None
 
     def __init__(self, monkeypatch):
         self.array = self
+        self.uuids = {LOCAL: DEVICES[0], REMOTE: DEVICES[1]}
         self.sectors = {LOCAL: bytes(512), REMOTE: bytes(512)}
         monkeypatch.setattr(generations, "read_head", self.read)
         monkeypatch.setattr(
             generations, "write_sector", lambda path, _, data: self.sectors.update({path: data})
         )
-        self.writer = generations.GenerationWriter(self, {"db-02": self}, self, lambda: True)
+        self.writer = generations.GenerationWriter(self, {"db-02": self}, self, lambda: self.is_local_in_sync)
 
     def read(self, path):
-        superblock = parse_superblock(bytes(DiskLeg(device=DEVICES[path == REMOTE]).superblock()))
+        superblock = parse_superblock(bytes(DiskLeg(device=self.uuids[path]).superblock()))
         return Leg(superblock, None, head=bytes(MARK_AT) + self.sectors[path])
 
     def clock_ms(self):
@@ -127,3 +129,47 @@ async def test_reconnection_rejects_target_of_earlier_generation_or_on_copied_vo
     assert "earlier state" in describe_restored_target(world.read(LOCAL), old_remote, "sync ")
     assert "copy" in describe_restored_target(old_local, old_remote, f"sync {DEVICES[1]}")
     assert describe_restored_target(old_local, world.read(REMOTE), "sync ") == ""
+
+
+@pytest.mark.parametrize("condition", ["is_local_in_sync", "is_steady"])
+@on_virtual_loop
+async def test_no_generation_is_written_while_local_leg_has_failed_or_target_is_unsteady(
+    monkeypatch, condition
+):
+    world = World(monkeypatch)
+    setattr(world, condition, False)
+    assert not await world.advances()
+    assert set(world.sectors.values()) == {bytes(512)}
+    setattr(world, condition, True)
+    assert await world.advances()
+
+
+@on_virtual_loop
+async def test_absent_target_does_not_delay_the_generation_of_the_source(monkeypatch):
+    world = World(monkeypatch)
+    world.in_sync = world.is_steady = world.is_delivered = False
+    assert await world.advances()
+    assert (world.offered[1], world.sectors[REMOTE]) == (["db-01"], bytes(512))
+
+
+@on_virtual_loop
+async def test_generation_is_not_reported_if_target_leaves_before_it_has_the_confirmation(monkeypatch):
+    def has_received(_until):
+        world.in_sync = not world.read(REMOTE).generation.confirmed
+        return world.in_sync
+
+    world = World(monkeypatch)
+    world.has_received = has_received
+    with pytest.raises(OSError, match="no longer in sync"):
+        await world.writer.poll()
+    assert world.offered is None
+
+
+@on_virtual_loop
+async def test_leg_that_got_a_new_uuid_in_a_resync_gets_a_valid_mark(monkeypatch):
+    world = World(monkeypatch)
+    assert await world.advances()
+    world.uuids[REMOTE] = DEVICES[2]
+    world.inclusions += 1
+    assert await world.advances()
+    assert world.read(REMOTE).generation.number == world.offered[0]

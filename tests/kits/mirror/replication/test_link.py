@@ -14,11 +14,12 @@ import pytest
 from recovery_kits.linux.sockets import connected
 from recovery_kits.mirror.nbd import devices
 from recovery_kits.mirror.nbd.io_stats import IoCounters
-from recovery_kits.mirror.nbd.protocol import NbdError
+from recovery_kits.mirror.nbd.protocol import Flag, NbdError
 from recovery_kits.mirror.replication.leg_health import LegHealth
-from recovery_kits.mirror.replication.link import Link
+from recovery_kits.mirror.replication.link import Link, former_peers
 from tests.kits.mirror.controller_harness import SPEC
 from tests.kits.mirror.nbd_servers import NbdSandbox
+from tests.kits.mirror.virtual_loop import on_virtual_loop
 from tests.support.waiting import on_loop
 
 
@@ -146,3 +147,80 @@ async def test_cancelled_reconnect_leaves_the_connection_in_doubt(
     with pytest.raises(asyncio.CancelledError):
         await link.reconnect(MagicMock())
     assert not link.events_complete
+
+
+@pytest.mark.parametrize(
+    ("server_flags", "sends_flushes", "can_continue"),
+    [(Flag.FLUSH, False, False), (Flag.FLUSH, True, True), (Flag(0), False, True), (Flag(0), True, True)],
+)
+def test_device_that_sends_no_flushes_does_not_continue_with_a_server_that_needs_them(
+    monkeypatch: pytest.MonkeyPatch, server_flags: Flag, sends_flushes: bool, can_continue: bool
+) -> None:
+    monkeypatch.setattr(devices, "sends_flushes", lambda _index: sends_flushes)
+    link = Link(SPEC, "db-02", MagicMock())
+    link.index = 0
+    assert link.can_continue_with(MagicMock(flags=server_flags)) is can_continue
+
+
+def link_with_fake_servers(
+    monkeypatch: pytest.MonkeyPatch, mode: str, direct: AsyncMock, relayed: AsyncMock
+) -> Link:
+    """Return a cleartext link that gets its sessions from `direct` and, through a relay, from `relayed`."""
+    monkeypatch.setattr("recovery_kits.mirror.replication.link.negotiate", direct)
+    return Link(replace(SPEC, mode=mode), "db-02", MagicMock(requires_tls=lambda: False, open=relayed))
+
+
+@pytest.mark.parametrize("mode", ["sync", "async"])
+@on_virtual_loop
+async def test_cleartext_connection_uses_a_relay_only_in_async_mode(
+    monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    direct, relayed = (AsyncMock(return_value=MagicMock(description=f"{mode} ")) for _ in range(2))
+    session = await link_with_fake_servers(monkeypatch, mode, direct, relayed).open(timeout_s=1)
+    assert session is (direct if mode == "sync" else relayed).return_value
+
+
+@pytest.mark.parametrize(("mode", "description"), [("sync", "async "), ("async", "sync "), ("sync", "")])
+@on_virtual_loop
+async def test_target_with_another_mode_is_rejected(
+    monkeypatch: pytest.MonkeyPatch, mode: str, description: str
+) -> None:
+    server = AsyncMock(return_value=MagicMock(description=description))
+    with pytest.raises(NbdError, match="Configure the same `mode` on both nodes"):
+        await link_with_fake_servers(monkeypatch, mode, server, server).open(timeout_s=1)
+    server.return_value.close.assert_called_once()
+
+
+@on_virtual_loop
+async def test_unreachable_target_is_reported_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = AsyncMock(side_effect=NbdError("db-02", "Connection refused", errno.ECONNREFUSED))
+    with pytest.raises(NbdError, match="Connection refused"):
+        await link_with_fake_servers(monkeypatch, "sync", server, server).open(timeout_s=1)
+    server.assert_awaited_once()
+
+
+@pytest.mark.parametrize(
+    ("mode", "has_record", "is_killed"),
+    [("sync", False, False), ("sync", True, True), ("async", False, True)],
+)
+@on_virtual_loop
+async def test_disconnect_kills_a_blocking_relay_even_if_it_is_left_over_from_async_mode(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mode: str, has_record: bool, is_killed: bool
+) -> None:
+    unsent = MagicMock(abandon=AsyncMock())
+    unsent.__contains__.return_value = has_record
+    link = Link(replace(SPEC, mode=mode, runtime=tmp_path), "db-02", MagicMock(), unsent)
+    link.index = 0
+    monkeypatch.setattr(devices, "find", lambda _identifier: 0)
+    monkeypatch.setattr(devices, "disconnect", AsyncMock())
+    monkeypatch.setattr(link, "io_counters", lambda: IoCounters(1))
+    await link.disconnect()
+    assert unsent.abandon.called is is_killed
+
+
+def test_former_peers_excludes_current_peers_and_devices_of_other_users(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    identifiers = [SPEC.identifier("db-02"), SPEC.identifier("db-03"), "kagemusha/other/db-04", "qemu"]
+    monkeypatch.setattr(devices, "identifiers", lambda: identifiers)
+    assert former_peers(SPEC) == ["db-03"]

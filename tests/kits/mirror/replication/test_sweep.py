@@ -12,6 +12,7 @@ from recovery_kits.mirror.md.sysfs import SWEEP
 from recovery_kits.mirror.replication import sweep
 from tests.kits.fakes import ScriptedRunner
 from tests.kits.mirror.md.test_sysfs import ARRAY_UUID, STARTED, add_array, array_in, write
+from tests.kits.mirror.virtual_loop import on_virtual_loop
 from tests.support.waiting import on_loop
 
 IDLE = {"degraded": "0", "sync_action": "idle", "resync_start": "none", "sync_min": "0"}
@@ -101,3 +102,16 @@ async def test_verify_replaces_sweep_but_resync_of_grow_is_never_cancelled(md):
     md.set("sync_action", "resync")
     await md.array.stop_sweep()
     assert await md.poll() == "resync"
+
+
+@on_virtual_loop
+async def test_sweep_does_not_queue_behind_another_change_of_the_array(md):
+    async with md.lock:
+        assert await md.poll() == "idle"
+    assert await md.poll() == SWEEP
+
+
+@pytest.mark.parametrize(("release", "is_due"), [("6.1.0-42-cloud-amd64", False), ("6.12.117", True)])
+def test_no_job_waits_for_a_sweep_on_a_kernel_that_gets_none(md, monkeypatch, release, is_due):
+    monkeypatch.setattr(sweep, "os", SimpleNamespace(uname=lambda: SimpleNamespace(release=release)))
+    assert sweep.is_sweep_due(md.array) is is_due

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import json
+import shutil
 from pathlib import Path
 from unittest.mock import ANY
 from uuid import UUID
@@ -16,6 +17,7 @@ import pytest
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.relay.backlog import AcceptedWrite, LagReport, WriteRecord
 from recovery_kits.mirror.replication.unsent import UnsentWrites
+from tests.kits.mirror.virtual_loop import on_virtual_loop
 from tests.support.waiting import on_loop
 
 LEG, OTHER = UUID(int=7), UUID(int=8)
@@ -189,3 +191,47 @@ def test_concurrent_and_cancelled_saves_lose_no_update(tmp_path: Path) -> None:
         assert [node for node in "abc" if node in unsent] == ["a", "c"]
 
     asyncio.run(run())
+
+
+@on_virtual_loop
+async def test_clear_that_races_with_a_save_takes_effect_after_it(unsent: UnsentWrites) -> None:
+    await unsent.load(LEG)
+    saving = asyncio.create_task(unsent.require_full_resync("db-02"))
+    while not unsent._saving.locked():  # noqa: ASYNC110 (the save has no event to wait for)
+        await asyncio.sleep(0)
+    await unsent.clear("db-02")
+    await saving
+    await unsent.load(LEG)
+    assert "db-02" not in unsent
+
+
+@on_virtual_loop
+async def test_relay_from_before_a_reboot_is_not_awaited_and_its_writes_stay_unknown(
+    unsent: UnsentWrites, tmp_path: Path
+) -> None:
+    await unsent.load(LEG)
+    await register_relay(unsent, DATA_AT)
+    shutil.rmtree(tmp_path / "run")
+    assert await unsent.wait_until_drained("db-02")
+    assert unsent.unsent_chunks("db-02", DATA_AT, CHUNK) is None
+
+
+@pytest.mark.parametrize(("relay", "kills"), [("none", 0), ("exited", 0), ("running", 3)])
+@on_virtual_loop
+async def test_stop_relay_returns_only_when_no_relay_can_change_the_record(
+    unsent: UnsentWrites, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, relay: str, kills: int
+) -> None:
+    def kill_relays(directory: Path) -> None:
+        killed.append(directory)
+        if len(killed) == 3:  # The relay is slow to exit.
+            fcntl.flock(record, fcntl.LOCK_UN)
+
+    killed = list[Path]()
+    monkeypatch.setattr("recovery_kits.mirror.replication.unsent.kill_relays", kill_relays)
+    await unsent.load(LEG)
+    directory = tmp_path if relay == "none" else await register_relay(unsent, DATA_AT)
+    with (directory / "record").open("ab") as record:
+        if relay == "running":
+            fcntl.flock(record, fcntl.LOCK_EX)
+        await unsent.stop_relay("db-02")
+    assert killed == [directory.parent] * kills
