@@ -440,6 +440,8 @@ class LegController:
         self.retry_now()
 
     def _facts(self) -> LegFacts:
+        # A request that arrives while the leg is being added finds it absent, and sets no `must_reattach`.
+        has_missed_request = self.full_resync_requested and self.member is not MemberStatus.ABSENT
         return LegFacts(
             member=self.member,
             agreed_status=self._context.in_sync_set.agreed_status(self.node),
@@ -448,7 +450,9 @@ class LegController:
             stalled_ms=self._health.stalled_ms,
             slow=self._health.too_slow_ms > 0,
             paused=self.paused,
-            must_reattach=self.must_reattach or self._context.queue.must_yield(self.node),
+            must_reattach=self.must_reattach
+            or has_missed_request
+            or self._context.queue.must_yield(self.node),
             may_try=all(
                 backoff.may_try(self._context.clock_ms())
                 for backoff in (self._step_backoff, self._resync_backoff)
@@ -586,7 +590,7 @@ class LegController:
                 remote = self._context.array.without_hot_pages(local, remote)
             to_copy = plan_resync(local, remote, session.description)
             to_copy = to_copy if is_seeded else self._lag.add_unsent_chunks(local, to_copy)
-            if self.full_resync_requested:
+            if serves_request := self.full_resync_requested:
                 to_copy = FullResync("an operator requested it")
             if isinstance(to_copy, FullResync):
                 require_capacity(local, session.size_bytes)
@@ -605,7 +609,9 @@ class LegController:
             self.progress = None
             await self.link.disconnect()
             raise
-        self.full_resync_requested, self._handover_attempts_left = False, 0
+        if serves_request:
+            self.full_resync_requested = False
+        self._handover_attempts_left = 0
         await self._lag.after_attach()
 
     async def _seed(self, session: Session, local: Leg, remote: Leg | NoLeg) -> bool:

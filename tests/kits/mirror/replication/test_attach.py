@@ -107,6 +107,19 @@ async def test_disk_is_not_seeded_for_a_requested_full_resync(new_mirror):
 
 
 @on_virtual_loop
+async def test_full_resync_that_is_requested_during_an_attach_follows_it(world):
+    async def request_once(_count):
+        if "add nbd0" not in world.actions and not world.controller.full_resync_requested:
+            world.controller.request_resync(full=True)
+
+    world.set_raid_disks = request_once
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(10)
+    assert world.actions == [*BITMAP_RESYNC, *DETACHED, *FULL_RESYNC]
+    assert not world.controller.full_resync_requested
+
+
+@on_virtual_loop
 async def test_slow_test_write_does_not_keep_out_a_target_that_was_never_dropped(world):
     world.write_ms = SPEC.slow_after_ms
     assert await attach(world) == BITMAP_RESYNC

@@ -9,6 +9,7 @@ import pytest
 
 from recovery_kits.mirror.md.generation import GenerationMark
 from recovery_kits.mirror.recording.record import Phase
+from recovery_kits.mirror.replication.leg_policy import MemberStatus
 from tests.kits.mirror.controller_harness import SPEC, healthy
 from tests.kits.mirror.legs import DEVICES, MIB, DiskLeg
 from tests.kits.mirror.recording_harness import DETACHED, RecordingWorld, WritableSession, with_mark
@@ -203,6 +204,16 @@ async def test_request_for_full_resync_ends_the_recording(world, stage):
         world.controller.request_resync(full=True)
         await world.run_steps(3)
         assert world.actions == [*ENDED, "connect", "add nbd0"]
+
+
+@on_virtual_loop
+async def test_full_resync_that_is_requested_just_after_the_switch_replaces_the_catch_up(world):
+    async with catching_up(world):
+        world.image = DiskLeg().image()
+        world.controller.member = MemberStatus.ABSENT  # No poll has seen the switch yet.
+        world.controller.request_resync(full=True)
+        await world.run_steps(4)
+        assert world.actions[-2:] == ["connect", "add nbd0"]
 
 
 @on_virtual_loop
