@@ -5,12 +5,19 @@ from __future__ import annotations
 from argparse import Namespace
 from ipaddress import ip_address
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from agent.cli.guided.protect import address
+from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
+from tests.cli.guided.test_protect_procedure import STATELESS, site
 from tests.kits.ip.conftest import in_namespace, network_namespace
+
+__all__ = ["site"]
+
+VIP = "192.0.2.10"
 
 
 def plan(vip: str) -> address.VirtualAddress:
@@ -49,3 +56,61 @@ def test_loopback_address_is_refused_at_its_field():
     with pytest.raises(StepError, match="invalid virtual address") as raised:
         plan("127.0.0.1")
     assert raised.value.field == "vip"
+
+
+def test_protected_service_keeps_its_address(site):
+    site.succeed(f"{STATELESS} --vip {VIP}")
+    assert "Nothing needs to be changed" in site.succeed(f"{STATELESS} --vip {VIP}")
+    assert f"app already has the virtual IP address {VIP}" in site.refuse(f"{STATELESS} --vip 192.0.2.11")
+
+
+@pytest.mark.parametrize(
+    ("options", "is_refused"),
+    [
+        (f"--vip {VIP}", True),
+        ("", True),
+        (f"--vip {VIP} --dns-name app.example.com", True),
+        ("--dns-name app.example.com", False),
+    ],
+)
+def test_address_of_another_hierarchy_is_never_planned(site, options, is_refused):
+    site.agents.text = site.agents.text.replace("[comm_path]", f'vip = "{VIP}"\n[comm_path]')
+    site.agents.text += f"""[hierarchy.other]
+nodes = ["a", "b"]
+resource.ip = {{ kit = "ip", address = "{VIP}/32" }}
+resource.by-node = {{ kit = "ip", node.a.address = "192.0.2.11/32", node.b.address = "192.0.2.12/32" }}
+"""
+    cluster = Cluster(site.parse(f"{STATELESS} {options}"))
+    if is_refused:
+        with pytest.raises(StepError, match=f"{VIP} belongs to other"):
+            address.plan_address(cluster, "app", may_join=True)
+    else:
+        assert address.plan_address(cluster, "app", may_join=True) == address.VirtualAddress(None)
+
+
+@pytest.mark.parametrize(
+    ("platform", "option", "device", "is_refused"),
+    [
+        ("other", "", "eth0", True),
+        ("other", "--route", "eth0", False),
+        ("aws", "--no-route", "eth0", False),
+        ("other", "", "lo", False),
+        ("other", "", None, False),
+    ],
+)
+def test_answer_to_arp_counts_only_on_an_ordinary_network(
+    site, monkeypatch, platform, option, device, is_refused
+):
+    site.agents.text = site.agents.text.replace("[comm_path]", f'platform = "{platform}"\n[comm_path]')
+    monkeypatch.setattr(address, "device_with_address", lambda _: device)
+    monkeypatch.setattr(address, "find_holder", lambda *_: "02:00:00:00:00:21")
+    code, output = site.run(f"{STATELESS} --vip {VIP} {option} --dry-run")
+    assert (bool(code), "already answers for" in output) == (is_refused, is_refused)
+
+
+def test_older_agent_gets_the_name_of_this_nodes_device(site, monkeypatch):
+    site.agents.outdated = ["b"]
+    assert "no network device has this node's address" in site.refuse(f"{STATELESS} --vip {VIP}")
+    monkeypatch.setattr(address, "device_with_address", Mock(return_value="eth0"))
+    site.succeed(f"{STATELESS} --vip {VIP}")
+    assert site.resources["app-ip"]["device"] == "eth0"

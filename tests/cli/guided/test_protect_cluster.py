@@ -1,4 +1,4 @@
-"""Tests the advice that `kage protect` gives when the cluster rejects its configuration or is too slow."""
+"""Tests how `kage protect` reacts to a cluster that is incomplete, rejects a change or is too slow."""
 
 from __future__ import annotations
 
@@ -9,9 +9,13 @@ from unittest.mock import Mock, patch
 import pytest
 
 from agent.api.reports.configuration import ChangeReport, RefusalView
+from agent.cli import exits
 from agent.cli.common.polling import WaitResult
 from agent.cli.guided.protect import cluster
 from agent.cli.guided.steps import StepError
+from tests.cli.guided.test_protect_procedure import APPLIED, CONFIG, PENDING, REJECTED, STATELESS, site
+
+__all__ = ["site"]
 
 
 def test_timeout_names_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,3 +85,77 @@ def test_text_of_a_current_agent_is_not_searched() -> None:
 def test_rejection_before_the_validation_is_shown(refusals) -> None:
     report = ChangeReport(accepted=False, text="cannot apply: no quorum", refusals=refusals)
     assert rejection(report, FIXABLE).text.endswith(report.text)
+
+
+def test_problem_that_preparing_a_standby_cannot_fix_does_not_suggest_that():
+    error = rejection(refused("app: no such unit", "missing", "db-02"), FIXABLE, "kage protect app --standby")
+    assert (error.text.count("db-02"), "--standby" in error.hint) == (1, False)
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"),
+    [
+        ({"witnesses": ["a"]}, "a cannot run services"),
+        ({"witnesses": ["b"]}, "a is the only node that can run services"),
+        ({"standings": {"a": "self", "b": "lost"}}, "b is not reachable"),
+        ({"arbiter": SimpleNamespace(pending=False, trouble="denied")}, "the arbiter is unavailable: denied"),
+        ({"arbiter": SimpleNamespace(pending=False, trouble="")}, ""),
+        ({"standings": {"a": "self", "b": "alive", "w": "lost"}, "witnesses": ["w"]}, ""),
+        (
+            {
+                "standings": {"a": "self", "b": "alive", "w": "never-heard"},
+                "witnesses": "w",
+                "outdated": ["w"],
+            },
+            "the witness w has not joined yet",
+        ),
+    ],
+)
+def test_service_is_protected_only_if_its_standbys_and_the_arbiter_are_available(site, state, reason):
+    vars(site.agents).update(state)
+    if reason:
+        assert reason in site.refuse(STATELESS)
+    else:
+        site.succeed(STATELESS)
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "error", "code"),
+    [
+        (REJECTED, REJECTED, cluster.RejectedError, exits.REFUSED),
+        (PENDING, REJECTED, cluster.RejectedError, exits.REFUSED),
+        (PENDING, PENDING, StepError, exits.TIMED_OUT),
+    ],
+    ids=["rejected", "rejected later", "still pending"],
+)
+def test_change_that_is_not_active_raises_and_is_submitted_once(site, monkeypatch, first, last, error, code):
+    monkeypatch.setattr(site.agents, "apply_config", submit := Mock(return_value=first))
+    monkeypatch.setattr(cluster, "follow_change", lambda *_: last)
+    target = cluster.Cluster(site.parse(STATELESS))
+    with pytest.raises(StepError, match=last.text) as raised:
+        target.add("# An addition.\n")
+    assert (type(raised.value), raised.value.code) == (error, code)
+    assert (target.text, submit.call_count) == (CONFIG, 1)
+
+
+def test_pending_change_succeeds_once_it_is_applied(site, monkeypatch):
+    site.agents.outcomes = {("addition", False): PENDING}
+    monkeypatch.setattr(cluster, "follow_change", lambda *_: APPLIED)
+    target = cluster.Cluster(site.parse(STATELESS))
+    target.add("# An addition.\n")
+    assert "addition" in target.text
+
+
+def test_edit_without_an_effect_is_not_submitted(site):
+    cluster.Cluster(site.parse(STATELESS)).change(str)
+    assert site.events == []
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_hierarchy_that_an_operator_has_stopped_does_not_count_as_in_service(is_held):
+    state = SimpleNamespace(state="ISP", action=None, phase="running")
+    resource = SimpleNamespace(tag="unit", nodes={"a": state})
+    view = SimpleNamespace(owner="a", held=is_held, nodes={"a": state}, resources=[resource])
+    cluster.Cluster.await_in_service(target := Mock(), "app")
+    seen = target.await_goal.call_args.args[1](view)
+    assert (seen.reached, "kage start app --hierarchy" in seen.blocker) == (not is_held, is_held)

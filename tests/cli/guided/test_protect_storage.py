@@ -20,6 +20,9 @@ from agent.cli.ui.sentences import to_lines
 from agent.services.hosts import mirror_setup
 from agent.services.hosts.messages import DiskState, HostError, HostReport, HostRequest, ListDisks
 from recovery_kits.linux import disks as linux_disks
+from tests.cli.guided.test_protect_procedure import MIRRORED, STATELESS, UNIT, site
+
+__all__ = ["site"]
 
 CONFIG = '[cluster]\nname = "shop"\n'
 BLANK = DiskDetails(path="/dev/b", state="blank", size_bytes=100)
@@ -177,3 +180,84 @@ def test_plan_names_the_unrecognised_content_that_it_erases(monkeypatch):
     disks.require_usable_disk(1)
     erased = [line.text for line in to_lines(disks.step().detail) if line.topic == "erased"]
     assert erased[1:] == ["This erases the unrecognised content of the disk on db-02."]
+
+
+def leave_unused_mirror(site):
+    """Run `kage protect` until its mirror has been created."""
+    site.kill(MIRRORED, Storage, "mount_here")
+
+
+def test_move_is_continued_only_on_the_node_that_has_begun_it(site):
+    leave_unused_mirror(site)
+    begun_here = site.agents.text
+    site.agents.text = begun_here.replace('["a", "b"]', '["b", "a"]')
+    assert "the move of app was started on b" in site.refuse(MIRRORED)
+    site.agents.text = begun_here
+    site.succeed(MIRRORED)
+    site.agents.text = site.agents.text.replace('["a", "b"]', '["b", "a"]')
+    site.succeed("protect worker --name app --data SECOND")
+
+
+def test_existing_mirror_is_neither_checked_for_blank_disks_nor_created_again(site):
+    leave_unused_mirror(site)
+    site.disk = replace(site.disk, is_blank=False)
+    site.succeed(MIRRORED)
+    assert "create mirror" not in site.events
+
+
+def test_mirror_is_created_if_its_in_sync_set_is_that_of_a_deleted_hierarchy(site):
+    site.agents.in_sync = ["a", "b"]
+    site.kill(MIRRORED, mirror_destructive, "create")
+    site.succeed(MIRRORED)
+    assert "create mirror" in site.events
+
+
+def test_creation_continues_if_only_this_node_has_a_replica(site):
+    site.kill(MIRRORED, mirror_destructive, "create")
+    site.agents.disks["a"] = DiskDetails(state="ok")
+    site.succeed(MIRRORED)
+    assert "create mirror" in site.events
+
+
+@pytest.mark.parametrize("disk", [None, DiskDetails()], ids=["no report", "not inspected yet"])
+def test_mirror_is_not_created_while_the_content_of_a_disk_is_unknown(site, disk):
+    site.agents.disks["b"] = disk
+    assert "the content of the disk on b is unknown" in site.fail(MIRRORED)
+    assert ("create mirror" in site.events, site.resources) == (False, {})
+
+
+def test_failed_creation_ends_the_command_before_any_unit_stops(site, monkeypatch):
+    monkeypatch.setattr(mirror_destructive, "create", lambda _: 1)
+    assert "the mirror is not in service" in site.fail(MIRRORED)
+    assert (site.running, site.agents.standby_requests) == ({UNIT}, [])
+
+
+def test_disk_that_is_too_small_for_the_data_is_refused(site):
+    site.disk = replace(site.disk, size_bytes=4_096)
+    assert "is too small" in site.refuse(MIRRORED)
+
+
+def test_unrecognised_content_is_accepted_for_a_plan_but_not_for_an_unattended_run(site, monkeypatch):
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: False))
+    site.disk = replace(site.disk, is_blank=False)
+    assert "This erases the unrecognised content" in site.succeed(f"{MIRRORED} --dry-run")
+    assert "add --erase-unrecognised a,b" in site.refuse(MIRRORED)
+
+
+def test_hierarchy_without_a_mirror_does_not_get_one(site):
+    site.succeed(STATELESS)
+    words = "protect worker --name app --data FIRST --mirror /dev/disk/by-id/one"
+    assert "a new mirror needs its own" in site.refuse(words)
+
+
+@pytest.mark.parametrize(("disk", "is_refused"), [("/dev/disk/by-id/two", True), ("/dev/sdb", False)])
+def test_resumed_command_may_name_another_disk_only_by_an_unstable_name(site, disk, is_refused):
+    leave_unused_mirror(site)
+    code, output = site.run(f"protect app --data FIRST --mirror {disk} --dry-run")
+    assert (bool(code), "already uses /dev/disk/by-id/one" in output) == (is_refused, is_refused)
+
+
+def test_mirror_path_is_refused_without_a_mirror_and_may_be_repeated_with_one(site):
+    assert "applies only to a new mirror" in site.refuse(f"{STATELESS} --mirror-path main")
+    site.succeed(f"{MIRRORED} --mirror-path main")
+    assert "Nothing needs to be changed" in site.succeed(f"{MIRRORED} --mirror-path main")
