@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -209,3 +210,64 @@ def test_plan_names_the_unprotected_jobs_that_use_the_data(
     (note,) = jobs.describe_jobs(["/srv/data"], ["app"], ["named.timer"])
     names = note.partition(": ")[2].partition(". ")[0].split(", ")
     assert [Path(name).name for name in names] == ["as-owner", "by-script", "by-path", "app", "clean.timer"]
+
+
+def test_part_of_a_directory_is_found_at_its_mount_point_in_a_container():
+    view = writers._View(["/srv/data"], parse_mountinfo(ROOT_MOUNT))
+    mounts = parse_mountinfo(f"{CONTAINER_ROOT}2 1 8:1 /srv/data/uploads /files rw - ext4 /dev/sda1 rw")
+    assert view.aliases(mounts) == ["/files"]
+
+
+@pytest.mark.parametrize(
+    ("read_only", "image", "is_refused"),
+    [(0, "image", True), (1, "image", False), (0, "gone (deleted)", False)],
+)
+def test_loop_device_is_refused_only_if_it_can_write_to_the_data(
+    tmp_path, monkeypatch, read_only, image, is_refused
+):
+    for directory in (data := tmp_path / "data", loop := tmp_path / "block/loop7/loop"):
+        directory.mkdir(parents=True)
+    (data / "image").touch()
+    (loop / "backing_file").write_text(f"{data / image}\n")
+    (loop.parent / "ro").write_text(f"{read_only}\n")
+    monkeypatch.setattr(writers, "BLOCK_DEVICES", tmp_path / "block")
+    monkeypatch.setattr(writers, "_processes", tuple)
+    monkeypatch.setattr(writers, "GRACE_S", 0)
+    monkeypatch.setattr(writers, "POLL_INTERVAL_S", 0)
+    with pytest.raises(StepError, match="/dev/loop7 uses") if is_refused else nullcontext():
+        writers.require_none([str(data)])
+
+
+def test_open_file_that_has_been_deleted_is_no_use_of_its_directory(tmp_path):
+    process = Path(f"/proc/{os.getpid()}")
+    with (tmp_path / "temporary").open("w"):
+        assert list(writers._uses(process, [], [str(tmp_path)])) == [
+            (f"writes to {tmp_path}/temporary", True)
+        ]
+        (tmp_path / "temporary").unlink()
+        assert list(writers._uses(process, [], [str(tmp_path)])) == []
+
+
+def test_writer_in_a_container_is_found_by_a_path_that_this_host_lacks(tmp_path, monkeypatch):
+    (tmp_path / "fd").mkdir()
+    (tmp_path / "maps").touch()
+    (tmp_path / "fd/3").symlink_to(tmp_path / "maps")
+    monkeypatch.setattr(
+        Path, "readlink", lambda link: Path("/in-container/rows" if link.name == "3" else "/")
+    )
+    uses = writers._uses(tmp_path, ["/srv/data"], ["/in-container"])
+    assert list(uses) == [("writes to /in-container/rows", True)]
+
+
+def test_files_and_jobs_of_root_are_not_attributed_to_the_application(tmp_path, monkeypatch):
+    monkeypatch.setattr(Path, "lstat", lambda _: SimpleNamespace(st_uid=0, st_gid=53))
+    monkeypatch.setattr(system, "local_accounts", lambda: {"user root": 0, "group app": 53})
+    monkeypatch.setattr(jobs, "describe_jobs", lambda _paths, users, _protected: users)
+    cluster, usages = Mock(resources=lambda _: []), {str(tmp_path): Usage(0, 0)}
+    assert preflight.require_movable_data(cluster, Application(name="absent"), usages, {}) == []
+
+
+def test_filesystem_that_reports_no_inodes_has_enough_of_them(tmp_path, monkeypatch):
+    disk = SimpleNamespace(f_frsize=1_000, f_blocks=1_000, f_bavail=100, f_files=0, f_favail=0)
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    require_room(tmp_path, {"/data": Usage(1, 11)})
