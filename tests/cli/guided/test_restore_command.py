@@ -348,3 +348,9 @@ def test_stopped_hierarchy_is_restored_only_once_its_filesystem_is_in_service(sc
     scene.after["wait"] = {"phase": "running"}
     assert storage.restore() == (exits.OK if is_mounted else exits.TIMED_OUT), scene.err
     assert (storage.rows, scene.held) == (("backup", False) if is_mounted else ("current", True))
+
+
+@pytest.mark.parametrize("new_filesystem", [False, True])
+def test_dry_run_stops_and_replaces_nothing(scene, storage, new_filesystem):
+    assert storage.restore(dry_run=True, new_filesystem=new_filesystem) == exits.OK
+    assert (scene.log, storage.is_erased, storage.rows) == ([], False, "current")

@@ -152,8 +152,9 @@ def test_no_file_moves_while_a_user_of_the_data_runs(make_world):
     assert_untouched(world)
 
 
-def test_running_resource_that_does_not_use_the_filesystem_directly_is_no_obstacle(make_world):
-    edit_view(world := make_world(), lambda view: setattr(view.resources[0], "is_address", False))
+@pytest.mark.parametrize("route", [{"is_address": False}, {"depends_on": ["fs"]}])
+def test_running_address_or_indirect_user_of_the_filesystem_is_no_obstacle(make_world, route):
+    edit_view(world := make_world(), lambda view: vars(view.resources[0]).update(route))
     world.run()
     assert read_tree(world.roots[0]) == world.old
 
@@ -282,3 +283,10 @@ def test_writer_that_arrives_during_the_undo_backup_prevents_the_exchange(make_w
     with pytest.raises(StepError, match="a process writes"):
         world.run()
     assert_untouched(world)
+
+
+def test_restore_that_has_copied_the_backup_finishes_without_it(make_world):
+    kill_at(world := make_world(), MOVING)
+    world.attach = Mock(side_effect=StepError("the backup has been deleted"))
+    world.run()
+    assert read_tree(world.roots[0]) == world.old

@@ -28,6 +28,7 @@ from agent.cli.guided.unprotect.records import Directory, Handover
 from agent.config.load import parse
 from agent.services.hosts import system
 from agent.services.hosts.messages import Delegate, HostReport, Retire
+from agent.system.operation_record import RESTORE, OperationRecord
 from recovery_kits.registry import kits
 from recovery_kits.systemd import guard
 from tests.cli.guided.test_unprotect import CLUSTER, RECEIPT, UNIT, hierarchy
@@ -619,7 +620,7 @@ def test_failover_or_start_during_a_pass_stops_nothing_more(scene, monkeypatch, 
     assert (next_request in scene.log, scene.is_protected) == (False, True)
 
 
-def test_copy_is_durable_before_the_commit_and_the_units_before_the_end(scene, monkeypatch):
+def test_copy_its_installation_and_the_units_are_flushed_in_time(scene, monkeypatch):
     def run_program(program, *arguments):
         if program == "sync":
             scene.log.append(f"sync {Path(arguments[-1]).name}")
@@ -629,6 +630,7 @@ def test_copy_is_durable_before_the_commit_and_the_units_before_the_end(scene, m
     monkeypatch.setattr(system, "run", run_program)
     assert scene.unprotect() == exits.OK
     assert "sync .local.unprotect" in scene.log[scene.log.index("stop files") : scene.log.index("configure")]
+    assert f"sync {scene.local.name}" in scene.log[: scene.log.index(f"systemctl start {SERVICE}")]
     assert f"sync {guard.UNITS.name}" in scene.log[scene.log.index(f"systemctl enable {SERVICE}") :]
 
 
@@ -640,3 +642,22 @@ def test_rollback_that_cannot_start_the_service_says_so(scene, moment, refused):
     scene.after[moment] = {"term": 2, "is_mounted": False, "refused": refused}
     assert scene.unprotect() == exits.REFUSED
     assert f"app may be stopped or without a standby: the agent refuses to {refused}" in scene.err
+
+
+def test_service_without_a_mirror_or_a_kept_address_needs_no_replica_and_no_ip_program(scene, monkeypatch):
+    monkeypatch.setattr(service, "find_program", lambda _: None)
+    scene.protect(unit=UNIT, address=ADDRESS)
+    scene.in_sync = ()
+    assert (scene.unprotect(), scene.is_protected) == (exits.OK, False)
+
+
+@pytest.mark.parametrize("owner", ["a", "b"])
+def test_hierarchy_with_an_unfinished_restore_is_not_returned(scene, owner):
+    scene.protect_with_data()
+    record = OperationRecord(
+        hierarchy="app", id="1", kind=RESTORE, node=owner, user="root", command="kage", state="interrupted"
+    )
+    scene.owner, scene.operations = owner, lambda: [record]
+    assert scene.unprotect() == exits.REFUSED
+    assert record.problem in scene.err
+    assert scene.log == []

@@ -54,6 +54,12 @@ def test_inventory_refuses_a_bind_mount_from_outside_the_mirrors(tmp_path):
         describe(tmp_path, **mirror("one", tmp_path / "one"), files=bind(tmp_path / "elsewhere"))
 
 
+def test_inventory_does_not_take_a_mounted_image_on_the_mirror_for_a_directory(tmp_path):
+    image = {**bind(tmp_path / "disk.img"), "type": "ext4", "options": "loop"}
+    with pytest.raises(StepError, match="image: mount it on one node only"):
+        describe(tmp_path, **mirror("one", tmp_path), image=image)
+
+
 def test_inventory_skips_the_nfs_state_only_on_the_mirror_that_has_it(tmp_path, monkeypatch):
     monkeypatch.setattr(inventory, "read_host_exports", lambda skip: ())
     one, two = tmp_path / "one", tmp_path / "two"
