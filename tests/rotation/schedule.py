@@ -53,7 +53,16 @@ def _lab(*modules: str) -> tuple[str, ...]:
 
 _MIRROR_TESTS = _lab("mirror*", "concurrent_writers", "ec2_kernel", "encrypted", "nfs", "restore")
 _LAB_TESTS = _lab("disk", "fault_injectors", "image", "kernel_choice", "uml", "write_history")
-_MATRICES = ("tests/aws_faults/*", "tests/simulation/*", "tests/kits/*/test_faults.py")
+_MATRICES = (
+    "tests/aws_faults/*",
+    "tests/cli/test_repeated_commands.py",
+    "tests/doctor/test_iam_enforcement.py",
+    "tests/kits/*/test_faults.py",
+    "tests/kits/filesystem/test_real_mounts.py",
+    "tests/runtime/test_ranking.py",
+    "tests/runtime/test_supervisor.py",
+    "tests/simulation/*",
+)
 PARTS = (
     Part(
         "mirror",
@@ -76,7 +85,7 @@ PARTS = (
     Part(
         "ansible",
         Unit.PART,
-        tests=("tests/ansible/test_playbooks.py",),
+        tests=("tests/ansible/*",),
         # The version in galaxy.yml changes directly after each release.
         inputs=("ansible/*", "tests/ansible/*", "!ansible/galaxy.yml", "!*.md"),
         turn=2,
