@@ -53,6 +53,7 @@ def _lab(*modules: str) -> tuple[str, ...]:
 
 _MIRROR_TESTS = _lab("mirror*", "concurrent_writers", "ec2_kernel", "encrypted", "nfs", "restore")
 _LAB_TESTS = _lab("disk", "fault_injectors", "image", "kernel_choice", "uml", "write_history")
+_CONSOLE_ACCESS = ("guest_view", "login", "request_fuzzing", "secrets", "server", "sessions")
 _MATRICES = (
     "tests/aws_faults/*",
     "tests/cli/test_repeated_commands.py",
@@ -97,6 +98,19 @@ PARTS = (
             *(f"recovery_kits/{kit}/*.py" for kit in ("mysql", "mariadb", "databases")),
             *(f"tests/kits/databases/{name}.py" for name in ("conftest", "servers", "test_mysql")),
         ),
+    ),
+    Part(
+        "console",
+        Unit.FILE,
+        # The tests of who may see and do what run every day.
+        tests=("tests/console/*", *(f"!tests/console/test_{name}.py" for name in _CONSOLE_ACCESS)),
+        inputs=("agent/console/*",),
+    ),
+    Part(
+        "packages",
+        Unit.FILE,
+        tests=("tests/packaging/*", "!tests/packaging/test_upgrading.py"),
+        inputs=("packages/*", "systemd/*", "requirements/runtime.lock", "!packages/version.py"),
     ),
     Part("python", Unit.PART, inputs=("requirements/*.lock",), turn=2),
     Part("simulation", Unit.PART),  # The first 300 seeds run every day.

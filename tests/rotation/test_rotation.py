@@ -58,6 +58,7 @@ def test_function_with_few_cases_is_no_matrix():
     [
         "tests/cluster/failover/test_guardian.py",
         "tests/cluster/failover/test_quorum.py",
+        "tests/console/test_secrets.py",
         "tests/core/authority/test_arbiter.py",
         "tests/fencing/test_ec2.py",
         "tests/lab/test_data_path.py",
@@ -66,7 +67,7 @@ def test_function_with_few_cases_is_no_matrix():
         "tests/systemd/test_protect_application.py",
     ],
 )
-def test_quorum_fencing_and_data_path_never_rotate(path):
+def test_quorum_fencing_secrets_and_data_path_never_rotate(path):
     assert (PROJECT / path).exists()
     assert find_part(f"{path}::test_any[case]") is None
 
