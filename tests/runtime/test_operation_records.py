@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack
+from contextlib import ExitStack, asynccontextmanager
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -35,7 +35,7 @@ from agent.system.operation_record import (
     move_journal_path,
 )
 from tests.support.virtual_cluster import cluster_toml, simulate
-from tests.support.waiting import on_loop
+from tests.support.waiting import on_loop, until
 
 RECORD = OperationRecord(hierarchy="app", id="1", kind="restore", node="", user="root", command="kage")
 
@@ -144,7 +144,7 @@ class Node:
             protocol_version=self.versions.get,
             incarnation_of=lambda _peer: 1,
         )
-        config = SimpleNamespace(text=DEFINITION, resources={"unit": None})
+        config = SimpleNamespace(text=DEFINITION, resources={"unit": None}, cluster=Mock(nodes=tuple("abc")))
         rpc = Mock(call_all=self.call_all)
         self.records = OperationRecords(
             "b", cluster, lambda: config, rpc=rpc, state_dir=home, runtime_dir=home
@@ -412,3 +412,42 @@ async def test_only_ended_records_are_dropped_at_the_limit(node, monkeypatch):
     await node.receive(WITHHOLDING, *ended)
     assert node.records.list_open() == [WITHHOLDING]
     assert [node.records.find_own(record.hierarchy) for record in ended] == [None, ended[1]]
+
+
+@asynccontextmanager
+async def polling(node, monkeypatch):
+    """Poll without a delay, with peers that accept all records. Yield the peers called in each exchange."""
+
+    async def call_all(peers, _method, records, **_options):
+        exchanges.append(peers)
+        return dict.fromkeys(peers, records), {}
+
+    exchanges = []
+    monkeypatch.setattr("agent.runtime.operations.records.POLL_INTERVAL_S", 0)
+    node.records._rpc.call_all = call_all
+    task = asyncio.create_task(node.records.run())
+    try:
+        yield exchanges
+    finally:
+        task.cancel()
+
+
+@on_loop
+async def test_open_record_is_watched_for_a_kill_without_calls_to_informed_peers(node, monkeypatch):
+    async with polling(node, monkeypatch) as exchanges:
+        with hold_lock(node.home, ["app"], Holder(id=RECORD.id)):
+            assert await node.records.put(RECORD) == ""
+            exchanges.clear()
+            await until(lambda: len(exchanges) > 2)
+            assert exchanges[-1] == []
+        await until(lambda: [record.state for record in node.records.list_open()] == ["interrupted"])
+
+
+@on_loop
+async def test_peer_that_missed_the_end_of_a_record_is_informed_when_it_returns(node, monkeypatch):
+    node.peers["c"] = PeerStanding.LOST
+    async with polling(node, monkeypatch) as exchanges:
+        await node.records.abandon([RUNNING])
+        await until(lambda: len(exchanges) > 3)
+        node.peers["c"] = PeerStanding.ALIVE
+        await until(lambda: ["c"] in exchanges)

@@ -317,3 +317,34 @@ async def test_file_that_is_edited_after_the_commit_is_not_recorded_as_the_owner
     await node.staging.complete("app")
     assert node.files() == NEW | {"site": "mine"}
     assert list(node.readiness.history.adopt.call_args.args[1]) == node.paths("main")
+
+
+@on_loop
+async def test_link_is_not_installed_if_the_set_only_deletes_below_its_missing_target(node):
+    (node.owners_etc / "sites").mkdir()
+    (node.owners_etc / "site").unlink()
+    (node.owners_etc / "site").symlink_to("sites")
+    node.changes["sites/deleted"] = Change.OWNER
+    node.listing = replace(node.listing, covered=node.paths(*node.changes))
+    await node.poll()
+    assert node.files() == OLD
+    assert "the target of the link" in node.reason
+
+
+@on_loop
+async def test_installed_set_requests_a_readiness_check(node):
+    await node.poll()
+    node.readiness.check_soon.assert_called_once_with("app")
+
+
+@on_loop
+async def test_readiness_check_is_requested_once_when_a_set_is_held_and_once_when_that_ends(node):
+    conditions = node.context.conditions
+    conditions.get = lambda *_: conditions.set.call_args
+    node.listing = replace(node.listing, needed=node.paths("key"))
+    for changes, checks in ((node.changes | {"key": Change.OWNER}, 1), ({}, 2)):
+        node.changes = changes
+        node.listing = replace(node.listing, token=str(checks))
+        await node.poll()
+        await node.poll()
+        assert (bool(node.held), node.readiness.check_soon.call_count) == (bool(changes), checks)

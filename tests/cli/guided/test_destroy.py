@@ -9,10 +9,12 @@ from msgspec.structs import replace
 
 from agent.api.errors import Unreachable
 from agent.cli import exits
-from agent.cli.guided.unprotect import command, destruction, records
+from agent.cli.guided import units
+from agent.cli.guided.unprotect import archive, command, destruction, records
 from agent.cli.guided.unprotect.records import Handover
-from agent.services.hosts import removal
+from agent.services.hosts import removal, system
 from agent.services.hosts.messages import HostReport
+from recovery_kits.systemd import guard
 from tests.cli.guided.test_unprotect import RECEIPT, UNIT, hierarchy
 from tests.cli.guided.test_unprotect_command import SERVICE, STOPPED, scene
 
@@ -158,3 +160,20 @@ def test_former_standby_disables_the_units_of_a_returned_service_once(scene, his
         scene.text += hierarchy("app", unit=UNIT)
     assert destroy(scene, dry_run=True) == exits.OK
     assert ("former.service" in scene.out) == (history == "unfinished")
+
+
+def test_agent_is_durably_disabled_before_its_configuration_moves(scene, monkeypatch):
+    def run(program, *arguments):
+        if program == "sync" and arguments[-1] == str(guard.UNITS) and scene.config_file.exists():
+            durable[:] = scene.log
+        return scene.run_program(program, *arguments)
+
+    durable = []
+    monkeypatch.setattr(system, "run", run)
+    monkeypatch.setattr(units, "uses_systemd", lambda _: True)
+    monkeypatch.setattr(units, "systemctl", lambda *arguments: scene.log.append(" ".join(arguments)))
+    monkeypatch.setattr(archive, "UNITS", guard.UNITS)
+    scene.config = Mock(side_effect=Unreachable("the agent is not running"))
+    assert destroy(scene, this_node=True) == exits.OK, scene.err
+    assert has_left(scene)
+    assert "disable --now -- kagemusha.service" in durable

@@ -354,3 +354,13 @@ def test_stopped_hierarchy_is_restored_only_once_its_filesystem_is_in_service(sc
 def test_dry_run_stops_and_replaces_nothing(scene, storage, new_filesystem):
     assert storage.restore(dry_run=True, new_filesystem=new_filesystem) == exits.OK
     assert (scene.log, storage.is_erased, storage.rows) == ([], False, "current")
+
+
+def test_hierarchy_with_another_unfinished_operation_is_not_restored(scene, storage):
+    record = OperationRecord(
+        hierarchy="app", id="1", kind="protect", node="a", user="root", command="kage", state="running"
+    )
+    scene.operations = lambda: [record]
+    assert storage.restore() == exits.REFUSED
+    assert record.problem in scene.err
+    assert (scene.log, storage.rows) == ([], "current")

@@ -661,3 +661,16 @@ def test_hierarchy_with_an_unfinished_restore_is_not_returned(scene, owner):
     assert scene.unprotect() == exits.REFUSED
     assert record.problem in scene.err
     assert scene.log == []
+
+
+def test_other_owner_is_not_asked_to_run_a_plan_that_is_stale(scene):
+    def plan_during_a_stop(node, request):
+        if isinstance(request, Delegate):
+            scene.held = True
+        return Scene.host(scene, node, request)
+
+    scene.protect(unit=UNIT)
+    scene.owner, scene.delegated, scene.host = "b", remote_plan(done=False), plan_during_a_stop
+    assert scene.unprotect() == exits.REFUSED
+    assert "the active node of app has changed" in scene.err
+    assert scene.log == []

@@ -235,3 +235,18 @@ def test_copy_is_not_deleted_through_a_directory_that_others_can_enter(directory
     with pytest.raises(StepError, match="only root can enter"):
         data.discard([staged])
     assert data.staging_path(staged).exists()
+
+
+def test_old_entries_of_a_volume_are_durably_moved_before_their_directory_is_renamed(directory, monkeypatch):
+    def rename(source, target):
+        assert durable[-1:] == [before]
+        source.rename(target)
+
+    volume = stage(replace(directory, is_volume=True))
+    before, durable = contents(volume.target), []
+    partial = Path(volume.target, f"{data.BACKUP_SUFFIX}-partial")
+    monkeypatch.setattr(data, "_flush", lambda _: partial.exists() and durable.append(contents(partial)))
+    monkeypatch.setattr(data, "rename", rename)
+    data.install(volume)
+    assert contents(volume.target) == contents(volume.source)
+    assert list(map(contents, data.list_backups([volume]))) == [before]

@@ -237,3 +237,23 @@ def test_note_names_only_a_complete_backup_of_other_volumes():
 
 def test_first_backup_replaces_the_data_if_there_are_none_of_other_volumes():
     assert catalogue_of(described(1)).choose(replaces=True).id == "snap-1"
+
+
+def test_volumes_of_an_unrelated_mirror_do_not_hide_a_second_cluster_with_the_same_name():
+    unrelated = described(3, {MIRROR: "other", VOLUMES: "vol-z"}, VolumeId="vol-z")
+    catalogue = catalogue_of(copied(1, "vol-z"), copied(2), unrelated, from_cluster="tokyo")
+    with pytest.raises(SnapshotError, match="several clusters"):
+        catalogue.choose()
+
+
+@pytest.mark.parametrize(("state", "unknown"), [("completed", {"other"}), ("error", set())])
+def test_mirror_outside_the_configuration_is_reported_only_with_a_restorable_snapshot(state, unknown):
+    other = described(2, {MIRROR: "other", VOLUMES: "vol-z"}, VolumeId="vol-z", State=state)
+    assert catalogue_of(described(1), other).unknown_mirrors == unknown
+
+
+@pytest.mark.parametrize(("tags", "state"), [({SCHEDULED: "yes"}, "complete"), ({}, "incomplete")])
+def test_single_snapshot_of_an_earlier_release_had_all_mirrors_if_it_was_scheduled(tags, state):
+    log = described(1, {MIRROR: "log", VOLUMES: C}, VolumeId=C)
+    newest = catalogue_of(log, described(2, tags), extra=LOG).backups[0]
+    assert (newest.id, newest.state) == ("snap-2", state)
