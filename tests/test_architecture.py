@@ -91,6 +91,7 @@ ALLOWED = {
         "agent.api.transport",
         "agent.decoding",
         "agent.system.pem",
+        "agent.system.programs",
     ),
 }
 AGENT, COMPOSITION_ROOT = "agent.runtime.agent", "agent.daemon"

@@ -14,16 +14,21 @@ from agent.config.layout import find_tables, walk_tables
 from agent.config.resolve.resources import Kits
 from agent.config.schema import health_check
 from agent.config.schema.balancer_pools import is_named_member
-from agent.config.tables import RECORDS_SINCE
-from agent.config.toml.durations import DAYS_SINCE, has_days, to_portable
+from agent.config.toml.durations import has_days, to_portable
 from agent.config.toml.positions import show_key
 from agent.config.toml.reader import Parameter, parameters_of
 from agent.config.toml.values import Duration, item_type, unwrap
 from agent.core.effects import Kind
+from agent.core.protocol_version import (
+    DAYS_SINCE,
+    FIRST_CHECKED_VERSION,
+    HEALTH_CHECK_VERSION,
+    RECORDS_SINCE,
+    TCP_POOL_VERSION,
+    WILDCARD_HOSTS_VERSION,
+)
 from recovery_kits import registry
 
-_WILDCARD_HOSTS = 3  # `*.example.com` in the `hosts` of a rule.
-FIRST_CHECKED_VERSION = 3  # The additions of earlier versions are not checked.
 # The protocol version of each earlier release, by its major and minor number.
 RELEASED_VERSIONS: dict[tuple[int, ...], int] = {
     (0, 1): 1,
@@ -40,7 +45,7 @@ def find_additions(document: dict[str, Any], kits: Kits | None = None) -> dict[s
     found = dict[str, int]()
     for where, table, classes in walk_tables(document, registry.kits() if kits is None else kits):
         if health_check.HealthCheckTable in classes:
-            found[show_key(where)] = health_check.SINCE
+            found[show_key(where)] = HEALTH_CHECK_VERSION
         declared = (item for cls in classes for item in parameters_of(cls).items() if item[0] in table)
         for key, parameter in declared:
             if parameter.since:
@@ -61,8 +66,10 @@ def find_additions(document: dict[str, Any], kits: Kits | None = None) -> dict[s
     }
     for where, rule in find_tables(document, "rule.*"):
         if str(rule.get("answer")) in to_tcp:
-            found[f"a TCP pool in {show_key(where)}"] = 4
-        found |= {f'hosts = ["{host}"]': _WILDCARD_HOSTS for host in rule.get("hosts", ()) if "*" in host}
+            found[f"a TCP pool in {show_key(where)}"] = TCP_POOL_VERSION
+        found |= {
+            f'hosts = ["{host}"]': WILDCARD_HOSTS_VERSION for host in rule.get("hosts", ()) if "*" in host
+        }
     for _, destination in find_tables(document, "notify.*"):
         kinds = destination.get("notices", ())
         found |= {

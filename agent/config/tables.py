@@ -24,15 +24,14 @@ from agent.config.toml.host_port import HostPort
 from agent.config.toml.typed import MAX_BACKUP_INTERVAL_MS, MIN_BACKUP_INTERVAL_MS
 from agent.core.enums import OnAuthorityLost, OnShutdown, Quorum, Switchback
 from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits, Resource
+from agent.core.protocol_version import DEFAULTS_0_7_VERSION, DEFAULTS_SINCE, RECORDS_SINCE
 
 MAX_KEPT_BACKUPS = 3_000  # Every pass of the schedule lists all of them.
 # The values of a hierarchy's `defaults`, and the protocol version that introduced the key.
 ORIGINAL_DEFAULTS: Final = "0.5"
 RECOMMENDED_DEFAULTS: Final = "0.7"
-DEFAULTS_SINCE = 6
 # The protocol version that introduced each later value. A value includes what the earlier ones change.
-DEFAULTS_VERSIONS: Final = {"0.6": DEFAULTS_SINCE, RECOMMENDED_DEFAULTS: 7}
-RECORDS_SINCE = 5  # The protocol version that introduced the keys of `agent.config.records`.
+DEFAULTS_VERSIONS: Final = {"0.6": DEFAULTS_SINCE, RECOMMENDED_DEFAULTS: DEFAULTS_0_7_VERSION}
 
 Preset = Literal["fast", "balanced", "conservative"]
 # The interval is about an eighth of dead_after, so a few dropped heartbeats do not cause a failover.

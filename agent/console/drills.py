@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from asyncio.subprocess import PIPE
 from pathlib import Path
 
 from agent.api.reports import AnswerReport, DrillReport, PlanWanted
 from agent.decoding import decode_json
-
-KAGE_COMMAND = (sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "agent.cli.main")
+from agent.system.programs import KAGE_COMMAND
 
 
 class DrillRunner:

@@ -77,6 +77,25 @@ CAMPAIGN_ROUNDS_VERSION = 4  # the first version whose turns grow with the hiera
 GENERATION_VERSION = 6  # the first version that records generations in registers (`policy.generations`)
 RESTART_VERSION = 4  # the first version with the command `Restart`
 START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)
+HISTORY_VERSION = 6  # the first version that keeps a history of compared files
+COMPARISON_VERSION = 4  # the first version that compares directories and packages, and copies files
+SELINUX_VERSION = 6  # the first version that compares SELinux
+ESSENTIALS_VERSION = 6  # the first version that has the RPCs of `agent.runtime.essentials`
+SURVEY_VERSION = 5  # the first version that compares all of /etc
+SEARCH_VERSION = 6  # the first version that has the RPCs of `agent.services.config_files.search`
+HOST_REQUEST_VERSION = 4  # the first version that has host requests and start guards
+RESTORE_MARKER_VERSION = 5  # the first version that obeys the marker of an unfinished restore
+OPERATION_VERSION = 6  # the first version that has the records of guided operations
+DATA_CHECK_SINCE = 6  # the first version that rejects a change that separates a service from its data
+FINE_BITMAP_VERSION = 5  # the first version that reads the fine bitmap of a mirror
+DAYS_SINCE = 6  # the first version that reads the unit "d" in a configuration file
+DEFAULTS_SINCE = 6  # the first version that reads the key `defaults`
+DEFAULTS_0_7_VERSION = 7  # the first version that reads `defaults = "0.7"`
+RECORDS_SINCE = 5  # the first version that reads the keys of `agent.config.records`
+HEALTH_CHECK_VERSION = 3  # the first version that reads the table `health_check` of a resource
+WILDCARD_HOSTS_VERSION = 3  # the first version that reads `*.example.com` in the `hosts` of a rule
+TCP_POOL_VERSION = 4  # the first version that reads a balancer's TCP pools
+FIRST_CHECKED_VERSION = 3  # Additions to the configuration are checked from this version on.
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.

@@ -15,7 +15,6 @@ import asyncio
 import logging
 import math
 import os
-import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -33,6 +32,7 @@ from agent.core.phrases import Text, message
 from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
 from agent.system.backup_view import Backup, BackupState
+from agent.system.programs import PYTHON_MODULE
 from recovery_kits.contract import CommandFailed
 from recovery_kits.sdk.results import last_lines
 
@@ -44,7 +44,6 @@ RETRY_S, BUSY_S, IDLE_S = 30.0, 300.0, 3_600.0  # Between passes: after a first 
 PASS_TIMEOUT_S, TEST_TIMEOUT_S = 600.0, 7 * 3_600.0  # A test ends by itself after six hours.
 CLOCK_SKEW_S = 60.0  # between this node and EC2
 _STORAGE_KITS = frozenset({"filesystem", "lvm"})  # They lie between a mirror and its application.
-_PYTHON = (sys.executable, "-I" if sys.flags.isolated else "-P", "-m")
 
 _log = logging.getLogger(__name__)
 
@@ -291,7 +290,8 @@ class BackupSchedule:
         environment = {key: value for key, value in os.environ.items() if key != "NOTIFY_SOCKET"}
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._run_program(*_PYTHON, module, *map(str, arguments), env=environment), ""
+                argv = (*PYTHON_MODULE, module, *map(str, arguments))
+                return await self._run_program(*argv, env=environment), ""
         except CommandFailed as error:
             return "", last_lines(error.output) or str(error)
         except OSError as error:  # This includes the timeout.

@@ -26,6 +26,7 @@ from agent.core.effects import Kind
 from agent.core.ids import HierarchyId
 from agent.core.messages import BringInService
 from agent.core.phrases import message
+from agent.core.protocol_version import OPERATION_VERSION
 from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
 from agent.runtime.operations.gate import RECHECK_TIMEOUT_S
@@ -36,7 +37,7 @@ from agent.system import file_labels
 from agent.system.blocking import DiskRunner
 from agent.system.instance_lock import is_locked
 from agent.system.operation_lock import LockHeldError
-from agent.system.operation_record import ADD_DIRECTORY, FIRST_VERSION, OperationRecord
+from agent.system.operation_record import ADD_DIRECTORY, OperationRecord
 
 INTERVAL_S = 10.0  # A journal must be found twice in a row, because systemd repeats a command that is killed.
 IDLE_INTERVAL_S = 30.0  # Applies while there is no journal, because each check starts a thread.
@@ -158,7 +159,7 @@ class UnfinishedCommands:
             return
         owner = context.cluster.owner_of(name)
         # An older agent has started the units, so a move would hide what they have written.
-        if owner not in context.cluster.alive_peers() or context.protocol_version < FIRST_VERSION:
+        if owner not in context.cluster.alive_peers() or context.protocol_version < OPERATION_VERSION:
             return
         silent = await records.synchronize(RECHECK_TIMEOUT_S)  # The run may have been abandoned elsewhere.
         if not silent and record in records.list_open(name):

@@ -6,4 +6,3 @@ Each is the name of an option of `kage config`, and a value of the API's query p
 DETACH_DATA = "detach-data"
 USE_OUTDATED_MIRROR = "use-outdated-mirror"
 DATA_OVERRIDES = (DETACH_DATA, USE_OUTDATED_MIRROR)
-DATA_CHECK_SINCE = 6  # The first protocol version whose agents reject such a change.

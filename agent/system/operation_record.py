@@ -7,7 +7,6 @@ from pathlib import Path
 
 import msgspec
 
-FIRST_VERSION = 6  # The first protocol version whose agents have these records.
 PROTECT = "protect"
 ADD_DIRECTORY = "add-directory"
 UNPROTECT = "unprotect"  # `kage cluster destroy` has one such record for each hierarchy.

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from agent.config.additions import FIRST_CHECKED_VERSION
 from agent.config.schema import health_check
-from agent.config.tables import RECORDS_SINCE
 from agent.config.toml.reader import parameters_of
 from agent.core.effects import Kind
-from agent.core.protocol_version import KEY_ALIASES
+from agent.core.protocol_version import (
+    FIRST_CHECKED_VERSION,
+    HEALTH_CHECK_VERSION,
+    KEY_ALIASES,
+    RECORDS_SINCE,
+)
 from packages.version import VERSION
 from tests.released.checkout import VERSIONS, recorded
 from tests.released.recorders.syntax import declared_tables
@@ -46,7 +49,7 @@ def _settings() -> Iterator[tuple[int, str, str]]:
                 yield parameter.since, _place(table), f"`{key}`"
             for value, since in parameter.values_since:
                 yield since, _place(table), f'`{key} = "{value}"`'
-    yield health_check.SINCE, _place("resource"), f"`{health_check.KEY}`"
+    yield HEALTH_CHECK_VERSION, _place("resource"), f"`{health_check.KEY}`"
     yield RECORDS_SINCE, _place("unprotected.*"), "The whole table"
     for kind in Kind:
         if kind.since >= FIRST_CHECKED_VERSION:

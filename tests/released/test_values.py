@@ -13,9 +13,9 @@ import pytest
 from agent.cli.parser import parse_arguments
 from agent.config.forms import Form, FormRequest
 from agent.config.load import parse
-from agent.config.toml.durations import DAYS_SINCE
 from agent.config.toml.editor import TomlEditor
 from agent.config.toml.exports import normalize_export_option
+from agent.core.protocol_version import DAYS_SINCE
 from recovery_kits.registry import kits
 from tests.config.kit_examples import load_example
 from tests.config.typing_habits import retype

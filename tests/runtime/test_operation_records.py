@@ -24,16 +24,11 @@ from agent.core.messages import (
     TakeOutOfService,
     TrustReplica,
 )
+from agent.core.protocol_version import OPERATION_VERSION
 from agent.runtime.operations.gate import OperationGate
 from agent.runtime.operations.records import OperationRecords
 from agent.system.operation_lock import Holder, hold_lock
-from agent.system.operation_record import (
-    FIRST_VERSION,
-    REQUESTER,
-    OperationRecord,
-    Reformat,
-    move_journal_path,
-)
+from agent.system.operation_record import REQUESTER, OperationRecord, Reformat, move_journal_path
 from tests.support.virtual_cluster import cluster_toml, simulate
 from tests.support.waiting import on_loop, until
 
@@ -133,7 +128,7 @@ class Node:
         self.home = home
         self.register = Register(hierarchy="app", owner="a")
         self.peers = dict.fromkeys("ac", PeerStanding.ALIVE)
-        self.versions = dict.fromkeys("ac", FIRST_VERSION)
+        self.versions = dict.fromkeys("ac", OPERATION_VERSION)
         self.silent = set()
         self.remote = []  # The records that the peers send.
         cluster = SimpleNamespace(
@@ -361,7 +356,7 @@ async def test_refused_run_leaves_the_record_of_an_interrupted_one_on_its_node_i
     assert node.records.list_open() == [unfinished]
 
 
-@pytest.mark.parametrize(("version", "begins"), [(FIRST_VERSION, False), (FIRST_VERSION - 1, True)])
+@pytest.mark.parametrize(("version", "begins"), [(OPERATION_VERSION, False), (OPERATION_VERSION - 1, True)])
 @on_loop
 async def test_run_needs_the_confirmation_of_each_live_peer_that_has_records(node, version, begins):
     node.silent.add("c")

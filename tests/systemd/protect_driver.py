@@ -83,11 +83,13 @@ if __name__ == "__main__":
     if hasattr(Cluster, "change_host"):  # The driver also runs the code of 0.3.0.
         from agent.cli.guided.unprotect.inventory import Inventory
         from agent.services.hosts import messages, system
+        from agent.system import programs
 
         patch.object(
             Inventory, "_is_on_mirror", lambda _, tag: tag.endswith(("-mirror", "-filesystem"))
         ).start()
-        patch.object(system, "kage_command", lambda: [sys.executable, __file__, repetition_fault]).start()
+        home = programs if hasattr(programs, "kage_command") else system  # It moved after 0.6.0.
+        patch.object(home, "kage_command", lambda: [sys.executable, __file__, repetition_fault]).start()
         patch.object(system, "run", with_fault(system.run, messages.HostError, fault)).start()
         patch.object(Cluster, "change_host", with_fault(Cluster.change_host, RejectedError, fault)).start()
     if "WITH_NEWER_AGENT" in os.environ:

@@ -19,6 +19,7 @@ from agent.api.views.facade import Facade
 from agent.config.toml.spelling import trim
 from agent.core.ids import NodeId
 from agent.core.phrases import message
+from agent.core.protocol_version import OPERATION_VERSION
 from agent.services.hosts.messages import (
     ConfirmPlan,
     HostReport,
@@ -29,7 +30,6 @@ from agent.services.hosts.messages import (
     Unprotect,
 )
 from agent.services.hosts.service import HostService
-from agent.system.operation_record import FIRST_VERSION
 from agent.system.run_record import Failure
 
 _PLAN_HINT = 'send {"node": "NODE", "command": {"verb": "protect", "units": ["UNIT"]}}'
@@ -121,7 +121,8 @@ class ProtectionEndpoints:
         """Return a failure for each field that the node of a request would not understand."""
         if not (isinstance(body.command, Protect) and (fields := body.command.later_fields)):
             return []
-        if (await self._hosts.protocol_versions()).get(NodeId(body.node), FIRST_VERSION) >= FIRST_VERSION:
+        versions = await self._hosts.protocol_versions()
+        if versions.get(NodeId(body.node), OPERATION_VERSION) >= OPERATION_VERSION:
             return []
         return [describe_mistake(field, message("mistake-older-node", node=body.node)) for field in fields]
 

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from agent.api.analysis.timeline_svg import Bar, ChartRow, draw_chart
 from agent.api.reports import DrilledHierarchy, DrillReport, DrillsReport, DrillWanted
-from agent.api.views.events import drill_notices, format_seconds
+from agent.api.views.events import drill_notices
+from agent.core.durations import format_measured_ms
 from agent.core.effects import Notice
 from agent.core.ids import NodeId
 from agent.decoding import decode_json
@@ -90,7 +91,7 @@ def drill_chart(report: DrillReport) -> str:
     """Render a drill report as an SVG Gantt chart, with each step's planned bar above its measured bar."""
     rows = [row for hierarchy in report.hierarchies for row in _rows(hierarchy)]
     at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(report.start_time))
-    client = "" if report.client_out_ms is None else format_seconds(report.client_out_ms)
+    client = "" if report.client_out_ms is None else format_measured_ms(report.client_out_ms)
     subtitles = (
         f"Run at {at} on {report.node}, requested by {report.user or 'an operator'}.",
         client and f"The test client received no response for {client}.",
@@ -112,9 +113,8 @@ def _rows(drilled: DrilledHierarchy) -> list[ChartRow]:
         )
     for step in timeline.steps if timeline is not None else ():
         bars.setdefault(step.name, []).append(Bar(step.start_ms, step.length_ms))
-    compared = (
-        f"out of service for {format_seconds(drilled.out_ms)} (predicted: {format_seconds(planned.out_ms)})"
-    )
+    predicted = format_measured_ms(planned.out_ms)
+    compared = f"out of service for {format_measured_ms(drilled.out_ms)} (predicted: {predicted})"
     heading = f"{drilled.text}: {compared}"
     return [
         ChartRow(heading[:MAX_HEADING_LENGTH]),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator, Mapping, Sequence
 
 from agent.api.reports import DrillReport, EventView, SourceView
+from agent.core.durations import format_measured_ms
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.phrases import message
@@ -71,19 +72,14 @@ def drill_notices(report: DrillReport, at: Instant) -> Iterator[Notice]:
             message("about", what=subject, why=result.text),
             message(
                 "drill-measured",
-                out=format_seconds(result.out_ms),
-                planned=format_seconds(result.planned.out_ms),
+                out=format_measured_ms(result.out_ms),
+                planned=format_measured_ms(result.planned.out_ms),
             ),
         ]
         if report.client_out_ms is not None:
-            clauses.append(message("drill-client", out=format_seconds(report.client_out_ms)))
+            clauses.append(message("drill-client", out=format_measured_ms(report.client_out_ms)))
         if result.returned:
             clauses.append(message("drill-not-back", why=result.returned))
         severity = Severity.INFO if result.reached and not result.returned else Severity.WARNING
         text, name = message("clauses", clauses=clauses), HierarchyId(result.planned.hierarchy)
         yield notify(at, Kind.DRILL, severity, text, hierarchy=name, took_ms=result.out_ms).notice
-
-
-def format_seconds(ms: int) -> str:
-    """Format a duration in milliseconds as seconds with one decimal, such as "1.5 s"."""
-    return f"{ms / 1_000:.1f} s"

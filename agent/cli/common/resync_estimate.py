@@ -11,7 +11,8 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.aws import AwsError, AwsSession
 from agent.cli.ui.sentences import Sentence
-from agent.cli.ui.units import format_bytes, format_seconds
+from agent.cli.ui.units import format_bytes
+from agent.core.durations import format_seconds
 from agent.core.phrases import Text, message
 from agent.system.manual import page
 from recovery_kits.linux.disks import ebs_volume_id

@@ -12,7 +12,6 @@ import fcntl
 import os
 import shutil
 import signal
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -22,7 +21,6 @@ import psutil
 _PR_SET_CHILD_SUBREAPER = 36  # From linux/prctl.h.
 _KILL_TIMEOUT_S = 30.0
 # The command that runs a module with this process's interpreter, ignoring the current directory.
-PYTHON_MODULE = (sys.executable, "-I" if sys.flags.isolated else "-P", "-m")
 
 
 def adopt_orphans() -> None:

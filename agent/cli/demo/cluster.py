@@ -17,6 +17,7 @@ from agent.cli.common.demo_files import LOG_FILE, POWER_SWITCH
 from agent.cli.demo import cleanup, layout, service
 from agent.cli.demo.layout import NODES, DemoError
 from agent.console.ports import HOST, PORT_VARIABLE
+from agent.system.programs import PYTHON_MODULE
 
 WAIT_TIMEOUT_S = 300.0  # This is generous, because a slow host must not fail the demo.
 _POLL_INTERVAL_S = 0.1
@@ -47,7 +48,7 @@ class Cluster:
         with (home / LOG_FILE).open("ab") as log, ExitStack() as held:
             held.callback(os.close, lock)
             self._hosts[node] = subprocess.Popen(
-                (*cleanup.PYTHON_MODULE, "agent.cli.demo.host", str(home), str(lock), *console),
+                (*PYTHON_MODULE, "agent.cli.demo.host", str(home), str(lock), *console),
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,

@@ -6,19 +6,16 @@ import os
 import shlex
 import shutil
 import subprocess
-import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 
 from agent.cli import exits
 from agent.cli.common.demo_files import POWER_SWITCH
 from agent.cli.demo import service
-from agent.cli.demo.cleanup import PYTHON_MODULE
 from agent.cli.demo.client import INTERVAL_S, Client
 from agent.cli.demo.cluster import WAIT_TIMEOUT_S, Cluster, running_cluster
 from agent.cli.demo.layout import HIERARCHY, NODES, DemoError
@@ -26,6 +23,7 @@ from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.console.ports import HOST
 from agent.decoding import decode_json
 from agent.system import syscalls
+from agent.system.programs import KAGE_COMMAND, kage_command
 from recovery_kits.linux.sockets import conflicting_listeners
 
 USUAL_OUTAGE_S = 3.5  # The default preset waits 2.1 s, and the service starts in well under a second.
@@ -163,7 +161,7 @@ def _keep_running(cluster: Cluster, summary: Summary, *, json: bool) -> None:
 
 def _format_instructions(cluster: Cluster, owner: str, standby: str, link: str | None) -> str:
     exports = [f"  export {name}={shlex.quote(value)}" for name, value in cluster.variables(standby).items()]
-    switch, kage = shlex.quote(str(cluster.directory / owner / POWER_SWITCH)), _kage_command()
+    switch, kage = shlex.quote(str(cluster.directory / owner / POWER_SWITCH)), _format_kage()
     (third,) = set(NODES) - {owner, standby}
     lines = [
         "\nAll three nodes are running again. In another terminal, try:\n",
@@ -182,14 +180,13 @@ def _format_instructions(cluster: Cluster, owner: str, standby: str, link: str |
     return "\n".join(lines)
 
 
-def _kage_command() -> str:
+def _format_kage() -> str:
     """Return the command that runs this installation's `kage` in another terminal."""
-    program = Path(sys.argv[0]).absolute()
-    if program.name != "kage":
-        return shlex.join((*PYTHON_MODULE, "agent.cli.main"))
+    command = kage_command()
+    found = shutil.which("kage")
     # Another terminal does not have this one's virtual environment on its PATH.
-    is_on_path = shutil.which("kage") == str(program) and "VIRTUAL_ENV" not in os.environ
-    return "kage" if is_on_path else shlex.quote(str(program))
+    is_on_path = found and [os.path.realpath(found)] == command and "VIRTUAL_ENV" not in os.environ
+    return "kage" if is_on_path else shlex.join(command)
 
 
 def _console_link(cluster: Cluster, node: str) -> str:
@@ -197,7 +194,7 @@ def _console_link(cluster: Cluster, node: str) -> str:
     assert cluster.console_port is not None
     port = cluster.console_port + NODES.index(node)
     cluster.wait_for("the web console listens", lambda: conflicting_listeners(HOST, port))
-    argv = (*PYTHON_MODULE, "agent.cli.main", "console", "--json")
+    argv = (*KAGE_COMMAND, "console", "--json")
     try:
         result = subprocess.run(
             argv, env=cluster.environment(node), capture_output=True, timeout=WAIT_TIMEOUT_S, check=True

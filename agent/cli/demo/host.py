@@ -21,6 +21,7 @@ from pathlib import Path
 
 from agent.cli.common.demo_files import POWER_SWITCH
 from agent.cli.demo import cleanup
+from agent.system.programs import PYTHON_MODULE
 
 _POLL_INTERVAL_S = 0.25
 _MAX_FAILURES = 3  # The host gives up after this many consecutive failures of a program.
@@ -72,7 +73,7 @@ class Host:
                 self._start(arguments)
 
     def _start(self, arguments: tuple[str, ...]) -> None:
-        argv = (*cleanup.PYTHON_MODULE, *arguments)
+        argv = (*PYTHON_MODULE, *arguments)
         self._running[os.posix_spawn(argv[0], argv, os.environ)] = (arguments, time.monotonic())
 
 

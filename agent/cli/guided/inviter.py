@@ -53,6 +53,7 @@ from agent.decoding import decode_json
 from agent.system.addresses import is_local
 from agent.system.atomic_file import replace_file
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
+from agent.system.programs import PYTHON_MODULE
 from recovery_kits.registry import kits
 
 VALID_S = 3_600
@@ -101,7 +102,7 @@ def start_offer(options: Namespace, port: int) -> None:
     replace_file(runtime_dir / OFFER_FILE, msgspec.json.encode(offer))
     with (runtime_dir / OFFER_FILE).open("rb") as file, (runtime_dir / LOG_FILE).open("wb") as log:
         fcntl.flock(file, fcntl.LOCK_EX)
-        argv = [sys.executable, "-P", "-m", __name__]
+        argv = [*PYTHON_MODULE, __name__]
         subprocess.Popen(argv, stdin=file, stdout=log, stderr=log, cwd="/", start_new_session=True)
 
 

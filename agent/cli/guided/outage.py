@@ -25,6 +25,7 @@ from agent.cli.guided.steps import StepError
 from agent.cli.ui.terminal import ProgressLine, print_error, print_line
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
+from agent.system import programs
 from agent.system.operation_lock import EVERYTHING, find_holders
 from agent.system.operation_record import REQUESTER
 from agent.system.run_record import RECORD_VARIABLE
@@ -62,7 +63,7 @@ class Outage(ExitStack):
             Path(path).absolute() for path in (self._options.socket, self._options.state_dir)
         )
         paths = (f"--socket={socket}", f"--state-dir={state_dir}")
-        command = shlex.join((*system.kage_command(), *self._arguments, *paths, "--yes"))
+        command = shlex.join((*programs.kage_command(), *self._arguments, *paths, "--yes"))
         script = f"(flock 0 <{lock.name} && rm {lock.name}) 2>/dev/null && exec {command} || true"
         reporting = [name for name in (RECORD_VARIABLE, PROGRESS_VARIABLE) if name in os.environ]
         record_repetition(f"{Path(lock.name).name}.service")

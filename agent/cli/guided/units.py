@@ -8,7 +8,6 @@ Invariants:
 from __future__ import annotations
 
 import shlex
-import sys
 from argparse import Namespace
 from functools import partial
 from importlib import metadata
@@ -22,6 +21,7 @@ from agent.cli.parser import CONFIG, SOCKET, STATE_DIR
 from agent.config.model import Config
 from agent.system import file_labels
 from agent.system.atomic_file import replace_file
+from agent.system.programs import kage_command
 
 AGENT_UNIT, SOFTDOG_UNIT = "kagemusha.service", "kagemusha-softdog.service"
 SYSTEMD_MARKER = Path("/run/systemd/system")  # See sd_booted(3).
@@ -85,14 +85,6 @@ def agent_step() -> Step:
 def is_agent_active() -> bool:
     """Return whether the agent's unit is running, starting or stopping."""
     return host.is_running(AGENT_UNIT)
-
-
-def kage_command() -> list[str]:
-    """Return the command that runs this installation of `kage`."""
-    program = Path(sys.argv[0])
-    if program.name == "kage" and program.is_file():
-        return [str(program.resolve())]
-    return [sys.executable, "-P", "-m", "agent.cli.main"]
 
 
 def render_units(command: list[str]) -> dict[Path, str]:

@@ -6,6 +6,8 @@ import time
 
 import msgspec
 
+from agent.core.durations import format_measured_ms
+
 
 class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one run of the write probe."""
@@ -80,4 +82,4 @@ def _outage(measurement: Measurement | None) -> str:
 
 
 def _seconds(ms: int | None) -> str:
-    return "-" if ms is None else f"{ms / 1_000:.1f} s"
+    return "-" if ms is None else format_measured_ms(ms)

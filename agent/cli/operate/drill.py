@@ -48,6 +48,7 @@ from agent.cli.operate.port_probe import PortProbe
 from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import confirm_by_typing, describe_refusal, print_error, print_json
+from agent.core.durations import format_measured_ms
 
 # Query the history from this long before the drill, because the outage of a lost node is dated from its
 # last heartbeat.
@@ -339,9 +340,8 @@ def drill_page(report: DrillReport, *, width: int, bar: str) -> Page:
     page: list[Grid | Row] = []
     for result in report.hierarchies:
         style = "green" if result.reached else "bold red"
-        compared = (
-            f"  out of service for {_seconds(result.out_ms)}, predicted {_seconds(result.planned.out_ms)}"
-        )
+        predicted = format_measured_ms(result.planned.out_ms)
+        compared = f"  out of service for {format_measured_ms(result.out_ms)}, predicted {predicted}"
         page += [Row(), Row((Cell(result.text, style), Cell(compared, "bold")))]
         if result.timeline is not None:
             page.append(bar_chart(result.timeline.steps, result.timeline.total_ms, width=width, bar=bar))
@@ -351,7 +351,9 @@ def drill_page(report: DrillReport, *, width: int, bar: str) -> Page:
     if report.client_out_ms is not None:
         page += [
             Row(),
-            Row((Cell(f"The test client could not connect for {_seconds(report.client_out_ms)}."),)),
+            Row(
+                (Cell(f"The test client could not connect for {format_measured_ms(report.client_out_ms)}."),)
+            ),
         ]
     if report.picture:
         page += [Row(), Row((Cell(f"Timeline chart: {report.picture}"),))]
@@ -376,7 +378,9 @@ def reports_page(report: DrillsReport) -> Page:
     for drill in report.drills:
         started = time.strftime("%Y-%m-%d %H:%M", time.localtime(drill.start_time))
         for result in drill.hierarchies:
-            compared = f"{_seconds(result.out_ms)}, predicted {_seconds(result.planned.out_ms)}"
+            compared = (
+                f"{format_measured_ms(result.out_ms)}, predicted {format_measured_ms(result.planned.out_ms)}"
+            )
             rows.append(
                 (
                     Cell(started),
@@ -389,7 +393,3 @@ def reports_page(report: DrillsReport) -> Page:
         return [Row((Cell("No drills have been run yet.", "dim"),))]
     titles = ("STARTED", "DRILL", "OUT OF SERVICE", "CHART")
     return [Grid([[Cell(title, "dim") for title in titles], *rows])]
-
-
-def _seconds(ms: int) -> str:
-    return f"{ms / 1_000:.1f} s"

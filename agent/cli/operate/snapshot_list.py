@@ -17,9 +17,9 @@ from agent.cli.operate.snapshot_retention import REASONS, Retention
 from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, open_session
 from agent.cli.ui.screen import Cell, Grid, Row, Screen
 from agent.cli.ui.terminal import print_error, print_json
-from agent.cli.ui.units import format_seconds
 from agent.config.errors import ConfigError
 from agent.config.model import Config
+from agent.core.durations import format_seconds
 from agent.core.ids import HierarchyId
 from agent.services.backups import Step
 from agent.system.backup_view import Backup

@@ -23,7 +23,8 @@ from agent.cli.common.kills import KillReporter
 from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
 from agent.core import legacy_text
-from agent.system.data_overrides import DATA_CHECK_SINCE, DATA_OVERRIDES, DETACH_DATA
+from agent.core.protocol_version import DATA_CHECK_SINCE
+from agent.system.data_overrides import DATA_OVERRIDES, DETACH_DATA
 from agent.system.text import sanitize
 
 POLL_INTERVAL_S = 0.5

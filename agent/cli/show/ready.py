@@ -15,7 +15,8 @@ from agent.cli import exits
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.ui.screen import Cell, Page, Row, Screen
 from agent.cli.ui.terminal import print_error, print_json, print_line
-from agent.cli.ui.units import format_resync_progress, format_seconds
+from agent.cli.ui.units import format_resync_progress
+from agent.core.durations import format_seconds
 from agent.system.service_view import ServiceView
 
 POLL_INTERVAL_S = 2.0

@@ -13,9 +13,9 @@ from agent.cli.common.history_options import warn_about_gaps
 from agent.cli.ui.health import health_rows, state_name, state_style
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import print_error, print_json
+from agent.core.durations import format_length
 
 STYLES = {"failure": "bold red", "unknown": "yellow", "planned": ""}
-_UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
 
 
 def show_report(options: Namespace) -> int:
@@ -73,18 +73,6 @@ def _row(span: SpanView) -> tuple[Cell, ...]:
         Cell(span.kind, STYLES[span.kind]),
         Cell(span.why),
     )
-
-
-def format_length(length_s: float) -> str:
-    """Format a duration in its two largest units, such as "2.3 s", "4 min 10 s" or "3 d 2 h"."""
-    if length_s < 60:
-        return f"{length_s:.1f} s"
-    remaining_s, parts = round(length_s), list[str]()
-    for unit, unit_s in (*_UNITS, ("s", 1)):
-        count, remaining_s = divmod(remaining_s, unit_s)
-        if count or parts:
-            parts.append(f"{count} {unit}" if count else "")
-    return " ".join(filter(None, parts[:2]))
 
 
 def _month_range(text: str) -> tuple[float, float]:

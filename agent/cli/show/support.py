@@ -14,7 +14,6 @@ import os
 import platform
 import shutil
 import socket
-import sys
 import time
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -37,6 +36,7 @@ from agent.system import syscalls
 from agent.system.atomic_file import create_file
 from agent.system.blocking import BlockingRunner, shielded
 from agent.system.child import Child
+from agent.system.programs import KAGE_COMMAND
 from agent.system.spawner import Lane, spawn
 from agent.system.text import one_line
 
@@ -156,10 +156,9 @@ def _collectors(options: Namespace, disk: BlockingRunner) -> Iterator[tuple[str,
         journal = state / "journal" / f"journal-{number}.jsonl"
         if number == 0 or os.access(journal, os.F_OK):
             yield journal.name, partial(disk.run, partial(_read, journal, MAX_FILE_BYTES))
-    python = (sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "agent.cli.main")
     path_options = ("--config", str(options.config.absolute()), "--socket", str(options.socket.absolute()))
     for name, arguments in REPORTS.items():
-        yield name, partial(_capture_output, *python, *arguments, *path_options)
+        yield name, partial(_capture_output, *KAGE_COMMAND, *arguments, *path_options)
     for name, program in PROGRAMS.items():
         yield name, partial(_capture_output, *program)
 

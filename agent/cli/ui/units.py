@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from agent.api.reports.mirrors import LegDetails
+from agent.core.durations import format_seconds
 
 
 def format_bytes(count: float) -> str:
@@ -13,15 +14,6 @@ def format_bytes(count: float) -> str:
             break
         size, unit = size / 1_024, larger
     return f"{size:.0f} {unit}" if unit == "B" or size >= 100 else f"{size:.1f} {unit}"
-
-
-def format_seconds(seconds: float) -> str:
-    """Format a duration approximately, in a single unit, such as "0.8 s", "62 s", "8 min" or "3 h"."""
-    if seconds < 10:
-        return f"{seconds:.1f} s"
-    if seconds < 120:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7_200 else f"{seconds / 3_600:.0f} h"
 
 
 def format_resync_progress(leg: LegDetails) -> str:

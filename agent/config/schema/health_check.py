@@ -21,7 +21,6 @@ from agent.config.toml.values import show
 
 # A kit's parameters are Python identifiers, so the hyphen rules out a collision with any of them.
 KEY = "health-check"
-SINCE = 3  # The protocol version that introduced the table, which is not a field of `ResourceTable`.
 TRACK_KIT = "track"  # The kit whose health check runs on every node and determines the node's eligibility.
 
 _LABEL = "[A-Za-z0-9_-]{1,63}"  # TLS cannot send a name that has an empty or a longer label.

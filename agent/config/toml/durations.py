@@ -6,7 +6,6 @@ import re
 from typing import Final
 
 DAY_MS = 86_400_000
-DAYS_SINCE = 6  # The protocol version whose agents read the unit "d" in a file.
 
 # The units that every release reads, ordered from the largest to the smallest.
 _UNIT_MS = {"h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1}

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from agent.core.admin import restart
 from agent.core.authority.forced_quorum import way_out
 from agent.core.context import NodeContext
+from agent.core.durations import format_wait_ms
 from agent.core.effects import Effect, Kind, Send, Severity, notify
 from agent.core.enums import Fencing, PeerStanding, Phase, Quorum, Reason, ResourceState, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId, RequestId, later
@@ -459,7 +460,7 @@ def _maintain(context: NodeContext, command: Maintain) -> Decision:
     reason = f": {record.why}" if record.why else ""
     stopped = " and is out of service during that time" if record.stops else ""
     text = (
-        f"{subject} is in maintenance for {maintenance.format_duration(record.until_ms - record.since_ms)}"
+        f"{subject} is in maintenance for {format_wait_ms(record.until_ms - record.since_ms)}"
         f"{stopped}{reason}"
     )
     return _accept(text, effects)

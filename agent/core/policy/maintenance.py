@@ -197,11 +197,3 @@ def _recheck_resources(machine: HierarchyMachine, at: Instant) -> None:
         elif resource.failed_why and resource.running is None:
             resource.activity, resource.needs_recovery = Activity.ACTIVE, False
         machine.recheck(spec.tag, at)
-
-
-def format_duration(ms: int) -> str:
-    """Format a duration as "2 h 30 min" or "12 s". Durations of a minute or more are rounded to minutes."""
-    if ms < 60_000:
-        return f"{max(1, round(ms / 1_000))} s"
-    hours, minutes = divmod(round(ms / 60_000), 60)
-    return " ".join([*([f"{hours} h"] if hours else []), *([f"{minutes} min"] if minutes else [])])

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from agent.core.context import NodeContext
+from agent.core.durations import format_wait_ms
 from agent.core.enums import PeerStanding
 from agent.core.ids import Instant, NodeId, later
 from agent.core.policy import maintenance
@@ -89,7 +90,7 @@ def describe(machine: HierarchyMachine, at: Instant) -> str:
     if moves.aborted is not None:
         setbacks["the last move was aborted"] = moves.aborted
     return "; ".join(
-        f"{cause}, so an optional move is not repeated for {maintenance.format_duration(setback.until - at)}"
+        f"{cause}, so an optional move is not repeated for {format_wait_ms(setback.until - at)}"
         for cause, setback in setbacks.items()
         if at < setback.until
     )

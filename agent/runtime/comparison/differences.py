@@ -16,6 +16,7 @@ from agent.comm.rpc import PeerUnavailableError
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, Text, message
+from agent.core.protocol_version import COMPARISON_VERSION
 from agent.executor.check_runner import own_finding
 from agent.i18n import in_english
 from agent.runtime.comparison.directions import (
@@ -41,7 +42,6 @@ from agent.system.readiness_checks import CheckId
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Part
 
-COMPARISON_VERSION = 4  # the first protocol version that compares directories and packages, and copies files
 FOLLOW = "follow"  # the subject of the finding about settings that have not followed
 MAX_RELATED_FILES = 12  # the files that one remedy copies together
 _COPIED_KINDS = frozenset({"file", "listing"})

@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from agent.comm.rpc import Method, PeerRpc, compressed, json_of
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
+from agent.core.protocol_version import HISTORY_VERSION
 from agent.decoding import decode_json
 from agent.runtime.comparison.scope import MAX_FILES, Scope, is_distributed
 from agent.runtime.comparison.versions import MISSING, Change, Side, Version, advance, agree, find_change
@@ -38,7 +39,6 @@ from agent.runtime.fingerprint import MAX_HASHED_BYTES
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
 
-HISTORY_VERSION = 6  # the first protocol version that keeps a history
 DIRECTORY = "file-history"  # in the state directory
 MAX_RECORDS = 2 * MAX_FILES
 DISK_TIMEOUT_S = 5.0

@@ -17,6 +17,7 @@ from agent.comm.rpc import EMPTY, Method, PeerRpc, PeerUnavailableError, compres
 from agent.core.ids import NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, message
+from agent.core.protocol_version import SELINUX_VERSION
 from agent.executor.check_runner import own_finding
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.selinux_settings import (
@@ -34,7 +35,6 @@ from agent.system.readiness_checks import CheckId
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding
 
-SELINUX_VERSION = 6  # the first protocol version that compares SELinux
 SELINUX = "selinux"  # the subject of the findings
 ACCEPT_PATH = "/etc/selinux"  # In `may_differ`, this accepts every setting, or with `:NAME` one of them.
 MAX_REPORTED = 20

@@ -31,7 +31,6 @@ from agent.system.blocking import DiskRunner
 from recovery_kits.contract import Run
 from recovery_kits.systemd.unit import QUERY_ERRORS, query_unit
 
-ESSENTIALS_VERSION = 6  # the first protocol version with the RPCs of this module
 MAX_AGE_S = 3_600.0
 TIMEOUT_S = 20.0
 DISK_TIMEOUT_S = 15.0

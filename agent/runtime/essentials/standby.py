@@ -22,6 +22,7 @@ from agent.comm.rpc import PeerRpc, PeerUnavailableError
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, message
+from agent.core.protocol_version import ESSENTIALS_VERSION
 from agent.executor.check_runner import own_finding
 from agent.runtime.comparison.discovery import PACKAGED_CODE, packages_of
 from agent.runtime.comparison.links import find_named_paths
@@ -38,7 +39,6 @@ from agent.runtime.essentials.credentials import (
 from agent.runtime.essentials.faults import Fault, FileUse, Permissions, find_occupants, has_other_version
 from agent.runtime.essentials.owner import (
     CONFIRM,
-    ESSENTIALS_VERSION,
     GET_CODE,
     GET_ESSENTIALS,
     Confirmation,

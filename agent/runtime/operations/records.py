@@ -23,11 +23,12 @@ from msgspec.structs import replace
 from agent.comm.rpc import Method, PeerRpc, json_of
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.protocol_version import OPERATION_VERSION
 from agent.runtime.record_file import DISK_TIMEOUT_S, RecordFile
 from agent.runtime.view import ClusterView
 from agent.system.blocking import DiskRunner
 from agent.system.operation_lock import Holder, find_holders, hold_lock
-from agent.system.operation_record import FIRST_VERSION, OperationRecord, move_journal_path
+from agent.system.operation_record import OperationRecord, move_journal_path
 
 FILE = "operations.json"  # In the state directory.
 POLL_INTERVAL_S = 1.0
@@ -180,7 +181,7 @@ class OperationRecords:
 
     def _live_peers(self) -> list[NodeId]:
         cluster = self._cluster
-        return [peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) >= FIRST_VERSION]
+        return [peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) >= OPERATION_VERSION]
 
     async def _exchange(self, peers: list[NodeId], timeout_s: float | None = None) -> list[NodeId]:
         await self._save()

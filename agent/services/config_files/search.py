@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerUnavailableError, compressed, json_of
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.protocol_version import SEARCH_VERSION
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.context import ServiceContext
 from agent.services.config_files import survey
@@ -27,7 +28,6 @@ from agent.services.config_files.descriptions import describe_report
 from agent.services.config_files.messages import TIMEOUT_S, FileReport, FileRequest, Manifest, Survey
 from agent.services.config_files.surveyor import Surveyor
 
-SEARCH_VERSION = 6  # the first protocol version with the RPCs of this module
 MANIFEST_TIMEOUT_S = 30.0
 REPLY_MARGIN_S = 1.0  # A standby ends its search this much before the caller's deadline.
 _MAX_REPLY_BYTES = 8 << 20

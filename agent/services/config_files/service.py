@@ -19,12 +19,11 @@ from agent.comm.rpc import Method, PeerUnavailableError, compressed, json_of
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import message
+from agent.core.protocol_version import COMPARISON_VERSION, HISTORY_VERSION, SURVEY_VERSION
 from agent.executor.data_placement import resolve
 from agent.i18n import in_english
-from agent.runtime.comparison.differences import COMPARISON_VERSION
 from agent.runtime.comparison.directions import describe_cause, describe_commands
 from agent.runtime.comparison.discovery import discover
-from agent.runtime.comparison.history import HISTORY_VERSION
 from agent.runtime.comparison.scope import TREE, Scope, is_distributed, selects
 from agent.runtime.comparison.versions import Change
 from agent.runtime.context import ServiceContext
@@ -49,7 +48,6 @@ from agent.system.blocking import DiskRunner
 from recovery_kits.contract import CommandFailed, Same
 
 OWNER_TIMEOUT_S, DISK_TIMEOUT_S = 30.0, 10.0
-SURVEY_VERSION = 5  # the first protocol version that compares all of /etc
 _MAX_REPLY_BYTES = 8 << 20
 _ERRORS = (CommandFailed, OSError, ValueError, PeerUnavailableError)  # A refusal is a ValueError.
 _CHANGED = "the file or the cluster has changed since the comparison; run the command again"

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
+from agent.system import programs
 
 MAX_OUTPUT_BYTES = 100_000
 STATE_DIR, RUNTIME_DIR = Path("/var/lib/kagemusha"), Path("/run/kagemusha")
@@ -22,7 +23,7 @@ def require_default_directories(state_dir: Path) -> None:
 def start(unit: str, base: Path, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
     """Start `kage`, whose output and exit code go to files with the prefix `base`."""
     Path(f"{base}.out").touch()
-    command = ("sh", "-c", _SCRIPT, str(base), *system.kage_command(), *arguments)
+    command = ("sh", "-c", _SCRIPT, str(base), *programs.kage_command(), *arguments)
     system.run(
         *("systemd-run", "--collect", f"--unit={unit}", f"--description=kage {arguments[0]}"),
         "--property=TimeoutStopSec=1d",  # A stop starts a rollback, which may copy all the data back.

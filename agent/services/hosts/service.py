@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.ids import NodeId
-from agent.core.protocol_version import CURRENT_VERSION
+from agent.core.protocol_version import CURRENT_VERSION, HOST_REQUEST_VERSION
 from agent.reconfig.validation import PROTOCOL_VERSION
 from agent.runtime.context import ServiceContext
 from agent.services.hosts.messages import (
@@ -31,7 +31,6 @@ from agent.services.hosts.messages import (
 )
 from agent.system.blocking import BlockingRunner
 
-FIRST_VERSION = 4  # The first protocol version with host requests and start guards.
 SURVEY_TIMEOUT_S = 10.0
 HOST = Method("host", json_of(cast("type[HostRequest]", HostRequest)), json_of(HostReport), TIMEOUT_S)
 
@@ -52,7 +51,7 @@ class HostService:
             if not isinstance(request, Inspect):
                 return report
             versions = await self.protocol_versions()
-            outdated = [name for name, version in versions.items() if version < FIRST_VERSION]
+            outdated = [name for name, version in versions.items() if version < HOST_REQUEST_VERSION]
             return replace(report, outdated=outdated, protocol_version=min(versions.values()))
         if node not in self._context.peers:
             return HostReport(error=f"{node} is not a voting node", hint="`kage node list` lists the nodes")

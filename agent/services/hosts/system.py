@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import subprocess
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -78,12 +77,6 @@ def local_accounts() -> dict[str, int]:
             for name, number in entries[:MAX_ACCOUNTS]:
                 accounts.setdefault(f"{kind} {name}", int(number))
     return accounts
-
-
-def kage_command() -> list[str]:
-    """Return the command that runs this installation's `kage`."""
-    program = Path(sys.argv[0]).absolute()
-    return [str(program)] if program.name == "kage" else [sys.executable, "-P", "-m", "agent.cli.main"]
 
 
 def systemctl(*arguments: str) -> str:

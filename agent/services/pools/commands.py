@@ -6,10 +6,10 @@ import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+from agent.core.durations import format_length, format_wait_ms
 from agent.core.ids import NodeId
 from agent.core.messages import shorten_reason
 from agent.core.phrases import Phrase, Text, message
-from agent.core.policy.maintenance import format_duration
 from agent.pools.maintenance import PoolMaintenance
 from agent.pools.model import Mode, PoolSpec
 from agent.pools.planner import Change
@@ -133,7 +133,7 @@ def _maintain(spec: PoolSpec, state: PoolState, order: Order, at_ms: int) -> _Co
     text = message(
         "pool-maintenance-stops" if maintenance.stops else "pool-maintenance-begun",
         pool=spec.name,
-        duration=format_duration(maintenance.until_ms - at_ms),
+        duration=format_wait_ms(maintenance.until_ms - at_ms),
     )
     return replace(state, maintenance=maintenance), text
 
@@ -185,20 +185,15 @@ def progress(
     if roll.now is None:
         return f"waiting until {', '.join(unready)} can serve clients; {remaining}" if unready else remaining
     if roll.step is Step.START:
-        left = _format_time_left(health_time_left_ms(spec, roll, at_ms))
+        left = format_length(max(0, health_time_left_ms(spec, roll, at_ms)) // 1_000, decimals=0)
         return (
             f"waiting for the instance on {roll.now} to start and pass its health checks; the change halts "
             f"in {left} if it does not (roll_health_timeout); {remaining}"
         )
     if roll.step is Step.SETTLE:
-        left = _format_time_left(roll.since_ms + roll.settle_ms - at_ms)
+        left = format_length(max(0, roll.since_ms + roll.settle_ms - at_ms) // 1_000, decimals=0)
         return f"waiting for the instance on {roll.now} to stay up for another {left}; {remaining}"
     return f"{roll.step.value} step on {roll.now}; {remaining}"
-
-
-def _format_time_left(left_ms: int) -> str:
-    minutes, seconds = divmod(max(0, left_ms) // 1_000, 60)
-    return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
 
 
 def describe_change(change: Change) -> Phrase:

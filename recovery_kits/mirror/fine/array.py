@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from agent.core.protocol_version import FINE_BITMAP_VERSION
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Tools
 from recovery_kits.mirror.fine.table import PAGE, Header, open_device
@@ -25,7 +26,6 @@ from recovery_kits.mirror.md.superblock import SECTOR, SUPERBLOCK_AT, NoLeg
 from recovery_kits.mirror.md.sysfs import ArrayState, kernel_name
 from recovery_kits.mirror.spec import MirrorSpec
 
-_SINCE_VERSION = 5
 _NEVER_OUT_OF_DATE = 1 << 62  # an event counter
 _BUSY_TRIES, _BUSY_PAUSE_S = 50, 0.1
 
@@ -48,7 +48,7 @@ class FineArray(Array):
     @property
     def may_be_fine(self) -> bool:
         """Return whether every node supports a fine bitmap. An older source would run it without wrappers."""
-        return self._protocol_version() >= _SINCE_VERSION
+        return self._protocol_version() >= FINE_BITMAP_VERSION
 
     async def create(self, *, chunk_bytes: int | None = None, **options: Any) -> None:
         """Create the array. It gets a fine bitmap unless `chunk_bytes` is given or a node is too old."""

@@ -45,6 +45,7 @@ from agent.cli.guided.steps import StepError
 from agent.cli.operate import mirror_destructive
 from agent.cli.parser import build_parser
 from agent.cli.setup import config
+from agent.core.protocol_version import OPERATION_VERSION
 from agent.services.hosts import directories, mirror_setup, system
 from agent.services.hosts.messages import (
     DataSize,
@@ -54,7 +55,7 @@ from agent.services.hosts.messages import (
     Revert,
     UnitState,
 )
-from agent.system.operation_record import FIRST_VERSION, move_journal_path
+from agent.system.operation_record import move_journal_path
 from recovery_kits.contract import Check
 from recovery_kits.systemd import guard
 
@@ -133,7 +134,7 @@ class Agents:
             hierarchies=views,
             arbiter=self.arbiter,
             quorum="none",
-            protocol_version=FIRST_VERSION,
+            protocol_version=OPERATION_VERSION,
             operations=self.operations(),
         )
 
@@ -180,7 +181,7 @@ class Agents:
         if node == "a":
             has_move = move_journal_path(self._site.state_dir, request.hierarchy).exists()
             return HostReport(
-                outdated=self.outdated, protocol_version=FIRST_VERSION, has_unfinished_move=has_move
+                outdated=self.outdated, protocol_version=OPERATION_VERSION, has_unfinished_move=has_move
             )
         if isinstance(request, Prepare | Revert):
             self.standby_requests.append(type(request))

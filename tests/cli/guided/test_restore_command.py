@@ -20,9 +20,10 @@ from agent.cli.guided.restore import command, copies, formatting, sandbox
 from agent.cli.guided.restore.account import Account
 from agent.cli.guided.restore.copies import Copy
 from agent.cli.guided.restore.layout import MirrorDevice, read_layout
+from agent.core.protocol_version import OPERATION_VERSION
 from agent.executor.restore_gate import WORK_DIRECTORY
 from agent.system.backup_view import Backup
-from agent.system.operation_record import FIRST_VERSION, RESTORE, OperationRecord, Reformat
+from agent.system.operation_record import RESTORE, OperationRecord, Reformat
 from tests.cli.guided.test_unprotect_command import STOPPED, read_config, scene
 
 __all__ = ["scene"]
@@ -94,7 +95,7 @@ class Storage:
 @pytest.fixture
 def storage(scene, monkeypatch):
     scene.protect_with_data()
-    scene.overrides = {"protocol_version": FIRST_VERSION}
+    scene.overrides = {"protocol_version": OPERATION_VERSION}
     storage, patch = Storage(scene), monkeypatch.setattr
     patch(command, "AgentClient", lambda _: scene)
     patch(command, "Account", lambda *_, **__: storage.account)

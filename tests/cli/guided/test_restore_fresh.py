@@ -232,7 +232,7 @@ def test_nothing_is_erased_without_its_preconditions(disks, monkeypatch, cause):
         elif cause == "failed snapshot":
             monkeypatch.setattr(Disks, "await_backup", fail)
         elif cause == "old node":
-            monkeypatch.setattr("agent.cli.guided.restore.procedure.operation_record.FIRST_VERSION", 99)
+            monkeypatch.setattr("agent.cli.guided.restore.procedure.OPERATION_VERSION", 99)
         monkeypatch.setattr("agent.cli.guided.restore.procedure.confirm_by_typing", lambda *_: False)
         result = await app.kage("a", FRESH.removesuffix(" --yes") if cause == "not confirmed" else FRESH)
         assert {"old node": "release 0.6.0"}.get(cause, cause) in result.stderr

@@ -12,9 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import AvailabilityReport, AvailabilityView, SourceView, SpanView
-from agent.cli.show.report import format_length, report_page
+from agent.cli.show.report import report_page
 from agent.cli.ui import times
 from agent.cli.ui.times import Moment, parse_moment, time_range
+from agent.core.durations import format_length
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

@@ -46,10 +46,11 @@ from agent.cli.ui.terminal import ProgressLine, print_line
 from agent.core.enums import GROWTH_REASON
 from agent.core.legacy_text import is_growth_reason
 from agent.core.phrases import message
+from agent.core.protocol_version import OPERATION_VERSION
 from agent.services.hosts import directories
 from agent.services.hosts.messages import HostError, HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
-from agent.system.operation_record import ADD_DIRECTORY, FIRST_VERSION
+from agent.system.operation_record import ADD_DIRECTORY
 
 MAINTENANCE_MS = 7 * 24 * 3_600_000  # After this time, only the operation's record withholds the units.
 MAINTENANCE_REASON = "kage protect is adding a data directory"
@@ -284,7 +285,7 @@ class Growth:
 
         cluster = self._cluster
         self._withhold_units()
-        has_older_agent = cluster.client.status().protocol_version < FIRST_VERSION
+        has_older_agent = cluster.client.status().protocol_version < OPERATION_VERSION
         reason = GROWTH_REASON if has_older_agent else MAINTENANCE_REASON
         _require_accepted(cluster.client.maintain(self._name, for_ms=MAINTENANCE_MS, why=reason))
         cluster.await_goal(self._name, is_protected)

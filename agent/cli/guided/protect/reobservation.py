@@ -34,6 +34,7 @@ from agent.runtime.comparison.links import find_deployment
 from agent.runtime.comparison.scope import Scope, selects
 from agent.runtime.comparison.usage import is_required
 from agent.services.hosts import system
+from agent.system import programs
 from agent.system.pinned_plan import PLAN_VARIABLE
 
 OBSERVATION_S = 3.0  # The time for the requests of real clients, in addition to the checks.
@@ -116,7 +117,7 @@ def _restart(cluster: Cluster, units: Sequence[Unit]) -> None:
     """Have the cluster restart the lowest units, which also restarts those that depend on them."""
     tags = {unit.tag for unit in units}
     for tag in (unit.tag for unit in units if tags.isdisjoint(unit.depends_on)):
-        command = [*system.kage_command(), "restart", f"--socket={cluster.options.socket}", tag]
+        command = [*programs.kage_command(), "restart", f"--socket={cluster.options.socket}", tag]
         if code := subprocess.run(command, check=False).returncode:  # It has its own timeouts.
             raise StepError(f"the restart of {tag} has failed", "`kage status` shows its state", code)
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from agent.cli.guided.protect.storage import RESTART_S
 from agent.cli.guided.restore.staging import Tree
-from agent.cli.ui.units import format_seconds
+from agent.core.durations import format_seconds
 
 GP3_MIB_PER_S = 125  # The default throughput of a volume, which also limits the writes to most mirrors.
 MIN_SAMPLE_S = 1.0  # A shorter sample measures only the latency.

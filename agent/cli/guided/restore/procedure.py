@@ -44,10 +44,8 @@ from agent.cli.guided.steps import StepError, ignore_signals
 from agent.cli.operate.service import start_steps
 from agent.cli.operate.snapshot_retention import HOLD
 from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, print_line
+from agent.core.protocol_version import OPERATION_VERSION, RESTORE_MARKER_VERSION
 from agent.executor.restore_gate import start_lock_path
-from agent.system import operation_record
-
-FIRST_VERSION = 5  # The first protocol version whose agents obey the marker.
 
 
 class NotConfirmedError(StepError):
@@ -191,7 +189,7 @@ class Restore:
         return True
 
     def _require_current_release(self, risk: str) -> None:
-        if self._client.status().protocol_version < operation_record.FIRST_VERSION:
+        if self._client.status().protocol_version < OPERATION_VERSION:
             raise StepError(
                 f"a node is not known to run release 0.6.0 or later, so it could {risk}",
                 "upgrade all nodes; `kage node list` shows their versions",
@@ -202,7 +200,7 @@ class Restore:
             raise StepError(
                 f"{self._name} is in service on {view.owner}", f"run this command on {view.owner}"
             )
-        if self._client.status().protocol_version < FIRST_VERSION:
+        if self._client.status().protocol_version < RESTORE_MARKER_VERSION:
             raise StepError(
                 "a node is not known to run release 0.5.0 or later, so it could start the service on "
                 "half-restored data",

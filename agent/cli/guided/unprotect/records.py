@@ -20,8 +20,8 @@ from agent.cli.guided.steps import StepError
 from agent.config import records
 from agent.config.additions import find_additions
 from agent.config.deletion import delete_hierarchy, without_comments
-from agent.config.tables import RECORDS_SINCE
 from agent.config.toml.editor import TomlEditor
+from agent.core.protocol_version import RECORDS_SINCE
 from agent.decoding import decode_json
 from agent.services.hosts.removal import DIRECTORY
 from agent.system.atomic_file import replace_file

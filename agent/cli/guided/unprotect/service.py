@@ -30,10 +30,11 @@ from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import Text, message
+from agent.core.protocol_version import OPERATION_VERSION
 from agent.services.hosts import removal
 from agent.services.hosts.messages import Delegate, HostError, HostReport, Inspect, Retire
 from agent.system.manual import page
-from agent.system.operation_record import FIRST_VERSION, UNPROTECT
+from agent.system.operation_record import UNPROTECT
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.registry import kits
@@ -343,7 +344,7 @@ class Planner:
         def run(*, dry_run: bool = False) -> list[remote.PlannedStep]:
             keeps, attempt = self.options.keep_address, remote.new_attempt()
             request = Delegate(hierarchy=name, attempt=attempt, dry_run=dry_run, keep_address=keeps)
-            if self.status.protocol_version >= FIRST_VERSION:
+            if self.status.protocol_version >= OPERATION_VERSION:
                 request = replace(request, user=local_user())
             result = remote.run(self.client, node, request)
             self.report.notes += result.notes
