@@ -27,6 +27,7 @@ from agent.core.ids import FOREVER
 from agent.core.model import Limits, Thing
 from recovery_kits.sdk.client_ports import ServesClients
 from recovery_kits.sdk.object_names import address_in_vpc, address_on_node, device_itself, device_on_node
+from recovery_kits.sdk.output import read_output
 from recovery_kits.sdk.replicas import NOT_REPLICATED, NotAgreed, Replicas
 from recovery_kits.sdk.results import (
     EVERY_PART,
@@ -93,6 +94,7 @@ __all__ = [  # Kit authors import all of these names from this module.
     "address_on_node",
     "device_itself",
     "device_on_node",
+    "read_output",
 ]
 
 P = TypeVar("P")

@@ -8,6 +8,7 @@ Invariants:
 - Reads never wait for more output. A file is read only up to its current size.
 - The amount of output that is held in memory, stored on disk, returned or logged is bounded, however much a
   script prints.
+- A caller that needs the complete output gets all of it, or `IncompleteOutputError`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ import os
 import time
 from collections.abc import Callable
 
-from agent.process.spool import FILE_BYTES, Spool, shorten
+from agent.process.spool import FILE_BYTES, PREALLOCATED_BYTES, Spool, shorten
+from recovery_kits.sdk.output import IncompleteOutputError
 
 Log = Callable[[str], None]
 
@@ -58,11 +60,17 @@ class LineLog:
 
 
 class OutputFile:
-    """A file that captures stdout or stderr of a command and of any daemon that the command starts."""
+    """A file that captures stdout or stderr of a command and of any daemon that the command starts.
 
-    def __init__(self, spool: Spool, name: str, lines: LineLog) -> None:
+    With `complete_up_to`, the file keeps all output up to that many bytes, instead of only the end.
+    """
+
+    def __init__(self, spool: Spool, name: str, lines: LineLog, complete_up_to: int | None = None) -> None:
         self._spool, self._name, self._lines = spool, name, lines
         self.file, self._path = spool.acquire(name)
+        self._complete_up_to = complete_up_to
+        if complete_up_to is not None and self._path is not None:
+            spool.preserve(self._path)
         self._offset = 0
         self._partial_line = b""  # the last line, if its newline has not been written yet
         self.tail = b""
@@ -76,7 +84,13 @@ class OutputFile:
         while self._offset < size and (chunk := self._read(self._offset, min(size, self._offset + _CHUNK))):
             self._offset += len(chunk)
             self._consume(chunk)
-        shorten(self.file, size)
+        if self._complete_up_to is None or size > self._complete_up_to:
+            shorten(self.file, size)
+
+    def check_size(self) -> None:
+        """Raise IncompleteOutputError if the complete output is needed, and has exceeded its limit."""
+        if self._complete_up_to is not None and self._offset > self._complete_up_to:
+            raise IncompleteOutputError(f"{self._name} printed more than {self._complete_up_to:,} bytes")
 
     def flush(self) -> None:
         """Log the remaining output, including a final line without a newline."""
@@ -85,9 +99,14 @@ class OutputFile:
         self._partial_line = b""
 
     def text(self) -> str:
-        """Return the captured output, limited to its last `FILE_BYTES` bytes."""
-        begin = max(0, self._offset - FILE_BYTES)
-        return self._read(begin, self._offset).decode(errors="replace")
+        """Return the last `FILE_BYTES` bytes of the output, or all of it if `complete_up_to` is set."""
+        if self._complete_up_to is None:
+            return self._read(max(0, self._offset - FILE_BYTES), self._offset).decode(errors="replace")
+        self.check_size()
+        # The exit status of many programs does not show that a write has failed.
+        if self._offset >= PREALLOCATED_BYTES and self._path is not None and _is_full(self.file):
+            raise IncompleteOutputError(f"there is no space for the output of {self._name} in {self._path}")
+        return self._read(0, self._offset).decode(errors="replace")
 
     def close(self) -> None:
         """Close the file and return it to the spool."""
@@ -111,15 +130,16 @@ class OutputFile:
 class Output:
     """The captured stdout and stderr of one command. The caller must always call `close`."""
 
-    def __init__(self, spool: Spool, name: str, log: Log | None) -> None:
+    def __init__(self, spool: Spool, name: str, log: Log | None, complete_up_to: int | None = None) -> None:
         self._lines = LineLog(log)
-        self.out = OutputFile(spool, name, self._lines)
+        self.out = OutputFile(spool, name, self._lines, complete_up_to)
         self.err = OutputFile(spool, name, self._lines)
 
     def poll(self) -> None:
-        """Log any new output on stdout and stderr."""
+        """Log any new output on stdout and stderr. Raise IncompleteOutputError if stdout is too long."""
         self.out.poll()
         self.err.poll()
+        self.out.check_size()
 
     def flush(self) -> None:
         """Log the remaining output after the command has exited."""
@@ -136,3 +156,9 @@ class Output:
         """Close the stdout and stderr files."""
         self.out.close()
         self.err.close()
+
+
+def _is_full(file: int) -> bool:
+    """Return whether the filesystem of a file has a size limit, and has reached it."""
+    status = os.fstatvfs(file)
+    return status.f_blocks > 0 and status.f_bfree == 0

@@ -37,6 +37,7 @@ from agent.process.spool import Spool
 from agent.system.child import ENVIRONMENT, Child, run_shielded
 from agent.system.threads import ThreadPool
 from recovery_kits.contract import CommandFailed
+from recovery_kits.sdk.output import COMPLETE_UP_TO
 from recovery_kits.sdk.results import last_lines
 
 MAX_CONCURRENT_COMMANDS = 256  # Each command uses three of the 1,024 descriptors that a service has.
@@ -84,6 +85,7 @@ class Runner:
     ) -> str:
         """Run `argv` to completion and return at most the last 1 MiB of its stdout.
 
+        A caller that parses the result must use `read_output`, which gets all of it or an error.
         `group` is the directory of the cgroup to run the command in, which is created if necessary (see
         resource_cgroup.py). The command's processes inherit `label` (see labels.py).
         `recovery_kits.contract.Run` describes the other arguments and the errors.
@@ -109,7 +111,7 @@ class Runner:
                     argv, -signal.SIGKILL, f"an earlier run of this command (pid {child.pid}) is still hung"
                 )
             del self._abandoned[argv]
-        output = Output(self._spool, argv[0].rpartition("/")[2], log)
+        output = Output(self._spool, argv[0].rpartition("/")[2], log, COMPLETE_UP_TO.get())
         try:
             kill = partial(self._kill, argv=argv)
             try:

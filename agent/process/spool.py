@@ -9,6 +9,7 @@ Invariants:
   costs more than reusing one.
 - The last `FILE_BYTES` of a file are always preserved. Space is freed at the start of the file, so output
   that is written concurrently, such as a script's final error message, is not lost.
+- A file whose output a caller needs completely is not shortened while its command runs.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import signal
 import tempfile
 import time
 from collections import deque
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -41,8 +43,9 @@ class Spool:
     """A directory of reusable files for command output. It should be on a tmpfs (/run/kagemusha/output)."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
+        self._folder = folder.absolute()  # `mkstemp` also returns absolute paths.
         self._spare: list[str] = []
+        self._preserved = set[str]()
         self._kept = deque[tuple[str, float]](maxlen=_MAX_RECHECKED_FILES)
         self._tidied_at = 0.0
         self._make_folder()
@@ -63,12 +66,17 @@ class Spool:
         except OSError:
             return syscalls.memfd_create(name[:200]), None
 
+    def preserve(self, path: str) -> None:
+        """Keep `tidy` from shortening an acquired file until it is released."""
+        self._preserved.add(path)
+
     def release(self, path: str, name: str) -> None:
         """Release the output file of the command `name` after the command has exited and the agent has closed
         the file.
 
         Keep the file if a daemon still writes to it, reuse it if it is empty, and otherwise delete it.
         """
+        self._preserved.discard(path)
         self._recheck_kept_files()
         with suppress(OSError):  # The file has been deleted externally.
             has_writer = _has_writer(path)
@@ -88,7 +96,7 @@ class Spool:
             self._tidied_at = time.monotonic()
             with suppress(OSError):  # For example, /run is full.
                 self._make_folder()
-                tidy(self._folder)
+                tidy(self._folder, self._preserved)
 
     def _recheck_kept_files(self) -> None:
         """Reclaim up to two recently kept files whose writers have gone.
@@ -131,9 +139,11 @@ class Spool:
         return file, path
 
 
-def tidy(folder: Path) -> None:
+def tidy(folder: Path, preserved: Collection[str] = ()) -> None:
     """Delete the output files that no process has open for writing, and limit the size of the others."""
     for path in folder.iterdir():
+        if f"{path}" in preserved:
+            continue
         # Also delete the file if that is unknown. A writer then loses only its output.
         if not _has_writer(f"{path}"):
             path.unlink(missing_ok=True)

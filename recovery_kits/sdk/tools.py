@@ -48,8 +48,9 @@ class Run(Protocol):
         env: Mapping[str, str] | None = None,  # variables to add to a minimal environment
         log: Callable[[str], None] | None = None,
     ) -> str:
-        """Run `argv` without a shell and return its stdout.
+        """Run `argv` without a shell and return its stdout, or the last 1 MiB of a longer one.
 
+        Use `read_output` to parse the result, because it never returns only a part.
         `log` receives each line of stdout and stderr as it is printed. Raise `CommandFailed` if the exit
         status is not 0, and `FileNotFoundError` if the program does not exist.
         """

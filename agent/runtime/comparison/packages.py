@@ -1,16 +1,22 @@
-"""Read-only queries of the dpkg or rpm database. The coroutines may raise CommandFailed or OSError."""
+"""Read-only queries of the dpkg or rpm database. The coroutines may raise CommandFailed or OSError.
+
+Invariants:
+- A query returns a complete result, or raises an exception.
+- Output that grows with a package is parsed in a worker thread.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from agent.system.programs import find_program
 from recovery_kits.contract import Run
+from recovery_kits.sdk.output import MAX_LISTING_BYTES, read_output
 
 # The files that change with each installation. Query results are cached until one of them changes.
 DATABASES = (
@@ -18,9 +24,15 @@ DATABASES = (
     *(f"/var/lib/rpm/{name}" for name in ("rpmdb.sqlite", "rpmdb.sqlite-wal", "Packages", "Packages.db")),
 )
 MAX_CACHED_QUERIES = 256
+MAX_CACHED_CHARACTERS = 2 * MAX_LISTING_BYTES
+_RPM_BATCH = 100  # rpm's exit code counts the arguments without a match, and must stay below 126.
 # The query tools exit with a small code if an argument has no match, and still print the other matches.
 _ALLOW_NO_MATCH = '"$@"; [ $? -lt 126 ]'
-_FILTERED = '"$@" | grep -F -e "$0"; [ $? -lt 2 ]'
+# A pipeline has the exit code of grep, so descriptor 4 carries that of the query, which may have been killed.
+_FILTERED = (
+    'exec 3>&1; code=$({ { "$@"; echo $? >&4; } | grep -aF -e "$0" >&3; } 4>&1); '
+    '[ $? -lt 2 ] && [ "$code" -lt 126 ]'
+)
 _ALGORITHMS = {32: "md5", 40: "sha1", 64: "sha256", 128: "sha512"}  # by the length of the hexadecimal digest
 _VERSION = re.compile(r"[0-9][A-Za-z0-9.+~^:_-]*")
 _DPKG_LIST = r"--showformat=${db:Status-Status} ${Package} ${Version} ${source:Package}\n"
@@ -31,7 +43,8 @@ _RPM_BASE = (
     *("grep", "gzip", "hostname", "ncurses", "pam", "passwd", "rpm", "sed", "shadow-utils", "tar"),
     *("util-linux", "util-linux-core"),
 )
-_RPM_FILES = r"--queryformat=[%{=NAME}\t%{FILEFLAGS:fflags}\t%{FILEDIGESTS}\t%{FILENAMES}\n]"
+_RPM_FILES = r"--queryformat=[%{FILEFLAGS:fflags}\t%{FILEDIGESTS}\t%{FILENAMES}\n]"
+_RPM_PATHS = r"--queryformat=[%{=NAME}\t%{FILENAMES}\t\n]"
 
 
 class Package(NamedTuple):
@@ -62,8 +75,8 @@ class PackageDatabase:
     async def installed(self) -> dict[str, Package]:
         """Return the completely installed packages by name."""
         output = await self._query(*(("-qa", _RPM_LIST) if self._tool == "rpm" else ("--show", _DPKG_LIST)))
-        rows = re.findall(r"^(?:installed|triggers-\w+) (\S+) (\S+) (\S+)$", output, re.MULTILINE)
-        return {name: Package(version, source) for name, version, source in rows}
+        rows = _find_rows(r"^(?:installed|triggers-\w+) (\S+) (\S+) (\S+)$", output)
+        return await asyncio.to_thread(dict, ((name, Package(*fields)) for name, *fields in rows))
 
     async def owners(self, paths: Collection[str]) -> dict[str, str]:
         """Return the package of each of the absolute `paths` that belongs to exactly one."""
@@ -76,7 +89,7 @@ class PackageDatabase:
         if not names:
             return {}
         if self._tool == "rpm":
-            rows = [(package, path) for package, _, _, path in await self._rpm_files("-qf", *paths)]
+            rows = await self._rpm_owners(sorted(paths))
         else:
             output = await self._query("--search", *map(_escape, names))
             rows = re.findall(r"^((?:\S+, )*\S+): (/.*)$", output, re.MULTILINE)
@@ -93,10 +106,11 @@ class PackageDatabase:
         if self._tool == "rpm":
             wanted = "\n".join(f"\t{prefix}" for prefix in prefixes)
             output = await self._query("-qa", r"--queryformat=[%{=NAME}\t%{FILENAMES}\n]", containing=wanted)
-            return set(re.findall(r"^(\S+)\t/", output, re.MULTILINE))
+            return await asyncio.to_thread(set, (name for (name,) in _find_rows(r"^(\S+)\t/", output)))
         output = await self._query("--search", *(f"{_escape(prefix)}*" for prefix in prefixes))
-        rows = re.findall(r"^((?:\S+, )*\S+): /", output, re.MULTILINE)
-        return {name.partition(":")[0] for row in rows for name in row.split(", ")}
+        rows = _find_rows(r"^((?:\S+, )*\S+): /", output)
+        names = (name.partition(":")[0] for (row,) in rows for name in row.split(", "))
+        return await asyncio.to_thread(set, names)
 
     async def build_time(self, package: str) -> float:
         """Return when the installed version of a package was built, in seconds since the epoch, or 0."""
@@ -128,8 +142,10 @@ class PackageDatabase:
         if not packages:
             return {}
         if self._tool == "rpm":
-            rows = await self._rpm_files("-q", *sorted(packages))
-            return {path: digest for _, flags, digest, path in rows if "c" in flags}
+            rows = await self._rpm_files(sorted(packages))
+            return await asyncio.to_thread(
+                dict, ((path, digest) for flags, digest, path in rows if "c" in flags)
+            )
         output = await self._query("--show", r"--showformat=${Conffiles}\n", *sorted(packages))
         return dict(re.findall(r"^ ?(/.*) ([0-9a-f]{32})(?: obsolete)?$", output, re.MULTILINE))
 
@@ -138,7 +154,7 @@ class PackageDatabase:
         if not packages:
             return []
         output = await self._query("-ql" if self._tool == "rpm" else "--listfiles", *sorted(packages))
-        return re.findall(r"^/.*$", output, re.MULTILINE)
+        return await asyncio.to_thread(list, (path for (path,) in _find_rows(r"^(/.*)$", output)))
 
     async def base_system(self) -> set[str]:
         """Return the packages without which the host itself does not work."""
@@ -150,10 +166,13 @@ class PackageDatabase:
     async def digests(self, package: str) -> dict[str, str]:
         """Return the digest of the packaged contents of each file of a package."""
         if self._tool == "rpm":
-            return {path: digest for _, _, digest, path in await self._rpm_files("-q", package)}
+            rows = await self._rpm_files([package])
+            return await asyncio.to_thread(dict, ((path, digest) for _, digest, path in rows))
         output = await self._query("--control-show", package, "md5sums")
-        rows = re.findall(r"^([0-9a-f]{32})  (.*)$", output, re.MULTILINE)
-        return {f"/{path}": digest for digest, path in rows} | await self.conffiles([package])
+        rows = _find_rows(r"^([0-9a-f]{32})  (.*)$", output)
+        digests = await asyncio.to_thread(dict, ((f"/{path}", digest) for digest, path in rows))
+        digests.update(await self.conffiles([package]))
+        return digests
 
     async def is_newer(self, version: str, other: str) -> bool:
         """Return whether the package manager would treat `version` as an upgrade from `other`."""
@@ -161,7 +180,7 @@ class PackageDatabase:
             return False
         if self._tool != "rpm":
             script = 'if dpkg --compare-versions "$0" gt "$1"; then echo newer; fi'
-            return "newer" in await self._run("sh", "-c", script, version, other)
+            return "newer" in await read_output(self._run, "sh", "-c", script, version, other)
         # Before rpm 4.16, vercmp compares only one of the epoch, the version and the release at a time.
         for ours, theirs in zip(re.split(r"[:-]", version), re.split(r"[:-]", other), strict=False):
             order = await self._query("--eval", f'%{{lua:print(rpm.vercmp("{ours}", "{theirs}"))}}')
@@ -169,9 +188,25 @@ class PackageDatabase:
                 return order.strip() == "1"
         return False
 
-    async def _rpm_files(self, *selection: str) -> list[tuple[str, str, str, str]]:
-        output = await self._query(*selection, _RPM_FILES)
-        return re.findall(r"^(\S+)\t(\w*)\t(\w*)\t(/.*)$", output, re.MULTILINE)
+    async def _rpm_owners(self, paths: list[str]) -> list[tuple[str, str]]:
+        """Return a package and a path for each package that lists a spelling of one of `paths`.
+
+        `rpm -qf` does not say to which argument an answer belongs, and would repeat a package's file list for
+        each. It therefore only names the packages, and a second query selects the paths from their lists.
+        """
+        rows = list[tuple[str, str]]()
+        for start in range(0, len(paths), _RPM_BATCH):
+            batch = paths[start : start + _RPM_BATCH]
+            output = await self._query("-qf", r"--queryformat=\t%{NAME}\n", *batch)
+            if packages := sorted(set(re.findall(r"^\t(\S+)$", output, re.MULTILINE))):
+                wanted = "\n".join(f"\t{name}\t" for path in batch for name in spellings(path))
+                output = await self._query("-q", _RPM_PATHS, *packages, containing=wanted)
+                rows += re.findall(r"^(\S+)\t(/.*)\t$", output, re.MULTILINE)
+        return rows
+
+    async def _rpm_files(self, packages: Iterable[str]) -> Iterator[tuple[str, ...]]:
+        """Return an iterator over the flags, the digest and the path of each file of `packages`."""
+        return _find_rows(r"^(\w*)\t(\w*)\t(/.*)$", await self._query("-q", _RPM_FILES, *packages))
 
     async def _query(self, *arguments: str, containing: str = "") -> str:
         """Return a query's output, or only the lines that contain one of the lines of `containing`."""
@@ -181,8 +216,10 @@ class PackageDatabase:
         key = (containing, *arguments)
         if key not in cache:
             script = (_FILTERED, containing) if containing else (_ALLOW_NO_MATCH, "sh")
-            output = await self._run("sh", "-c", *script, self._tool, *arguments)
-            if len(cache) >= MAX_CACHED_QUERIES:
+            command = ("sh", "-c", *script, self._tool, *arguments)
+            output = await read_output(self._run, *command, max_bytes=MAX_LISTING_BYTES)
+            characters = len(output) + sum(map(len, cache.values()))
+            if len(cache) >= MAX_CACHED_QUERIES or characters > MAX_CACHED_CHARACTERS:
                 cache.clear()
             cache[key] = output
         return cache[key]
@@ -196,6 +233,12 @@ def has_digest(path: Path, expected: str) -> bool | None:
     with path.open("rb") as opened:
         hashlib.file_digest(opened, lambda: digest)
     return digest.hexdigest() == expected
+
+
+def _find_rows(pattern: str, output: str) -> Iterator[tuple[str, ...]]:
+    """Yield the groups of each matching line. Unlike `re.findall`, this lets other threads run meanwhile."""
+    for match in re.finditer(pattern, output, re.MULTILINE):
+        yield match.groups()
 
 
 def _escape(path: str) -> str:
