@@ -27,6 +27,7 @@ from recovery_kits.contract import Finding, Kit, NeededFile, ProvidesStorage, Ru
 from recovery_kits.linux.disk_format import DiskFormat, HasDiskFormat, check_format
 from recovery_kits.linux.sockets import conflicting_listeners
 from recovery_kits.linux.users import as_user
+from recovery_kits.sdk.output import read_output
 
 # The time for one resource to list or verify its needs. A database starts several programs for that, on an
 # owner that may be saturated. A readiness check waits for the owner and then for the standby.
@@ -156,7 +157,7 @@ class TakeoverVerifier:
             problem = message("shortfall-no-user", item=user, where=where)
             return [own_finding(problem, "create it with the owner's UID")]
         tests = [word for file in files for word in ("-w" if file.writable else "-r", file.path)]
-        output = await self._run(*switch, "sh", "-c", _ACCESS_SCRIPT, "sh", *tests)
+        output = await read_output(self._run, *switch, "sh", "-c", _ACCESS_SCRIPT, "sh", *tests)
         access = list(zip(files, output.split(), strict=True))
         faults = await self._in_thread(lambda: [_file_fault(file, word == "yes") for file, word in access])
         return [

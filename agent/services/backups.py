@@ -34,6 +34,7 @@ from agent.runtime.context import ServiceContext
 from agent.system.backup_view import Backup, BackupState
 from agent.system.programs import PYTHON_MODULE
 from recovery_kits.contract import CommandFailed
+from recovery_kits.sdk.output import read_output
 from recovery_kits.sdk.results import last_lines
 
 Step = Literal["backup", "copy"]
@@ -291,7 +292,7 @@ class BackupSchedule:
         try:
             async with asyncio.timeout(timeout_s):
                 argv = (*PYTHON_MODULE, module, *map(str, arguments))
-                return await self._run_program(*argv, env=environment), ""
+                return await read_output(self._run_program, *argv, env=environment), ""
         except CommandFailed as error:
             return "", last_lines(error.output) or str(error)
         except OSError as error:  # This includes the timeout.

@@ -24,6 +24,7 @@ from agent.runtime.context import ServiceContext
 from agent.runtime.view import LocalHierarchy
 from agent.services.pools.hooks import RunProgram
 from recovery_kits.contract import CommandFailed
+from recovery_kits.sdk.output import read_output
 
 SAMPLE_INTERVAL_S = 10.0
 COMMAND_TIMEOUT_S = 10
@@ -88,8 +89,8 @@ class PolicySampler:
         reason: Text
         try:
             async with asyncio.timeout(COMMAND_TIMEOUT_S):
-                output = await self._run_program(
-                    *policy.command, env={"KAGE_SERVICE": name, "KAGE_NODE": node}
+                output = await read_output(
+                    self._run_program, *policy.command, env={"KAGE_SERVICE": name, "KAGE_NODE": node}
                 )
         except TimeoutError:
             reason = message("policy-command-timeout", seconds=COMMAND_TIMEOUT_S)

@@ -11,6 +11,7 @@ import msgspec
 from agent.decoding import decode_json
 from recovery_kits.container.main_process import MainProcess
 from recovery_kits.contract import CommandFailed, Run
+from recovery_kits.sdk.output import read_output
 
 ENGINE_ERROR_CODE = (
     125  # The exit code for a failure of the engine itself, rather than of the container's command.
@@ -59,11 +60,12 @@ async def inspect_container(run: Run, engine: str, name: str) -> ContainerState 
     Raise CommandFailed or OSError if the engine cannot be queried, and ValueError if its output is invalid.
     """
     try:
-        output = await run(engine, "container", "inspect", "--format", "{{json .State}}", name)
+        output = await read_output(run, engine, "container", "inspect", "--format", "{{json .State}}", name)
     except CommandFailed:
         # A missing container and an unavailable engine differ only in the error text, so list the containers.
         pattern = name.replace(".", r"\.")
-        if not (await run(engine, "ps", "--all", "--quiet", "--filter", f"name=^{pattern}$")).strip():
+        listed = await read_output(run, engine, "ps", "--all", "--quiet", "--filter", f"name=^{pattern}$")
+        if not listed.strip():
             return None
         raise
     return decode_json(output, type=ContainerState)

@@ -13,6 +13,7 @@ from recovery_kits.contract import DataPath, Run, Same
 from recovery_kits.databases.kit import DatabaseParameters
 from recovery_kits.databases.listeners import tcp_listeners
 from recovery_kits.linux.processes import Process
+from recovery_kits.sdk.output import read_output
 
 MAX_CONFIG_FILES = 1_000
 MAX_LINK_DEPTH = 8  # How many times a linked directory may contain a link to a further directory.
@@ -96,7 +97,7 @@ async def find_files(run: Run, directories: Iterable[Path], *condition: str) -> 
     if not roots:
         return []
     options = ("-ignore_readdir_race", "-mindepth", "1", "-name", "lost+found", "-prune", "-o")
-    output = await run("find", "-H", *roots, *options, *condition, "-print")
+    output = await read_output(run, "find", "-H", *roots, *options, *condition, "-print")
     return sorted({Path(line) for line in output.splitlines()})
 
 

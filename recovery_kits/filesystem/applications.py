@@ -8,9 +8,11 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Any
 
+from agent.system.unit_properties import parse_commands
 from recovery_kits.contract import Kit
 from recovery_kits.filesystem.namespaces import list_pids, read_process_file
 from recovery_kits.linux.obstacles import SEARCH_THREADS
+from recovery_kits.systemd.unit import query_properties
 
 # The kits whose stop ends only the processes that they report.
 _SELF_CONTAINED = frozenset({"container", "haproxy", "mariadb", "mysql", "postgresql"})
@@ -19,8 +21,9 @@ _MANAGERS = re.compile(
     r"\b(docker|podman|nerdctl|ctr|crictl|lxc|machinectl|virsh|systemctl|service|supervisorctl"
     r"|fuser|lsof|pkill|killall|umount|losetup|swapoff|exportfs)\b"
 )
-_STOP_PROPERTIES = "ExecStop,ExecStopPost,ConsistsOf,RequiredBy,BoundBy,PropagatesStopTo"
-_SIGNALS_OWN_PROCESS = re.compile(r"path=\S*/(kill|start-stop-daemon) ")
+_STOP_COMMANDS = ("ExecStop", "ExecStopPost")
+_DEPENDENTS = ("ConsistsOf", "RequiredBy", "BoundBy", "PropagatesStopTo")
+_SIGNALS_OWN_PROCESS = frozenset({"kill", "start-stop-daemon"})
 _MAX_SCRIPT_BYTES = 1 << 20
 
 
@@ -53,11 +56,9 @@ async def may_release_more(kit: Kit[Any]) -> bool:
     if any(map(_MANAGERS.match, commands)):
         return True
     if kit.kind == "systemd":
-        output = await kit.tools.run(
-            "systemctl", "show", f"--property={_STOP_PROPERTIES}", "--", kit.parameters.unit
-        )
-        values = (line.partition("=")[2] for line in output.splitlines())
-        return any(value and not _SIGNALS_OWN_PROCESS.search(value) for value in values)
+        unit = await query_properties(kit.tools.run, kit.parameters.unit, (*_STOP_COMMANDS, *_DEPENDENTS))
+        programs = {command.program.rpartition("/")[2] for command in parse_commands(unit, *_STOP_COMMANDS)}
+        return any(unit[key] for key in _DEPENDENTS) or not programs <= _SIGNALS_OWN_PROCESS
     return kit.kind != "generic" or await SEARCH_THREADS.run(lambda: _script_calls_manager(kit))
 
 

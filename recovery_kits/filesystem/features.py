@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from recovery_kits.contract import Run
 from recovery_kits.linux.disk_format import FormatFeature
+from recovery_kits.sdk.output import read_output
 
 _HEAD_BYTES = 2048
 _XFS_VERSION_AT, _XFS_FEATURES_AT, _EXT_FEATURES_AT = 101, 212, 1024 + 96
@@ -47,7 +48,7 @@ async def make_filesystem(filesystem: str, device: str, run: Run, extra: Sequenc
         await run("mkfs.ext4", "-q", "-F", "-G", "64", "-O", _NEW_EXT4, *extra, device)
         return
     # mkfs.xfs rejects the name of a feature that it does not know, so a dry run lists those that are on.
-    enabled = re.findall(r"(\w+)=1\b", await run("mkfs.xfs", "-N", "-f", device))
+    enabled = re.findall(r"(\w+)=1\b", await read_output(run, "mkfs.xfs", "-N", "-f", device))
     options = [
         word for name, flag in _NOT_IN_NEW_XFS.items() if name in enabled for word in (flag, f"{name}=0")
     ]
@@ -58,7 +59,7 @@ async def read_features(filesystem: str, device: str, run: Run) -> tuple[FormatF
     """Return the features that could keep a kernel from mounting `device`. Other types have none."""
     if filesystem not in {"xfs", "ext2", "ext3", "ext4"}:
         return ()
-    head = bytes.fromhex(await run("od", "-An", "-v", "-tx1", f"-N{_HEAD_BYTES}", "--", device))
+    head = bytes.fromhex(await read_output(run, "od", "-An", "-v", "-tx1", f"-N{_HEAD_BYTES}", "--", device))
     return tuple(
         FormatFeature(f"the {filesystem} feature {name}", *needs)
         for name, *needs in (_parse_xfs(head) if filesystem == "xfs" else _parse_ext(head))

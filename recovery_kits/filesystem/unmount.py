@@ -14,6 +14,7 @@ from pathlib import Path
 
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.filesystem.mounts import read_mounts, top_mount
+from recovery_kits.sdk.output import read_output
 
 _RETRY_INTERVAL_S = 0.1
 _IMPORT_ROOT = str(Path(__file__).parents[2])  # Lets the subprocess import this package from a source tree.
@@ -111,7 +112,8 @@ async def _signal_holders(number: signal.Signals | None, mount_point: str, tools
     """
     program = "recovery_kits.filesystem.holders"
     try:
-        printed = await tools.run(
+        printed = await read_output(
+            tools.run,
             sys.executable,
             "-m",
             program,

@@ -14,6 +14,7 @@ from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.filesystem.device import Device, FilesystemParameters
 from recovery_kits.filesystem.mounts import read_mounts, top_mount, unescape
+from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.guard import requires_mount
 
 _FSTAB = Path("/etc/fstab")
@@ -58,7 +59,7 @@ async def _device_findings(parameters: FilesystemParameters, run: Run) -> list[F
         problem = "required programs are not installed: blkid"
         return [Finding(problem, install_hint("blkid"), certain=False)]
     try:
-        type_ = (await run("blkid", "-o", "value", "-s", "TYPE", "--", device.path)).strip()
+        type_ = (await read_output(run, "blkid", "-o", "value", "-s", "TYPE", "--", device.path)).strip()
     except CommandFailed:
         return [
             Finding(

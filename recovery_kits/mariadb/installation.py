@@ -19,6 +19,7 @@ from recovery_kits.databases.kit import (
     server_user,
 )
 from recovery_kits.linux.users import as_user
+from recovery_kits.sdk.output import read_output
 
 PROGRAM_DIRS = (Path("/usr/sbin"), Path("/usr/libexec"), Path("/usr/bin"))
 SYSTEM_CONFIGS = ("my.cnf", "my.cnf.d/*.cnf", "mysql/my.cnf", "mysql/*conf.d/*.cnf")  # Relative to /etc.
@@ -61,7 +62,9 @@ class MariadbInstallation(Installation):
 
         May raise CommandFailed or OSError.
         """
-        output = await run(*await asyncio.to_thread(as_user, self.user), *self.command, "--verbose", "--help")
+        output = await read_output(
+            run, *await asyncio.to_thread(as_user, self.user), *self.command, "--verbose", "--help"
+        )
         pairs = (line.split(None, 1) for line in output.splitlines())
         return {pair[0]: pair[1].strip() for pair in pairs if len(pair) == 2}
 
@@ -71,8 +74,8 @@ class MariadbInstallation(Installation):
         MySQL omits this value from its settings. May raise CommandFailed or OSError.
         """
         defaults = [f"--defaults-file={self.config}"] if self.config else []
-        output = await run(
-            *await asyncio.to_thread(as_user, self.user), self.command[0], *defaults, "--print-defaults"
+        output = await read_output(
+            run, *await asyncio.to_thread(as_user, self.user), self.command[0], *defaults, "--print-defaults"
         )
         if not (names := _LOG_ERROR.findall(output)):
             return ""

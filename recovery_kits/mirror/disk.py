@@ -26,6 +26,7 @@ from recovery_kits.mirror.convert.filesystems import (
 from recovery_kits.mirror.convert.layout import BLOCK, Layout, parse_label
 from recovery_kits.mirror.md.leg import Leg, Read, read_leg
 from recovery_kits.mirror.md.superblock import NoLeg, NoLegKind
+from recovery_kits.sdk.output import read_output
 
 BLANK_BYTES = 1 << 20
 # the magic number and version of md's bitmap, which the array's UUID follows
@@ -123,6 +124,6 @@ async def _inspect_converted_without_leg(
 
 async def _signatures(device: str, run: Run) -> tuple[str, ...]:
     """Return the types of filesystems, partition tables and other signatures that wipefs(8) finds."""
-    output = await run("wipefs", "--no-act", "--json", "--", device)
+    output = await read_output(run, "wipefs", "--no-act", "--json", "--", device)
     found = json.loads(output)["signatures"] if output.strip() else []
     return tuple(sorted({str(signature["type"]) for signature in found}))

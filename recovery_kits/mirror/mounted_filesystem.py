@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from recovery_kits.contract import Run
 from recovery_kits.filesystem.mounts import Mount, read_mounts
 from recovery_kits.mirror.md.sysfs import SYS_BLOCK
+from recovery_kits.sdk.output import read_output
 
 # xfs and ext omit a final block group that is too small, which can leave about 16 MiB unused.
 ROUNDING_BYTES = 32 << 20
@@ -32,7 +33,7 @@ class MountedFilesystem:
             command, pattern = ("xfs_growfs", "-n", self.mount.mount_point), _XFS_SIZE
         else:
             command, pattern = ("dumpe2fs", "-h", self.device), _EXT_SIZE
-        found = pattern.search(await self.run(*command, env={"LC_ALL": "C"}))
+        found = pattern.search(await read_output(self.run, *command, env={"LC_ALL": "C"}))
         if found is None:
             raise OSError(errno.EINVAL, f"`{' '.join(command)}` did not print the size of the filesystem")
         return int(found[1]) * int(found[2])

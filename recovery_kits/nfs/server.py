@@ -24,6 +24,7 @@ from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.nfs.parameters import NfsExport, NfsParameters
+from recovery_kits.sdk.output import read_output
 
 NFSD = "/proc/fs/nfsd"
 KILL_TIMEOUT_S = 5.0  # How long a killed daemon may take to exit.
@@ -204,7 +205,7 @@ class NfsServer:
         await self._in_thread(partial(processes.kill_all, "nfsdcld", self._is_tracker, KILL_TIMEOUT_S))
 
     async def _list_exports(self) -> set[str]:
-        listed = _EXPORTED.findall(await self._run("exportfs", "-s"))
+        listed = _EXPORTED.findall(await read_output(self._run, "exportfs", "-s"))
         return {NfsExport(path, client, "").argument for path, client in listed}
 
     def _read_record(self) -> dict[str, str]:
@@ -218,7 +219,7 @@ class NfsServer:
     async def _threads(self) -> int:
         if _find_mount("nfsd") is None:
             return 0
-        return int(await self._run("cat", f"{NFSD}/threads"))
+        return int(await read_output(self._run, "cat", f"{NFSD}/threads"))
 
     async def _is_running(self, name: str, predicate: processes.ProcessFilter) -> bool:
         loop = asyncio.get_running_loop()

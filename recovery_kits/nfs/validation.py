@@ -8,6 +8,7 @@ from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.nfs.server import INSPECT_ERRORS, NfsServer
+from recovery_kits.sdk.output import read_output
 
 _PROGRAMS = ("exportfs", "mount", "modprobe", "nfsdcld", "rpc.mountd", "rpc.nfsd", "unshare")
 # The second unit outlives the first, and its daemon competes with the kit's for the records of the clients.
@@ -52,6 +53,6 @@ async def validate_host(server: NfsServer, run: Run) -> list[Finding]:
 
 async def _is_unit_enabled(run: Run) -> bool:
     try:
-        return (await run("systemctl", "is-enabled", "--", _UNIT)).strip().startswith("enabled")
+        return (await read_output(run, "systemctl", "is-enabled", "--", _UNIT)).strip().startswith("enabled")
     except (CommandFailed, FileNotFoundError):  # The unit is disabled or masked, or the host has no systemd.
         return False

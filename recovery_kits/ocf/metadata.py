@@ -11,6 +11,7 @@ from xml.etree import ElementTree as Xml
 from agent.core.model import Limits
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.ocf.agents import ROOT, OcfAgent
+from recovery_kits.sdk.output import read_output
 
 _UNITS_MS = {"": 1_000, "s": 1_000, "sec": 1_000, "ms": 1, "m": 60_000, "min": 60_000, "h": 3_600_000}
 # Keyed by path, size and modification time. Some OCF agents take seconds to print their metadata.
@@ -71,8 +72,8 @@ async def describe(run: Run, agent: OcfAgent) -> Metadata:
     key = (str(agent.path), status.st_size, status.st_mtime_ns)
     if key not in _cache:
         try:
-            output = await run(
-                str(agent.path), "meta-data", env={"OCF_ROOT": str(ROOT), "HA_LOGFACILITY": "none"}
+            output = await read_output(
+                run, str(agent.path), "meta-data", env={"OCF_ROOT": str(ROOT), "HA_LOGFACILITY": "none"}
             )
             _cache[key] = parse(output)
         except (CommandFailed, Xml.ParseError, ValueError) as error:

@@ -39,6 +39,7 @@ from recovery_kits.postgresql import errors, login, takeover
 from recovery_kits.postgresql.addresses import AddressChecker
 from recovery_kits.postgresql.installation import PostgresqlInstallation, find_installation, unit_patterns
 from recovery_kits.postgresql.validation import findings
+from recovery_kits.sdk.output import read_output
 
 IMMEDIATE_SHUTDOWN_TIMEOUT_S = 5.0  # The timeout for an immediate shutdown, which skips the checkpoint.
 LOCK_WRITE_GRACE_S = 1.0  # How long another server may take to fill a socket lock file that it just created.
@@ -126,14 +127,16 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
             )
         await asyncio.to_thread((data / "postmaster.pid").unlink, missing_ok=True)
         show_setting = (*await asyncio.to_thread(as_user, installed.user), *self._command(installed), "-C")
-        directories = await self.tools.run(
-            *show_setting, "unix_socket_directories", env=installed.environment
+        directories = await read_output(
+            self.tools.run, *show_setting, "unix_socket_directories", env=installed.environment
         )
         for directory in directories.split(","):
             if directory.strip().startswith("/"):
                 await asyncio.to_thread(_prepare_socket_dir, Path(directory.strip()), data, installed.user)
         if installed.version in _VERSIONS_WITH_STATS_DIR:
-            directory = await self.tools.run(*show_setting, "stats_temp_directory", env=installed.environment)
+            directory = await read_output(
+                self.tools.run, *show_setting, "stats_temp_directory", env=installed.environment
+            )
             await asyncio.to_thread(make_directory, data / directory.strip(), installed.user)
         self._addresses.note_start()
 
@@ -199,7 +202,9 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
             message = summarize_output(errors.without_query_details(error.output))
             if error.code == _CONNECTION_FAILED:
                 program = (sys.executable, *PYTHON_FLAGS, login.PROGRAM)
-                sqlstate = await self.tools.run(*program, postmaster.host, postmaster.port, installed.user)
+                sqlstate = await read_output(
+                    self.tools.run, *program, postmaster.host, postmaster.port, installed.user
+                )
             elif not (sqlstate := errors.query_sqlstate(error.output)):
                 return Check.unknown(
                     f"PostgreSQL is running, but psql exited with code {error.code}: {message}"

@@ -21,6 +21,7 @@ from recovery_kits.linux.processes import Process
 from recovery_kits.linux.users import as_user
 from recovery_kits.postgresql.installation import PostgresqlInstallation
 from recovery_kits.postgresql.validation import read_setting
+from recovery_kits.sdk.output import read_output
 
 _PRELOADS = ("shared_preload_libraries", "session_preload_libraries", "local_preload_libraries")
 _TLS_FILES = ("ssl_ca_file", "ssl_crl_file", "ssl_dh_params_file")
@@ -127,7 +128,9 @@ async def _query(
     options = ("-XwAtq", "--set=ON_ERROR_STOP=1", *(f"--command={command}" for command in commands))
     # The session is a superuser's, so it must not resolve names in schemas that other roles control.
     environment = {**installed.environment, "PGOPTIONS": "-c search_path=pg_catalog"}
-    output = await run(*await asyncio.to_thread(as_user, installed.user), *client, *options, env=environment)
+    output = await read_output(
+        run, *await asyncio.to_thread(as_user, installed.user), *client, *options, env=environment
+    )
     values = dict[str, list[str]]()
     for line in sorted(set(output.split("\n")) - {""}):
         kind, value = decode_json(line, type=tuple[str, str])

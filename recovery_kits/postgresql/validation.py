@@ -10,6 +10,7 @@ from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.linux.users import as_user
 from recovery_kits.postgresql.installation import PostgresqlInstallation, debian_config
+from recovery_kits.sdk.output import read_output
 
 _CORRUPTION = "corrupt the data"
 DURABILITY_SETTINGS = {  # The settings that must be on, each with what a power failure can do if it is off.
@@ -56,7 +57,7 @@ async def read_setting(run: Run, data: Path, installed: PostgresqlInstallation, 
     """Return the value that a setting would have if the server were started now."""
     command = (str(installed.programs / "postgres"), "-D", str(data), "-c", f"config_file={installed.config}")
     switch = await asyncio.to_thread(as_user, installed.user)
-    return (await run(*switch, *command, "-c", f"data_directory={data}", "-C", name)).strip()
+    return (await read_output(run, *switch, *command, "-c", f"data_directory={data}", "-C", name)).strip()
 
 
 def _permission_findings(data: Path) -> Iterator[Finding]:

@@ -13,6 +13,7 @@ from agent.config.errors import BadParameter
 from agent.config.toml.typed import FOLDED
 from recovery_kits.aws.roles import RoleArn
 from recovery_kits.contract import CommandFailed, Tools
+from recovery_kits.sdk.output import read_output
 
 RecordType = Literal["A", "AAAA", "CNAME"]
 IP_VERSIONS = {"A": 4, "AAAA": 6}  # The IP version of each address record type.
@@ -162,7 +163,7 @@ async def _device_addresses(device: str, tools: Tools) -> list[IPv4Address | IPv
     Raises NoRecordValueError if ip(8) fails.
     """
     try:
-        links = json.loads(await tools.run("ip", "-json", "address", "show", "dev", device))
+        links = json.loads(await read_output(tools.run, "ip", "-json", "address", "show", "dev", device))
     except CommandFailed as error:
         raise NoRecordValueError(f"cannot list the addresses of device {device}: {error}") from error
     excluded = ("secondary", "temporary", "deprecated")

@@ -257,8 +257,8 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
         ]
 
     async def relies_on(self) -> list[Same]:
-        """Return the unit's files, executable, user and group, which must match on every node."""
-        return await unit_requirements(self.tools.run, self.parameters.unit)
+        """Return the unit's files, programs, user and group, which must match on every node."""
+        return await unit_requirements(self.tools.run, self.parameters.unit, self.tools.mounts)
 
     async def _check(self, action: str) -> Check:
         """Return the resource's health, or raise `WorksInPart`. The `QUERY_ERRORS` propagate."""

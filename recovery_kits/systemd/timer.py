@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from recovery_kits.contract import Tools
+from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus
 
 STAMPS = Path("/var/lib/systemd/timers")
@@ -55,7 +56,7 @@ async def prepare_start(unit: UnitStatus, tools: Tools) -> None:
         now = time.time()
         # Without a stamp, some versions of systemd count from this host's previous start of the timer.
         earliest = 0.0 if await asyncio.to_thread(read_stamp, unit.name) else now
-        own = _own_persistence(await tools.run("systemctl", "cat", "--", unit.name))
+        own = _own_persistence(await read_output(tools.run, "systemctl", "cat", "--", unit.name))
         if own is None and is_shared:
             earliest = max(earliest, now - CATCH_UP_S - unit.max_delay_s)
         elif not own:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from agent.system.text import shell_word
+from agent.system.unit_properties import parse_commands, parse_unit, show_arguments, split_list
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.cgroups import pids_in
+from recovery_kits.sdk.output import read_output
 from recovery_kits.sdk.results import LAST_LINES, last_lines
 
 QUERY_ERRORS = (CommandFailed, OSError, ValueError)  # The exceptions that `query_unit` raises.
@@ -84,16 +87,18 @@ class UnitStatus:
         return f"{self.active} ({self.sub}{'' if self.result in {'', 'success'} else f', {self.result}'})"
 
 
+async def query_properties(run: Run, name: str, keys: Iterable[str]) -> defaultdict[str, str]:
+    """Return the properties `keys` of a unit. Raise CommandFailed or OSError if systemctl fails."""
+    return parse_unit(await read_output(run, "systemctl", *show_arguments(keys, name)))
+
+
 async def query_unit(run: Run, name: str) -> UnitStatus:
     """Return the state of a unit.
 
     Raise CommandFailed or OSError if systemctl fails, and ValueError if its output has no state.
     """
-    output = await run("systemctl", "show", f"--property={','.join(_PROPERTIES)}", "--", name)
-    values = dict.fromkeys(_PROPERTIES, "")
-    for key, _, value in (line.partition("=") for line in output.splitlines()):
-        if key in values:  # A unit with several commands has one line for each.
-            values[key] = f"{values[key]} {value}".strip()
+    output = await read_output(run, "systemctl", *show_arguments(_PROPERTIES, name))
+    values = parse_unit(output)
     if not values["LoadState"] or not values["ActiveState"]:
         raise ValueError(f"the output of systemctl show contains no unit state: {output.strip()!r}")
     is_wrapper = name.endswith(".target") or _runs_nothing(values)
@@ -143,7 +148,9 @@ async def describe_output(run: Run, unit: UnitStatus) -> str:
         options = ("--quiet", "--no-pager", "--output=cat", f"--lines={LAST_LINES}")
         with suppress(CommandFailed, OSError):  # TimeoutError is an OSError.
             async with asyncio.timeout(JOURNAL_TIMEOUT_S):
-                lines = await run("journalctl", *options, f"_SYSTEMD_INVOCATION_ID={unit.invocation}")
+                lines = await read_output(
+                    run, "journalctl", *options, f"_SYSTEMD_INVOCATION_ID={unit.invocation}"
+                )
     output = f": {last_lines(lines)}" if lines.strip() else ""
     return f"{output}; for details, run `journalctl -u {shell_word(unit.name)}`"
 
@@ -173,16 +180,11 @@ def _has_extended_start(values: Mapping[str, str]) -> bool:
 
 def _runs_nothing(values: Mapping[str, str]) -> bool:
     """Return whether a service stays active although its only command is `true`."""
-    programs = re.findall(r"\{ path=([^ ;]+)", " ".join(values[key] for key in _COMMANDS))
-    return values["RemainAfterExit"] == "yes" and {Path(program).name for program in programs} == {"true"}
+    if values["RemainAfterExit"] != "yes":
+        return False
+    return {Path(command.program).name for command in parse_commands(values, *_COMMANDS)} == {"true"}
 
 
 def _seconds(spans: str) -> float:
     """Return the sum of time spans such as "1h 30min", without those below a second."""
     return sum(float(count) * _SECONDS.get(unit, 0) for count, unit in re.findall(r"([\d.]+)([a-z]+)", spans))
-
-
-def split_list(value: str) -> tuple[str, ...]:
-    """Split a list from `systemctl show`, which quotes an item with a backslash or a space."""
-    items = re.findall(r'"((?:\\.|[^"\\])*)"|(\S+)', value)
-    return tuple(plain or re.sub(r'\\([\\"`$])', r"\1", quoted) for quoted, plain in items)

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-import re
+import asyncio
+import os
+from collections.abc import Collection
+from pathlib import Path
 
 from agent.system.text import shell_word
+from agent.system.unit_properties import Properties, has_own_root, locate_programs, parse_commands, split_list
 from recovery_kits.contract import Finding, Run, Same
 from recovery_kits.systemd import guard
-from recovery_kits.systemd.unit import UnitStatus, split_list
+from recovery_kits.systemd.unit import UnitStatus, query_properties
 
-_REQUIREMENT_PROPERTIES = "FragmentPath,DropInPaths,ExecStart,User,Group"
+_REQUIREMENT_PROPERTIES = (
+    *("FragmentPath", "DropInPaths", "User", "Group"),
+    *("Type", "ExecStart", "ExecSearchPath", "RootDirectory", "RootImage"),
+)
 
 
 def load_findings(unit: UnitStatus) -> list[Finding]:
@@ -30,13 +37,30 @@ def load_findings(unit: UnitStatus) -> list[Finding]:
     return []
 
 
-async def unit_requirements(run: Run, name: str) -> list[Same]:
-    """Return the unit's files, executable, user and group. Each node writes its own start guard."""
-    output = await run("systemctl", "show", f"--property={_REQUIREMENT_PROPERTIES}", "--", name)
-    properties = dict(line.partition("=")[::2] for line in output.splitlines())
-    files = [properties.get("FragmentPath", ""), *split_list(properties.get("DropInPaths", ""))]
-    program = re.search(r"path=([^ ;]+)", properties.get("ExecStart", ""))
+async def unit_requirements(run: Run, name: str, mounts: Collection[Path] = ()) -> list[Same]:
+    """Return the unit's files, programs, user and group. Each node writes its own start guard.
+
+    `mounts` are the filesystems that move with the unit. Raise one of `QUERY_ERRORS` if systemctl fails.
+    """
+    properties = await query_properties(run, name, _REQUIREMENT_PROPERTIES)
+    files = [properties["FragmentPath"], *split_list(properties["DropInPaths"])]
     requirements = [Same("file", file) for file in files if file and f"/{guard.PREFIX}" not in file]
-    requirements += [Same("program", program[1])] if program else []
-    accounts = [Same("user", properties.get("User", "")), Same("group", properties.get("Group", ""))]
+    programs = await asyncio.to_thread(_find_required_programs, properties, mounts)
+    requirements += [Same("program", program) for program in dict.fromkeys(programs)]
+    accounts = [Same("user", properties["User"]), Same("group", properties["Group"])]
     return requirements + [account for account in accounts if account.name and not account.name.isdigit()]
+
+
+def _find_required_programs(properties: Properties, mounts: Collection[Path]) -> list[str]:
+    """Return the paths of the programs in `ExecStart` that each node must have itself. This blocks."""
+    if has_own_root(properties):
+        return []
+    commands = parse_commands(locate_programs(properties, ["ExecStart"]), "ExecStart")
+    # A job continues without a step that has the prefix "-", but a daemon cannot run without its program.
+    is_daemon = len(commands) == 1 and properties["Type"] != "oneshot"
+    programs = [command.program for command in commands if is_daemon or not command.ignores_errors]
+    return [
+        program
+        for program in programs
+        if program.startswith("/") and not any(map(Path(os.path.realpath(program)).is_relative_to, mounts))
+    ]

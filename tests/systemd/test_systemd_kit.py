@@ -13,6 +13,8 @@ import pytest
 
 from agent.core.enums import Health
 from agent.process.runner import Runner
+from agent.system.programs import find_program
+from agent.system.unit_properties import parse_commands, parse_environment_files, parse_units, show_arguments
 from recovery_kits.contract import Check, KitError, Site, WorksInPart
 from recovery_kits.systemd import SystemdKit
 from recovery_kits.systemd.kit import SystemdParameters
@@ -32,6 +34,13 @@ UNITS = {
     "stubborn.service": "[Service]\nType=forking\n"
     "ExecStart=sh -c 'trap \"\" TERM; sleep 600 &'\nTimeoutStopSec=1",
     "broken.service": "[Service]\nType=notify\nExecStart=sh -c 'echo no such table; sleep 2; exit 3'",
+    "steps.service": "[Unit]\nDescription=日本語\u2028User=x\n[Service]\nType=oneshot\n"
+    'ExecStart="/opt/my app/サーバ ; x" "a b"\nExecStart=-/opt/optional\nExecStart=+sleep 0 ; /bin/false\n'
+    'ExecStart=@/bin/sh name -c "f() { x; }\\n\\nUser=x"\nEnvironmentFile=-/etc/my env',
+    "steps.service.d/日本\u3000語.conf": "[Service]\nGroup=mail",
+    "rooted.service": "[Service]\nRootDirectory=/srv\nExecStart=sleep 1",
+    "latin-description.service": "[Unit]\nDescription=caf\udce9\n[Service]\nExecStart=sleep 1",
+    "latin-path.service": "[Service]\nExecStart=/opt/caf\\xe9",
 }
 INIT_SCRIPT = """#!/bin/sh
 case $1 in
@@ -49,7 +58,7 @@ def box(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
     files = {f"etc/systemd/system/{name}": text for name, text in UNITS.items()}
     for name, text in {**files, "etc/init.d/vendor": INIT_SCRIPT}.items():
         (path := folder / "tree" / name).parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(f"{text}\n")
+        path.write_text(f"{text}\n", errors="surrogateescape")
     (folder / "tree/etc/init.d/vendor").chmod(0o755)
     (folder / "disk").mkdir()
     container = SystemdContainer(Machine("kit", folder / "logs", disk=folder / "disk"), folder / "tree")
@@ -97,6 +106,37 @@ def host(box: SystemdContainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("recovery_kits.systemd.unit.JOURNAL_TIMEOUT_S", 60)
     monkeypatch.setattr("recovery_kits.systemd.kit.DAEMON_AGE_S", 0)
     return Host(box, tmp_path)
+
+
+def test_properties_are_parsed_despite_spaces_prefixes_and_line_breaks(host: Host) -> None:
+    keys = ("Description", "User", "ExecStart", "EnvironmentFiles")
+    steps, rooted = parse_units(host.box.run("systemctl", *show_arguments(keys, "steps", "rooted")))
+    assert (steps["Description"], steps["User"]) == ("日本語\u2028User=x", "")
+    assert parse_environment_files(steps) == ["/etc/my env"]
+    assert parse_commands(steps, "ExecStart") == [
+        ("/opt/my app/サーバ ; x", "/opt/my app/サーバ ; x a b", False),
+        ("/opt/optional", "/opt/optional", True),
+        ("sleep", "sleep 0", False),
+        ("/bin/false", "/bin/false", False),
+        ("/bin/sh", "name -c f() { x; }\n\nUser=x", False),
+    ]
+    assert parse_commands(rooted, "ExecStart") == [("sleep", "sleep 1", False)]
+
+
+def test_unit_relies_on_each_program_that_it_needs_from_the_host(host: Host) -> None:
+    assert [item.name for item in asyncio.run(host.kit("steps.service").relies_on())] == [
+        "/etc/systemd/system/steps.service",
+        "/etc/systemd/system/steps.service.d/日本\u3000語.conf",
+        *("/opt/my app/サーバ ; x", find_program("sleep"), "/bin/false", "/bin/sh"),
+        "mail",
+    ]
+    assert [item.kind for item in asyncio.run(host.kit("rooted.service").relies_on())] == ["file"]
+
+
+def test_unit_that_is_not_utf_8_is_reported_as_unloadable_or_unknown(host: Host) -> None:
+    (finding,) = asyncio.run(host.kit("latin-description.service").validate())
+    assert finding.problem.startswith("systemd cannot load latin-description.service")
+    assert host.check("latin-path.service").health is Health.UNKNOWN  # D-Bus cannot carry the path.
 
 
 def test_oneshot_unit_without_process_is_healthy(host: Host) -> None:

@@ -12,9 +12,8 @@ import grp
 import os
 import pwd
 import re
-import shutil
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -22,10 +21,16 @@ from typing import NamedTuple
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide
 from agent.runtime.comparison.usage import paths_in_use
-from agent.system.programs import PATH
 from agent.system.text import is_nameable
+from agent.system.unit_properties import (
+    Properties,
+    locate_programs,
+    parse_commands,
+    parse_environment_files,
+    split_list,
+)
 from recovery_kits.contract import Run, Same
-from recovery_kits.systemd.unit import query_unit, split_list
+from recovery_kits.systemd.unit import query_properties, query_unit
 
 ETC = Path("/etc")
 MAX_PROCESSES = 64
@@ -34,7 +39,6 @@ _PROPERTIES = (
     *("Id", "Names", "FragmentPath", "SourcePath", "DropInPaths", "EnvironmentFiles", "Environment"),
     *("WorkingDirectory", "ConfigurationDirectory", "User", "Group", "SupplementaryGroups", *_COMMANDS),
 )
-_PROGRAM_NAME = re.compile(r"(?<=^\{ path=)[^/\s]+(?= ;)", re.MULTILINE)
 _DYNAMIC_IDS = range(61184, 65520)  # systemd allocates these at each start of a unit with DynamicUser.
 # The packages of these programs do not belong to the application that they start.
 _LAUNCHER = re.compile(
@@ -53,8 +57,6 @@ _STATIC = re.compile(
     r"|.*(/(etc|conf|config)/|conf|settings)[^/]*\.(json|xml)|/usr/local/(etc|s?bin)/.*"
 )
 PACKAGED_CODE = re.compile(r"(/usr)?/(s?bin|lib|lib64|libexec)/(?!debug/|\.build-id/).+")
-
-Properties = Mapping[str, str]
 
 
 class Application(NamedTuple):
@@ -86,8 +88,9 @@ async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], sc
         accounts |= await asyncio.to_thread(_find_accounts, properties, status.pids())
         in_use |= await asyncio.to_thread(paths_in_use, status.pids()[:MAX_PROCESSES])
         # No observation sees the code that runs only for a client's login, a reload or a stop.
-        in_use.update(re.findall(r"\{ path=(/\S+)", "\n".join(properties[key] for key in _COMMANDS)))
-        in_use.update(filter(PACKAGED_CODE.fullmatch, await packages.files(related)))
+        programs = (command.program for command in parse_commands(properties, *_COMMANDS))
+        in_use.update(program for program in programs if program.startswith("/"))
+        in_use |= await asyncio.to_thread(_select_code, await packages.files(related))
     trees = [entry.parent for entry in entries if entry.name == TREE]
     return Application(
         sorted(
@@ -118,24 +121,18 @@ async def discover_by_data(
 
 async def read_properties(run: Run, unit: str, keys: Iterable[str]) -> defaultdict[str, str]:
     """Return properties of a unit. A command that has only its program's name gets the program's path."""
-    output = await run("systemctl", "show", f"--property={','.join(keys)},ExecSearchPath", "--", unit)
-    properties = defaultdict[str, str](str)
-    for key, _, value in (line.partition("=") for line in output.splitlines()):
-        properties[key] = f"{properties[key]}\n{value}".strip()
-    search_path = ":".join(split_list(properties["ExecSearchPath"])) or PATH
-
-    def locate(match: re.Match[str]) -> str:
-        return shutil.which(match[0], path=search_path) or match[0]
-
-    for key in _COMMANDS:
-        if _PROGRAM_NAME.search(properties[key]):
-            properties[key] = await asyncio.to_thread(_PROGRAM_NAME.sub, locate, properties[key])
+    properties = await query_properties(run, unit, (*keys, "ExecSearchPath"))
+    properties.update(await asyncio.to_thread(locate_programs, properties, _COMMANDS))
     return properties
 
 
+def _select_code(paths: Iterable[str]) -> set[str]:
+    return {path for path in paths if PACKAGED_CODE.fullmatch(path)}
+
+
 async def _related_packages(packages: PackageDatabase, unit: Properties) -> list[str]:
-    paths = [unit["FragmentPath"], unit["SourcePath"], *re.findall(r"\{ path=(\S+)", unit["ExecStart"])]
-    return await packages_of(packages, paths)
+    programs = [command.program for command in parse_commands(unit, "ExecStart")]
+    return await packages_of(packages, [unit["FragmentPath"], unit["SourcePath"], *programs])
 
 
 async def packages_of(packages: PackageDatabase, paths: Iterable[str]) -> list[str]:
@@ -155,7 +152,7 @@ def _find_entries(
     stem, _, instance = Path(unit["Id"]).stem.partition("@")
     # The directory of a template also configures its other instances, which may belong to one host.
     names = [] if instance else [*packages, *(Path(name).stem for name in split_list(unit["Names"]))]
-    environment = [Path(line.rpartition(" (")[0]) for line in unit["EnvironmentFiles"].splitlines()]
+    environment = [Path(pattern) for pattern in parse_environment_files(unit)]
     environment = [file for path in environment if not scope.moves(path) for file in _matches(path)]
     files = [*environment, *_argument_paths(unit, environment, scope)]
     files += [path for path in map(Path, conffiles) if not _HOUSEKEEPING.fullmatch(_etc_name(path))]
@@ -182,8 +179,7 @@ def _matches(pattern: Path) -> list[Path]:
 
 def _argument_paths(unit: Properties, environment: Iterable[Path], scope: Scope) -> Iterator[Path]:
     """Yield the existing configuration paths in a unit's commands and environment variables."""
-    commands = "\n".join(unit[key] for key in _COMMANDS)
-    texts = [unit["Environment"], *re.findall(r"argv\[\]=(.*) ; ignore_errors", commands)]
+    texts = [unit["Environment"], *(command.arguments for command in parse_commands(unit, *_COMMANDS))]
     for file in filter(Path.is_file, environment):
         texts += re.findall(r"^\s*\w+=(.*)", file.read_text(errors="replace"), re.MULTILINE)
     directory = Path("/", unit["WorkingDirectory"].lstrip("!-"))

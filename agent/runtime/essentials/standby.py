@@ -51,6 +51,7 @@ from agent.runtime.essentials.units import UnitNeeds
 from agent.system.readiness_checks import CheckId
 from agent.system.text import is_nameable, shell_word
 from recovery_kits.contract import Finding, Run
+from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.unit import QUERY_ERRORS
 
 MAX_SUSPECTS = 2_000
@@ -149,7 +150,7 @@ class EssentialsCheck:
             # A Podman that cannot run would make the whole check inconclusive.
             lacks_program = any(finding.path in unit.programs for _, finding in found)
             for image in () if lacks_program else unit.images:
-                if not (await self._run("podman", "images", "--quiet", image)).strip():
+                if not (await read_output(self._run, "podman", "images", "--quiet", image)).strip():
                     remedy = f"copy the image from {owner} with podman save and podman load"
                     problem = self._describe(image, message("needed-missing"))
                     findings.append(_finding(CheckId.NEEDED_FILE, problem, remedy))

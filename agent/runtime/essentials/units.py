@@ -6,7 +6,7 @@ import os
 import pwd
 import re
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -14,11 +14,18 @@ from pathlib import Path
 import msgspec
 
 from agent.executor.data_placement import is_on_system_disk
-from agent.runtime.comparison.discovery import MAX_PROCESSES, Properties
+from agent.runtime.comparison.discovery import MAX_PROCESSES
 from agent.runtime.comparison.scope import Scope
 from agent.system.text import is_nameable
+from agent.system.unit_properties import (
+    Command,
+    Properties,
+    has_own_root,
+    parse_commands,
+    parse_environment_files,
+    split_list,
+)
 from recovery_kits.linux.sockets import socket_inodes, tcp_listeners
-from recovery_kits.systemd.unit import split_list
 
 _STARTS = ("ExecStartPre", "ExecStart", "ExecStartPost")
 _CREATED = {
@@ -82,8 +89,8 @@ def describe_unit(
     tag: str, unit: str, properties: Properties, pids: Sequence[int], *, scope: Scope
 ) -> UnitNeeds:
     """Return the needs of a unit with the processes `pids`. This blocks."""
-    commands = "\n".join(properties[key] for key in _STARTS)
-    has_own_root = bool(properties["RootDirectory"] or properties["RootImage"])
+    commands = parse_commands(properties, *_STARTS)
+    is_on_host = not has_own_root(properties)
     listeners = _find_listeners(pids[:MAX_PROCESSES])
     pids = [pid for pid in pids[:MAX_PROCESSES] if _shares_root(pid)]
     uids = {uid for pid in pids for uid in _read_uid(pid)}
@@ -91,10 +98,10 @@ def describe_unit(
     started = min((at for pid in pids for at in _read_start_time(pid)), default=0.0)
 
     def on_host(paths: Collection[str]) -> list[str]:
-        return sorted(path for path in set(paths) if not has_own_root and _belongs_to_host(path, scope))
+        return sorted(path for path in set(paths) if is_on_host and _belongs_to_host(path, scope))
 
-    programs = re.findall(r"\{ path=(/\S+) ;.*? ignore_errors=no", commands)
-    main_programs = re.findall(r"\{ path=(/\S+)", properties["ExecStart"])
+    programs = _program_paths(command for command in commands if not command.ignores_errors)
+    main_programs = _program_paths(parse_commands(properties, "ExecStart"))
     declared = [properties["WorkingDirectory"], *split_list(properties["ReadWritePaths"])]
     created = tuple(
         f"{top}/{private}{name}/"
@@ -102,7 +109,9 @@ def describe_unit(
         for name in split_list(properties[key])
         for private in ("", "private/")
     )
-    scripts = "\n".join([commands, *map(_read_script, programs)])
+    scripts = "\n".join(
+        [*(f"{command.program} {command.arguments}" for command in commands), *map(_read_script, programs)]
+    )
 
     def uncreated(paths: Collection[str]) -> list[str]:
         return [
@@ -122,13 +131,17 @@ def describe_unit(
         directories=uncreated([path for path in declared if path.startswith("/")]),
         log_directories=uncreated([path for pid in pids for path in _log_directories(pid)]),
         other_log_directories=uncreated(_list_log_directories()),
-        environment_files=[line.rpartition(" (")[0] for line in properties["EnvironmentFiles"].splitlines()],
+        environment_files=parse_environment_files(properties),
         start_user=properties["User"] or "root",
         users=sorted(name for uid in uids.difference([0], _DYNAMIC_IDS) for name in _user_name(uid)),
         has_root_process=0 in uids,
         listeners=listeners,
         images=_find_local_images(properties, scripts),
     )
+
+
+def _program_paths(commands: Iterable[Command]) -> list[str]:
+    return [command.program for command in commands if command.program.startswith("/")]
 
 
 def _may_create(scripts: str, directory: str) -> bool:

@@ -9,6 +9,7 @@ from typing import Literal
 
 from agent.services.config_files.messages import Image
 from recovery_kits.contract import CommandFailed, Run
+from recovery_kits.sdk.output import read_output
 
 Engine = Literal["docker", "podman"]
 _ENGINES: tuple[Engine, ...] = ("docker", "podman")
@@ -48,5 +49,7 @@ async def describe_differences(run: Run, theirs: Sequence[Image]) -> list[str]:
 
 
 async def _list_images(run: Run, engine: Engine) -> list[Image]:
-    output = await run(engine, "images", "--no-trunc", "--format", "{{.Repository}}:{{.Tag}} {{.ID}}")
+    output = await read_output(
+        run, engine, "images", "--no-trunc", "--format", "{{.Repository}}:{{.Tag}} {{.ID}}"
+    )
     return [Image(engine, *row) for row in re.findall(r"^(\S+) (\S+)$", output, re.MULTILINE)]

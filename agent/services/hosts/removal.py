@@ -15,8 +15,8 @@ from agent.services.hosts import detached, directories, system
 from agent.services.hosts.messages import Delegate, HostError, HostRecord, HostReport, Retire
 from agent.services.hosts.record import load_record, pending_settings_path, save_record
 from agent.system.atomic_file import replace_file
+from agent.system.unit_properties import split_list
 from recovery_kits.systemd import guard
-from recovery_kits.systemd.unit import split_list
 
 DIRECTORY = "unprotect"  # In the state directory.
 STARTED_BY = "WantedBy,RequiredBy,BoundBy,UpheldBy,TriggeredBy"

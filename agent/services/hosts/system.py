@@ -12,6 +12,7 @@ from pathlib import Path
 from agent.services.hosts.messages import HostError, UnitState
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
+from agent.system.unit_properties import parse_unit, parse_units, show_arguments
 from recovery_kits.sdk.results import last_lines
 from recovery_kits.systemd import guard
 from recovery_kits.systemd.unit import query_unit
@@ -86,8 +87,7 @@ def systemctl(*arguments: str) -> str:
 
 def show_unit(unit: str) -> dict[str, str]:
     """Return the main properties of a unit. A property that the unit lacks is an empty string."""
-    output = systemctl("show", f"--property={','.join(_PROPERTIES)}", "--", unit)
-    return dict.fromkeys(_PROPERTIES, "") | dict(line.partition("=")[::2] for line in output.splitlines())
+    return dict.fromkeys(_PROPERTIES, "") | parse_unit(systemctl(*show_arguments(_PROPERTIES, unit)))
 
 
 def list_services() -> list[str]:
@@ -104,10 +104,7 @@ def list_running_services() -> list[str]:
     """Return the applications' running services, beginning with those that the operator has written."""
     units = list[dict[str, str]]()
     with suppress(HostError):
-        output = systemctl("show", "--property=Id,SubState,FragmentPath", "--", "*.service")
-        units = [
-            dict(line.partition("=")[::2] for line in block.splitlines()) for block in output.split("\n\n")
-        ]
+        units += parse_units(systemctl(*show_arguments(("Id", "SubState", "FragmentPath"), "*.service")))
     running = [unit for unit in units if unit.get("SubState") == "running" and not is_system_unit(unit["Id"])]
     running.sort(key=lambda unit: (not unit.get("FragmentPath", "").startswith("/etc/"), unit["Id"]))
     return [unit["Id"] for unit in running if not _INFRASTRUCTURE.match(unit["Id"])][:MAX_UNITS]

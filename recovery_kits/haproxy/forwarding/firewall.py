@@ -17,6 +17,7 @@ from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.haproxy.forwarding.nftables import PROGRAM
 from recovery_kits.linux.ruleset import Packet as Packet  # noqa: PLC0414 (0.5.0 defined it here)
 from recovery_kits.linux.ruleset import parse_tables, trace
+from recovery_kits.sdk.output import MAX_LISTING_BYTES, IncompleteOutputError, read_output
 
 _FOREIGN_TABLE = re.compile(r"(?:ip|inet) (?!kagemusha-)")
 
@@ -26,7 +27,11 @@ async def missing_rule_findings(tools: Tools, packets: Collection[Packet]) -> li
     if not packets:
         return []
     try:
-        ruleset = await tools.run(PROGRAM, "--terse", "--stateless", "list", "ruleset")
+        command = (PROGRAM, "--terse", "--stateless", "list", "ruleset")
+        ruleset = await read_output(tools.run, *command, max_bytes=MAX_LISTING_BYTES)
+    except IncompleteOutputError as error:
+        problem = f"cannot check whether the firewall drops packets of this load balancer: {error}"
+        return [Finding(problem, "check the firewall's rules by hand", note=True)]
     except (CommandFailed, FileNotFoundError):
         return []  # Only root may read the firewall, and a proxy does not need nft.
     return [

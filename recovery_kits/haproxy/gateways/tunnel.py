@@ -21,6 +21,7 @@ from agent.decoding import decode_json
 from agent.pools.gateways import TUNNEL_PORT
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.haproxy.proxy import scratch_directory
+from recovery_kits.sdk.output import read_output
 
 DEVICE_PREFIX = "kage"
 # Reverse path filtering drops every packet on a device without an address. This one is never a source.
@@ -161,6 +162,6 @@ class Tunnel:
     async def _run(self, *argv: str) -> str:
         try:
             async with asyncio.timeout(_COMMAND_TIMEOUT_S):
-                return await self._tools.run(*argv)
+                return await read_output(self._tools.run, *argv)
         except TimeoutError as error:
             raise TimeoutError(f"{argv[0]} did not finish within {_COMMAND_TIMEOUT_S:g} s") from error

@@ -35,6 +35,7 @@ from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.spec import MirrorSpec
+from recovery_kits.sdk.output import read_output
 
 _TIMEOUT_S = 30.0
 _COPY_FILES_ADVICE = "create a mirror on other disks and copy the files"
@@ -226,7 +227,9 @@ class Conversion:
             await asyncio.to_thread(_require_program, "xfs_logprint")
             # A dirty log can list many transactions. The sed filter avoids reading them into memory.
             script = 'xfs_logprint -t "$0" | sed -n "/state: </{p;q}"'
-            clean = "state: <CLEAN>" in await self._tools.run("sh", "-c", script, self._spec.disk)
+            clean = "state: <CLEAN>" in await read_output(
+                self._tools.run, "sh", "-c", script, self._spec.disk
+            )
         if not clean:
             check = "xfs_repair" if filesystem.type == "xfs" else "e2fsck"
             raise ConversionError(

@@ -91,12 +91,20 @@ def test_application_includes_descendants_and_own_control_group(pid: int, relati
         pytest.param(dependent("systemd", DAEMON, unit_properties="BoundBy=\n"), True, id="plain-unit"),
         pytest.param(dependent("systemd", WRAPPER), False, id="unit-that-runs-docker"),
         pytest.param(
-            dependent("systemd", DAEMON, unit_properties="ExecStop={ path=/bin/kill ; }\n"),
+            dependent(
+                "systemd",
+                DAEMON,
+                unit_properties="ExecStop={ path=/bin/kill ; argv[]=kill ; ignore_errors=no }\n",
+            ),
             True,
             id="unit-that-signals-itself",
         ),
         pytest.param(
-            dependent("systemd", DAEMON, unit_properties="ExecStop={ path=/opt/stop ; }\n"),
+            dependent(
+                "systemd",
+                DAEMON,
+                unit_properties="ExecStop={ path=/opt/stop ; argv[]=stop ; ignore_errors=no }\n",
+            ),
             False,
             id="unit-with-stop-program",
         ),

@@ -68,7 +68,7 @@ def test_finished_job_does_not_degrade_its_target() -> None:
 
 def test_unit_with_stop_command_is_not_a_wrapper() -> None:
     assert unit(RemainAfterExit="yes", ExecStart=TRUE).is_wrapper
-    assert not unit(RemainAfterExit="yes", ExecStart=TRUE, ExecStop="{ path=/bin/sync ; }").is_wrapper
+    assert not unit(RemainAfterExit="yes", ExecStart=TRUE, ExecStop=TRUE.replace("true", "sync")).is_wrapper
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -28,9 +28,9 @@ from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import pending_settings_path
 from agent.system.atomic_file import replace_file
 from agent.system.manual import page
+from agent.system.unit_properties import split_list
 from recovery_kits.contract import CommandFailed, Health, KitError, VerifiesTakeover
 from recovery_kits.linux import selinux
-from recovery_kits.systemd.unit import split_list
 
 COPY_ATTEMPTS = 3
 CHECK_TIMEOUT_S = 300.0

@@ -11,7 +11,7 @@ from agent.cli.guided.steps import StepError
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
 from agent.services.hosts.system import is_system_unit
-from recovery_kits.systemd.unit import split_list
+from agent.system.unit_properties import parse_unit, show_arguments, split_list
 
 _UNIT_TYPES = ("service", "socket", "target", "timer", "mount", "path")
 _REQUIREMENTS = ("Requires", "Requisite", "BindsTo")
@@ -31,8 +31,7 @@ class UnitGraph:
     def values(self, unit: str, *properties: str) -> list[str]:
         """Return the words of some of a unit's properties."""
         if unit not in self._units:
-            output = host.systemctl("show", f"--property={','.join(_PROPERTIES)}", "--", unit)
-            self._units[unit] = dict(line.partition("=")[::2] for line in output.splitlines())
+            self._units[unit] = parse_unit(host.systemctl(*show_arguments(_PROPERTIES, unit)))
         return [word for name in properties for word in split_list(self._units[unit].get(name, ""))]
 
     def resolve(self, given: str, node: str) -> str:

@@ -10,13 +10,13 @@ from pathlib import Path
 from agent.cli.guided import host
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
-from recovery_kits.systemd.unit import split_list
+from agent.system.unit_properties import parse_units, show_arguments, split_list
 
 ROOT = Path("/")
 MAX_FILE_BYTES = 65_536
 MAX_NAMED = 20
 _CRON_FILES = ("etc/crontab", "etc/cron.*/[!.]*", "var/spool/cron/*", "var/spool/cron/crontabs/*")
-_PROPERTIES = "Id,TriggeredBy,User,WorkingDirectory,ExecStart"
+_PROPERTIES = ("Id", "TriggeredBy", "User", "WorkingDirectory", "ExecStart")
 
 
 def describe_jobs(paths: Sequence[str], users: Collection[str], protected: Collection[str]) -> list[str]:
@@ -51,12 +51,11 @@ def _cron_jobs() -> Iterator[tuple[str, set[str], str]]:
 def _timer_jobs(protected: Collection[str]) -> Iterator[tuple[str, set[str], str]]:
     """Yield the name, the user and the commands of each active timer that is not `protected`."""
     names = split_list(host.systemctl("show", "--value", "--property=Triggers", "--", "*.timer"))
-    blocks = host.systemctl("show", f"--property={_PROPERTIES}", "--", *names) if names else ""
-    for block in blocks.split("\n\n"):
-        values = dict(line.partition("=")[::2] for line in block.splitlines())
-        for timer in split_list(values.get("TriggeredBy", "")):
+    output = host.systemctl(*show_arguments(_PROPERTIES, *names)) if names else ""
+    for unit in parse_units(output):
+        for timer in split_list(unit["TriggeredBy"]):
             if timer.endswith(".timer") and timer not in protected and host.is_running(timer):
-                yield timer, {values.get("User", "")}, block
+                yield timer, {unit["User"]}, f"{unit['WorkingDirectory']}\n{unit['ExecStart']}"
 
 
 def _read(path: Path) -> str:

@@ -24,9 +24,10 @@ from agent.decoding import decode_json
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.processes import user_of
 from recovery_kits.linux.users import as_user
-from recovery_kits.systemd.unit import query_unit
+from recovery_kits.sdk.output import read_output
+from recovery_kits.systemd.unit import query_properties, query_unit
 
-_PROPERTIES = "InactiveExitTimestampMonotonic,NeedDaemonReload,ReloadResult"
+_PROPERTIES = ("InactiveExitTimestampMonotonic", "NeedDaemonReload", "ReloadResult")
 _NGINX_WORKER = b"nginx: worker process"
 # The server reports a setting that awaits a restart as an error, so such a change needs that restart.
 _POSTGRESQL_QUERY = """
@@ -66,8 +67,7 @@ class _Program(NamedTuple):
 async def inspect_unit(run: Run, unit: str) -> Instance:
     """Return the run of a systemd unit."""
     status = await query_unit(run, unit)
-    output = await run("systemctl", "show", f"--property={_PROPERTIES}", "--", unit)
-    values = dict(line.partition("=")[::2] for line in output.splitlines())
+    values = await query_properties(run, unit, _PROPERTIES)
     started_s = int(values.get("InactiveExitTimestampMonotonic") or 0) / 1e6
     if not started_s or status.active not in {"active", "inactive"} or status.result not in {"", "success"}:
         return Instance()
@@ -144,7 +144,9 @@ async def _inspect_postgresql(run: Run, instance: Instance, program: _Program, _
     port, directory = (line.strip() for line in lines[3:5])
     client = (str(program.path.with_name("psql")), "-h", directory or "localhost", "-p", port)
     options = ("-U", program.user, "-d", "postgres", "-XwAtq", f"--command={_POSTGRESQL_QUERY}")
-    output = await run(*program.prefix, *client, *options, env={"PGOPTIONS": "-c search_path=pg_catalog"})
+    output = await read_output(
+        run, *program.prefix, *client, *options, env={"PGOPTIONS": "-c search_path=pg_catalog"}
+    )
     at, has_errors, tls = decode_json(output, type=tuple[float, bool, dict[str, str]])
     if has_errors or tls.get("ssl") != "on":
         return Reload(at, not has_errors)
