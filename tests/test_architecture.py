@@ -75,6 +75,7 @@ ALLOWED = {
         "agent.system.file_labels",
         "agent.system.manual",
         "agent.system.package_hints",
+        "agent.system.procfs",
         "agent.decoding",
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),
         "agent.config.schema.cache_paths",
@@ -91,6 +92,7 @@ ALLOWED = {
         "agent.api.transport",
         "agent.decoding",
         "agent.system.pem",
+        "agent.system.procfs",
         "agent.system.programs",
     ),
 }

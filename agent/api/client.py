@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 import http.client
-import os
 import socket
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -54,6 +53,7 @@ from agent.pools.reports import PoolShown
 from agent.pools.start_order import Together
 from agent.services.config_files import messages as config_files
 from agent.services.hosts import messages as hosts
+from agent.system import procfs
 from agent.system.instance_lock import is_restarting
 from agent.system.operation_record import OperationRecord
 
@@ -630,8 +630,7 @@ def _is_locked(directory: Path) -> bool:
     The lock is looked up in /proc/locks, because trying to acquire it could prevent an agent from starting.
     """
     try:
-        info, locks = directory.stat(), Path("/proc/locks").read_text()
+        info, locks = directory.stat(), procfs.read_flocks()
     except OSError:
         return False
-    device = f"{os.major(info.st_dev):02x}:{os.minor(info.st_dev):02x}:{info.st_ino}"
-    return any("FLOCK" in line and f" {device} " in line for line in locks.splitlines())
+    return any((lock.device, lock.inode) == (info.st_dev, info.st_ino) for lock in locks)

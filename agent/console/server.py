@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import socket
 import ssl
 import time
@@ -56,6 +55,7 @@ from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, console_port
 from agent.console.upstream import SETTINGS, Upstream
 from agent.decoding import decode_json
+from agent.system import procfs
 from agent.system.pem import openssl_path
 
 # The settings list the keys, users and sign-outs, so their age bounds how long revoked access lasts.
@@ -482,8 +482,7 @@ def process_start_time() -> float:
 
     This is a second or more before the console listens, so a sign-in link created during startup stays valid.
     """
-    ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
-    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+    return procfs.read_start_time("self")
 
 
 async def _serve_translations(request: Request) -> Response:

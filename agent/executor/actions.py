@@ -373,7 +373,8 @@ class ActionRunner:
             del self._latest[request.tag]
             self._overtime.finish(request, outcome)
         more = self._queued_results >= BATCH_THRESHOLD
-        detail = _truncate(self._redact(detail))
+        # The detail may name a path that is not UTF-8, which neither the journal nor a report could encode.
+        detail = _truncate(self._redact(detail)).encode(errors="replace").decode()
         self._activity.add_result(request.tag, request.action, outcome, why=detail, took_ms=running.took_ms)
         if remnants := [is_alive for is_alive in self._remnants.pop(request.tag, ()) if is_alive()]:
             self._remnants[request.tag] = remnants

@@ -19,15 +19,13 @@ import resource
 import struct
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from pathlib import Path
 
 from agent.core.ids import Tag
-from agent.system import syscalls
+from agent.system import procfs, syscalls
 
 MAX_PER_RESOURCE = 4  # A main process has the lowest PID, and replaces its own workers.
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040_FF0B, 8  # From linux/pidfd.h.
 _PIDFD_INFO = struct.Struct("=Q52xi")  # The fields `mask` and `exit_code` of struct pidfd_info.
-_STAT_EXIT_CODE = 49  # The index of `exit_code` in /proc/PID/stat, counted from the state.
 _STATUS_POLLS, _STATUS_POLL_INTERVAL_S = 100, 0.01
 
 _log = logging.getLogger(__name__)
@@ -122,10 +120,9 @@ def _open_pidfds(pidfds: dict[int, int | None]) -> list[tuple[int, int]]:
 
 def _zombie_status(pid: int) -> int | None:
     """Return the wait status of a process, or None if it is still running or has been reaped."""
-    with suppress(OSError, IndexError):
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        if fields[0] in {b"Z", b"X"}:
-            return int(fields[_STAT_EXIT_CODE])
+    with suppress(OSError, procfs.IncompleteError):
+        if (stat := procfs.read_stat(pid)).is_dead:
+            return stat.exit_status
     return None
 
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import psutil
 
+from agent.system import procfs
 from recovery_kits.sdk.workload import Workload
 
 MIN_FLUSHED_PAGES = 256  # Fewer between two samples may be only the host's logs.
@@ -58,7 +59,7 @@ def _read_counters(pid: int) -> Work | None:
     except OSError:
         return None
     try:
-        fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+        fields = procfs.read_fields(pid, "io")
     except OSError:
         return Work(cpu_ns)
     return Work(cpu_ns, int(fields["read_bytes"]) + int(fields["write_bytes"]), _is_blocked(pid))
@@ -66,10 +67,8 @@ def _read_counters(pid: int) -> Work | None:
 
 def _is_blocked(pid: int) -> bool:
     """Return whether a thread of the process is in an uninterruptible sleep."""
-    with suppress(OSError):  # The process or a thread has exited.
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            if (thread / "stat").read_bytes().rpartition(b") ")[2].startswith(b"D"):
-                return True
+    with suppress(OSError):  # The process has exited.
+        return procfs.has_blocked_thread(pid)
     return False
 
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.fencing.guardian_ipc import PROGRAM as GUARDIAN
+from agent.system import procfs
 from agent.system.threads import ThreadPool
 
 APPS_CGROUP_VARIABLE = "KAGE_APPS_CGROUP"
@@ -89,18 +90,17 @@ def group_of(pid: int) -> Path | None:
     v2.
     """
     with suppress(OSError):
-        for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
-            if line.startswith("0::/"):
-                return _MOUNT / line.removeprefix("0::/")
+        if path := procfs.read_cgroups(pid).get(""):
+            return _MOUNT / path.removeprefix("/")
     return None
 
 
 def _may_be_guardian(pid: int) -> bool:
     """Return whether a process is the guardian, or a child of the agent whose program is not known yet."""
     try:
-        command = Path(f"/proc/{pid}/cmdline").read_bytes()
-        if command in {b"", Path("/proc/self/cmdline").read_bytes()}:
-            return b"\nPPid:\t%d\n" % os.getpid() in Path(f"/proc/{pid}/status").read_bytes()
-        return os.fsencode(GUARDIAN) in command
+        command = procfs.read_command_line(pid)
+        if command in {(), procfs.read_command_line("self")}:
+            return procfs.read_stat(pid).parent_pid == os.getpid()
+        return any(str(GUARDIAN) in argument for argument in command)
     except OSError:
         return False  # The process has exited.

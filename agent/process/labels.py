@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import psutil
+from agent.system import procfs
 
 _RLIMIT_LOCKS = 10
 _UNLABELLED = resource.getrlimit(_RLIMIT_LOCKS)
@@ -58,15 +58,15 @@ def clear_label(pid: int) -> None:
 def label_of(pid: int) -> int | None:
     """Return the label of a process, or None if it has none or does not exist."""
     # prlimit(2) would need CAP_SYS_RESOURCE for another user's process, which containers lack.
-    with suppress(OSError, ValueError, IndexError), Path(f"/proc/{pid}/limits").open("rb", 0) as limits:
-        return int(limits.read(4_096).partition(b"Max file locks")[2].split()[0])
+    with suppress(OSError, ValueError, IndexError):
+        return int(procfs.read_file(pid, "limits").partition(b"Max file locks")[2].split()[0])
     return None
 
 
 def find_labelled() -> dict[int, list[int]]:
     """Return the PIDs of each label in ascending order. Reads a file for every process, so use a thread."""
     found = dict[int, list[int]]()
-    for pid in psutil.pids():
+    for pid in procfs.list_pids():
         if pid != os.getpid() and (label := label_of(pid)) is not None:
             found.setdefault(label, []).append(pid)
     return found

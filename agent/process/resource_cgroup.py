@@ -20,7 +20,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from agent.process.runner import Runner
-from agent.system import syscalls
+from agent.system import procfs, syscalls
 from recovery_kits.contract import ALWAYS, Authority, KitError
 from recovery_kits.linux.cgroups import pids_in
 from recovery_kits.linux.shutdown import wait_for_shutdown
@@ -66,12 +66,12 @@ class ControlGroup:
             limit = int(maximum) if maximum.isdigit() else None
             return _read_counter(self._folder / "memory.stat", b"anon "), limit
         pids, used_kib = self.processes(), 0
-        file, name = ("smaps_rollup", b"Pss_Anon:") if exact and len(pids) > 1 else ("status", b"RssAnon:")
+        file, name = ("smaps_rollup", "Pss_Anon") if exact and len(pids) > 1 else ("status", "RssAnon")
         for pid in pids:
             with suppress(
                 *((FileNotFoundError, ProcessLookupError) if exact else (OSError,))
             ):  # It has exited.
-                used_kib += _read_counter(Path(f"/proc/{pid}/{file}"), name)
+                used_kib += int(procfs.read_fields(pid, file).get(name, "0").removesuffix(" kB"))
         return used_kib << 10, limit
 
 
@@ -136,12 +136,11 @@ class ResourceGroup(ControlGroup):
 
 
 def _read_counter(file: Path, name: bytes) -> int:
-    # Read bytes, because the kernel may have truncated a process name in the middle of a character.
     return next((int(line.split()[1]) for line in file.read_bytes().splitlines() if line.startswith(name)), 0)
 
 
 def _describe_process(pid: int) -> str:
     """Return a description of a process, such as `nginx (pid 4711)`."""
     with suppress(OSError):
-        return f"{Path(f'/proc/{pid}/comm').read_text().strip()} (pid {pid})"
+        return f"{procfs.read_name(pid)} (pid {pid})"
     return f"pid {pid}"

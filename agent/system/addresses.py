@@ -31,8 +31,9 @@ def is_local(address: IPv4Address | IPv6Address) -> bool:
                 return False
     if address.version == 4 or address.is_unspecified:
         return True
-    # Each line starts with one address in hexadecimal.
-    return any(line.startswith(address.packed.hex()) for line in _IPV6_ADDRESSES.read_text().splitlines())
+    # Each line starts with one address in hexadecimal, and ends with an interface's name in any encoding.
+    lines = _IPV6_ADDRESSES.read_bytes().split(b"\n")
+    return any(line.startswith(address.packed.hex().encode()) for line in lines)
 
 
 def require_local(address: IPv4Address | IPv6Address) -> None:

@@ -11,12 +11,13 @@ from __future__ import annotations
 import fcntl
 import glob
 import os
-import re
 import stat
 import struct
 from contextlib import suppress
 from itertools import count, takewhile
 from pathlib import Path
+
+from agent.system import procfs
 
 MAIN_DIRECTORY = Path("/var/lib/kagemusha-leftovers")  # A purge of the package deletes the state directory.
 DIRECTORY_NAME = ".kagemusha-leftovers"  # At the top of any other filesystem.
@@ -82,7 +83,7 @@ def _rename_domain(directory: Path) -> tuple[object, ...]:
     """Return a directory's mount, subvolume, quota project and encryption, which a rename cannot cross."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        mount = re.findall(r"mnt_id:\s*(\d+)", Path(f"/proc/self/fdinfo/{descriptor}").read_text())
+        mount = procfs.read_fields("self", f"fdinfo/{descriptor}").get("mnt_id")
         project = flags = 0
         with suppress(OSError):  # The filesystem has no projects.
             (project,) = struct.unpack_from("12xI", fcntl.ioctl(descriptor, _FS_IOC_FSGETXATTR, bytes(28)))

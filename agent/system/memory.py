@@ -9,11 +9,13 @@ import resource
 from contextlib import suppress
 from pathlib import Path
 
+from agent.system import procfs
+
 _PR_SET_DUMPABLE, _PR_SET_IO_FLUSHER = 4, 57  # From linux/prctl.h.
 # From linux/mman.h. MCL_ONFAULT locks only the pages that are touched, not every mapped page.
 _MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From malloc.h.
-_INTERPRETER_MAPPING = re.compile(rb"(\w+)-(\w+) r-.*/(?:[^/]*python|libc\.so|ld-linux)[^/]*")
+_INTERPRETER_MAPPING = re.compile(r".*/(?:[^/]*python|libc\.so|ld-linux)[^/]*")
 _LARGE_BYTES = 272 * 1024  # Above the 256 KiB that asyncio allocates and frees for each socket read.
 
 
@@ -32,11 +34,10 @@ def load_interpreter() -> None:
 
     `lock_memory` covers only the pages that have been used, so a rare code path could wait for the disk.
     """
-    for line in Path("/proc/self/maps").read_bytes().splitlines():
-        if match := _INTERPRETER_MAPPING.fullmatch(line):
-            start, end = (int(address, 16) for address in match.groups())
+    for mapping in procfs.read_mappings("self"):
+        if mapping.permissions.startswith("r-") and _INTERPRETER_MAPPING.fullmatch(mapping.target):
             with suppress(OSError):  # The pages are then read when they are first used.
-                _call_libc("mlock", start, end - start)
+                _call_libc("mlock", mapping.start, mapping.end - mapping.start)
 
 
 def protect_from_memory_pressure() -> list[str]:

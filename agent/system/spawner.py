@@ -18,10 +18,9 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from enum import Enum
-from pathlib import Path
 from weakref import WeakKeyDictionary
 
-from agent.system import syscalls
+from agent.system import procfs, syscalls
 from agent.system.child import Child, Process, run_shielded
 from agent.system.posix_spawn import posix_spawn, resolve_program
 from agent.system.realtime import raise_thread_priority
@@ -143,13 +142,15 @@ class _Spawn:
 
     def _kill_waiting_child(self) -> None:
         """Kill the child if it has not executed its program yet. Until then, only /proc has its PID."""
+        if (thread_id := self._thread_id) is None:
+            return
         with suppress(OSError):  # The spawn has finished, or the kernel does not list children.
-            for pid in Path(f"/proc/self/task/{self._thread_id}/children").read_text().split():
-                fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-                is_waiting = fields[0] not in b"ZX" and int(fields[6]) & _PF_FORKNOEXEC
+            for pid in procfs.list_children("self", thread_id):
+                stat = procfs.read_stat(pid)
+                is_waiting = not stat.is_dead and stat.flags & _PF_FORKNOEXEC
                 # Once the thread has left this spawn, the child may belong to the next one.
                 if is_waiting and self._thread_id is not None:
-                    os.kill(int(pid), signal.SIGKILL)
+                    os.kill(pid, signal.SIGKILL)
                     _cancelled.discard(self)
 
     def _discard_child(self, result: Future[Process]) -> None:

@@ -12,14 +12,12 @@ import os
 import re
 import signal
 from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 
-from agent.system import syscalls
+from agent.system import procfs, syscalls
 
-_PROC = Path("/proc")
-_CONTAINER_ID = re.compile(rb"[0-9a-f]{64}")  # Both engines name a container's control group after its ID.
+_CONTAINER_ID = re.compile(r"[0-9a-f]{64}")  # Both engines name a container's control group after its ID.
 
 
 class MainProcess(msgspec.Struct, frozen=True):
@@ -37,10 +35,12 @@ class MainProcess(msgspec.Struct, frozen=True):
         """Return the identity of the process `pid`, or None if it has exited."""
         if (since := _start_time(pid)) is None:
             return None
-        is_init = re.search(rb"^NSpid:.*\d\s1$", _read(pid, "status"), re.MULTILINE) is not None
-        own_ids = _CONTAINER_ID.findall(_read(os.getpid(), "cgroup"))  # The agent may run in a container.
-        ids = [found for found in _CONTAINER_ID.findall(_read(pid, "cgroup")) if found not in own_ids]
-        return cls(pid, since, is_init, ids[-1].decode() if ids else "")
+        nested_pids = list[str]()
+        with suppress(*procfs.EXITED):
+            nested_pids = procfs.read_fields(pid, "status").get("NSpid", "").split()[1:]
+        own_ids = _CONTAINER_ID.findall(_cgroups(os.getpid()))  # The agent may run in a container.
+        ids = [found for found in _CONTAINER_ID.findall(_cgroups(pid)) if found not in own_ids]
+        return cls(pid, since, nested_pids[-1:] == ["1"], ids[-1] if ids else "")
 
     def is_alive(self) -> bool:
         """Return whether the main process is running."""
@@ -54,7 +54,8 @@ class MainProcess(msgspec.Struct, frozen=True):
         pids = [self.pid] if self.is_alive() else []
         for pid in pids:
             for thread in _list_threads(pid) if of_all_threads else [pid]:
-                pids += map(int, _read(pid, f"task/{thread}/children").split())
+                with suppress(*procfs.EXITED):
+                    pids += procfs.list_children(pid, thread)
         return pids
 
     def is_container_gone(self) -> bool:
@@ -65,9 +66,10 @@ class MainProcess(msgspec.Struct, frozen=True):
             return self.is_init
         # The group also reveals a container that was restarted by hand, and so has another main process.
         # Podman's monitor process has a group of the same ID, but is not part of the container.
-        member = re.compile(rb"(?<!conmon-)" + self.cgroup_id.encode())
-        pids = (int(entry.name) for entry in _PROC.iterdir() if entry.name.isdecimal())
-        return not any(member.search(_read(pid, "cgroup")) and _start_time(pid) is not None for pid in pids)
+        member = re.compile("(?<!conmon-)" + self.cgroup_id)
+        return not any(
+            member.search(_cgroups(pid)) and _start_time(pid) is not None for pid in procfs.list_pids()
+        )
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to the main process, unless it has exited. May raise PermissionError."""
@@ -82,20 +84,23 @@ class MainProcess(msgspec.Struct, frozen=True):
 
 def _list_threads(pid: int) -> list[int]:
     try:
-        return [int(entry.name) for entry in (_PROC / str(pid) / "task").iterdir()]
-    except (FileNotFoundError, ProcessLookupError):
+        return procfs.list_threads(pid)
+    except procfs.EXITED:
         return []
 
 
 def _start_time(pid: int) -> int | None:
     """Return the start time of a process in clock ticks, or None if all of its threads have exited."""
-    stat = _read(pid, "stat").rpartition(b")")[2].split()
-    return None if not stat or (stat[0] == b"Z" and int(stat[17]) <= 1) else int(stat[19])
-
-
-def _read(pid: int, name: str) -> bytes:
-    """Return a file of a process, or b"" if it has exited. Any other error, such as EMFILE, propagates."""
     try:
-        return (_PROC / str(pid) / name).read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
-        return b""
+        stat = procfs.read_stat(pid)
+    except procfs.EXITED:  # Any other error, such as EMFILE, propagates.
+        return None
+    return None if stat.state == "Z" and stat.thread_count <= 1 else stat.start_ticks
+
+
+def _cgroups(pid: int) -> str:
+    """Return the paths of the control groups of a process, one on each line, or "" if it has exited."""
+    try:
+        return "\n".join(procfs.read_cgroups(pid).values())
+    except procfs.EXITED:
+        return ""

@@ -10,27 +10,29 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from pathlib import Path
 
+from agent.system import procfs
 from recovery_kits.linux.processes import Process
 
 Address = IPv4Address | IPv6Address
 
-_PROC = Path("/proc")
-_TCP_LISTEN, _UNIX_LISTEN = "0A", "00010000"  # The state TCP_LISTEN, and the flag __SO_ACCEPTCON.
+_TCP_LISTEN = "0A"
 
 
 def unix_listeners(process: Process) -> list[str]:
     """Return the paths to which a process has bound its listening Unix sockets, even if they were deleted."""
     inodes = _socket_inodes(process)
-    rows = _rows(process, "unix", columns=8)
-    return sorted(row[7] for row in rows if row[3] == _UNIX_LISTEN and row[6] in inodes)
+    try:
+        listeners = procfs.read_unix_listeners(process.pid)
+    except procfs.EXITED:
+        return []
+    return sorted(address for inode, address in listeners if inode in inodes)
 
 
 def tcp_listeners(process: Process) -> set[tuple[Address, int]]:
     """Return the address and port of each listening TCP socket of a process."""
     inodes = _socket_inodes(process)
-    rows = (row for table in ("tcp", "tcp6") for row in _rows(process, table, columns=11))
+    rows = (row for table in ("tcp", "tcp6") for row in _rows(process, table))
     return {_parse_endpoint(row[1]) for row in rows if row[3] == _TCP_LISTEN and row[9] in inodes}
 
 
@@ -40,23 +42,16 @@ def has_socket(process: Process, path: str) -> bool:
 
 
 def _socket_inodes(process: Process) -> set[str]:
-    inodes = set[str]()
-    with suppress(FileNotFoundError, ProcessLookupError):  # The process has exited.
-        for descriptor in (_PROC / str(process.pid) / "fd").iterdir():
-            with suppress(FileNotFoundError):  # The descriptor was closed in the meantime.
-                if (target := str(descriptor.readlink())).startswith("socket:["):
-                    inodes.add(target.removeprefix("socket:[").removesuffix("]"))
-    return inodes
+    try:
+        return set(procfs.read_socket_inodes(process.pid))
+    except procfs.EXITED:
+        return set()
 
 
-def _rows(process: Process, table: str, columns: int) -> Iterator[list[str]]:
-    """Yield the complete rows of a socket table in the network namespace of a process."""
-    path = _PROC / str(process.pid) / "net" / table
-    # The table is missing if the process has exited or IPv6 is disabled.
-    with suppress(FileNotFoundError, ProcessLookupError), path.open(errors="surrogateescape") as lines:
-        for line in lines:
-            if len(row := line.rstrip("\n").split(None, columns - 1)) == columns:
-                yield row
+def _rows(process: Process, table: str) -> Iterator[list[str]]:
+    """Yield the fields of each socket in a TCP table of the network namespace of a process."""
+    with suppress(*procfs.EXITED):  # The table is also missing if IPv6 is disabled.
+        yield from map(str.split, procfs.read_lines(process.pid, f"net/{table}")[1:])
 
 
 def _parse_endpoint(text: str) -> tuple[Address, int]:

@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from agent.system import file_labels
+from agent.system import file_labels, procfs
 from recovery_kits.contract import Run
 from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process, ProcessFilter
@@ -32,7 +32,6 @@ from recovery_kits.sdk import results
 KILL_TIMEOUT_S = 10.0  # How long to wait for killed processes to exit.
 POLL_INTERVAL_S = 0.1
 MAX_SCAN_CPU_SHARE = 0.2  # The maximum share of one CPU for polling. Crash recovery needs the rest.
-_PROC = Path("/proc")
 _LAUNCHER = "setsid"
 # A process started with `&` would ignore SIGINT, so the shell uses `setsid --fork` instead.
 _IN_BACKGROUND = f'exec {_LAUNCHER} --fork "$@" </dev/null >>"$0" 2>&1'
@@ -155,9 +154,9 @@ class DatabaseServer:
         data.
         """
         with suppress(OSError):
-            cwd = _PROC / str(process.pid) / "cwd"
+            cwd = Path(procfs.ROOT, str(process.pid), "cwd")
             if self.hidden:
-                is_on_host = (cwd.parent / "ns/mnt").samefile(_PROC / "self/ns/mnt")
+                is_on_host = (cwd.parent / "ns/mnt").samefile(Path(procfs.ROOT, "self/ns/mnt"))
                 return is_on_host and cwd.readlink() == self.data and not cwd.samefile(self.data)
             if cwd.samefile(self.data):
                 return True
@@ -177,9 +176,9 @@ def work_done(server_processes: Collection[Process], unit_ms: int) -> int:
         with suppress(OSError):
             # This is the clock ID of clock_getcpuclockid(3). proc(5) has a resolution of only 10 ms.
             clock = ~process.pid << 3 | 2
-            io_fields = (_PROC / str(process.pid) / "io").read_text().split()
+            io = procfs.read_fields(process.pid, "io")
             done += (
-                time.clock_gettime_ns(clock) // (unit_ms * 1_000_000) + int(io_fields[1]) + int(io_fields[3])
+                time.clock_gettime_ns(clock) // (unit_ms * 1_000_000) + int(io["rchar"]) + int(io["wchar"])
             )
     return done
 
@@ -187,10 +186,9 @@ def work_done(server_processes: Collection[Process], unit_ms: int) -> int:
 def waits_for_disk(server_processes: Collection[Process]) -> bool:
     """Return whether a thread of the given processes is in uninterruptible sleep, as during an fsync."""
     for process in server_processes:
-        with suppress(OSError):  # The process or one of its threads has exited.
-            for thread in (_PROC / str(process.pid) / "task").iterdir():
-                if (thread / "stat").read_bytes().rpartition(b")")[2].split()[:1] == [b"D"]:
-                    return True
+        with suppress(OSError):  # The process has exited.
+            if procfs.has_blocked_thread(process.pid):
+                return True
     return False
 
 

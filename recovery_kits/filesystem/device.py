@@ -16,6 +16,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
+from agent.system import procfs
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.filesystem.mounts import Mount, is_below
 
@@ -179,6 +180,6 @@ def _block_number(path: str) -> str | None:
 
 def _backing_file(loop: str) -> str:
     try:
-        return Path(f"/sys/block/{posixpath.basename(loop)}/loop/backing_file").read_text().rstrip("\n")
+        return procfs.read_attribute(Path(f"/sys/block/{posixpath.basename(loop)}/loop/backing_file"))
     except OSError:
         return ""

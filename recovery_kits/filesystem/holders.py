@@ -18,9 +18,8 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
-from agent.system import syscalls
+from agent.system import procfs, syscalls
 from recovery_kits.filesystem.mounts import Mount, is_below, read_mounts, top_mount
 
 
@@ -31,7 +30,7 @@ def main(arguments: list[str]) -> None:
     if mount is None:
         return
     protected = {1, os.getpid(), *map(int, spared)}
-    for pid in sorted(int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()):
+    for pid in procfs.list_pids():
         with suppress(OSError, ValueError):  # Skip a process that has exited or is a zombie.
             _signal_if_holder(
                 pid, mount, signal.Signals(int(number)) if int(number) else None, spare=pid in protected
@@ -45,11 +44,10 @@ def _signal_if_holder(pid: int, mount: Mount, number: signal.Signals | None, *, 
     """
     handle = syscalls.pidfd_open(pid)
     try:
-        process = Path(f"/proc/{pid}")
-        usage = next(_uses(process, mount), None)
+        usage = next(_uses(pid, mount), None)
         if usage is None:
             return
-        name = (process / "comm").read_text(errors="replace").strip()
+        name = procfs.read_name(pid)
         print(pid, name, usage, "(spared)" if spare else "", flush=True)  # noqa: T201 (a program)
         if number is not None and not spare:
             syscalls.pidfd_send_signal(handle, number)
@@ -59,58 +57,60 @@ def _signal_if_holder(pid: int, mount: Mount, number: signal.Signals | None, *, 
 
 def has_open_files(pid: int, mount: Mount) -> bool:
     """Return whether a process has a file or directory of the mount open. This does not wait for a disk."""
-    process = Path(f"/proc/{pid}")
     try:
-        points = _mount_points_for(process, mount)
+        points = _mount_points_for(pid, mount)
     except OSError:
         return False  # The process has exited.
-    return any(is_below(target, point) for _, target in _links(process) for point in points)
+    return any(_is_inside(target, points, mount) for _, target in _links(pid))
 
 
-def _uses(process: Path, mount: Mount) -> Iterator[str]:
+def _uses(pid: int, mount: Mount) -> Iterator[str]:
     """Yield each way in which a process uses the mount: "cwd", "root", "exe", "fd N" or "mapped"."""
-    points = _mount_points_for(process, mount)
+    points = _mount_points_for(pid, mount)
     if not points:
         return
-    for name, target in _links(process):
-        if any(is_below(target, point) for point in points):
+    for name, target in _links(pid):
+        if _is_inside(target, points, mount):
             yield name
-    if _state(process) != "D":  # Reading the maps of a process in uninterruptible sleep may block.
-        for line in (process / "maps").read_text(errors="replace").splitlines():
-            path = line.split(maxsplit=5)[5:]
-            if path and any(is_below(path[0], point) for point in points):
+    if (
+        procfs.read_stat(pid).state != "D"
+    ):  # Reading the maps of a process in uninterruptible sleep may block.
+        for mapping in procfs.read_mappings(pid):
+            if _is_inside(mapping.target, points, mount):
                 yield "mapped"
 
 
-def _mount_points_for(process: Path, mount: Mount) -> list[str]:
+def _is_inside(target: str, points: list[str], mount: Mount) -> bool:
+    """Return whether a path from the kernel is at or below one of the mount's `points`.
+
+    The kernel marks a mount point as deleted only if the source of a bind mount was deleted. Otherwise, a
+    path with that ending is another file beside the mount point.
+    """
+    if mount.root.endswith("//deleted"):
+        target = target.removesuffix(procfs.DELETED)
+    return any(is_below(target, point) for point in points)
+
+
+def _mount_points_for(pid: int, mount: Mount) -> list[str]:
     """Return the paths at which the same filesystem subtree is mounted in the process's mount namespace."""
     return [
         entry.mount_point
-        for entry in read_mounts(process.name)
+        for entry in read_mounts(str(pid))
         if (entry.device_number, entry.root) == (mount.device_number, mount.root)
     ]
 
 
-def _links(process: Path) -> Iterator[tuple[str, str]]:
+def _links(pid: int) -> Iterator[tuple[str, str]]:
     """Yield the name and target of the process's cwd, root, exe and file descriptor links in /proc.
 
     Reading such a link does not access its target, so it cannot block on a hung disk.
     """
-    paths = [process / name for name in ("cwd", "root", "exe")]
+    for name in ("cwd", "root", "exe"):
+        with suppress(OSError):  # The process has exited, or is a kernel thread.
+            yield name, procfs.read_link(pid, name)
     with suppress(OSError):
-        paths += (process / "fd").iterdir()
-    for path in paths:
-        with suppress(OSError):  # The file was closed in the meantime, or the process is a kernel thread.
-            name = f"fd {path.name}" if path.parent.name == "fd" else path.name
-            yield name, str(path.readlink()).removesuffix(" (deleted)")
-
-
-def _state(process: Path) -> str:
-    """Return the state letter of a process (R, S, D, Z and so on) from /proc/PID/stat.
-
-    The state follows the last ")", because the process name before it may contain spaces and parentheses.
-    """
-    return (process / "stat").read_text(errors="replace").rpartition(")")[2].split()[0]
+        for number, target in procfs.read_descriptors(pid):
+            yield f"fd {number}", target
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from agent.core.model import Thing
+from agent.system.text import one_line
 from recovery_kits.contract import (
     Check,
     CommandFailed,
@@ -399,7 +400,7 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
             )
 
     def _other_mounts_message(self, state: MountState) -> str:
-        points = ", ".join(mount.mount_point for mount in state.elsewhere)
+        points = ", ".join(one_line(mount.mount_point) for mount in state.elsewhere)
         return f"{self.parameters.device} is also mounted on {points}, which this resource does not manage"
 
     async def _require_state(self, action: str) -> MountState:

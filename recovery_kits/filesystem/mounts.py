@@ -5,12 +5,12 @@ Source: proc_pid_mountinfo(5).
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from pathlib import Path
 
-_OCTAL = re.compile(r"\\([0-7]{3})")  # The kernel escapes space, tab, newline, backslash and # in octal.
+from agent.system import procfs
+
+unescape = procfs.unescape  # The kernel escapes space, tab, newline, backslash and # in octal.
 
 
 @dataclass(frozen=True)
@@ -47,8 +47,7 @@ def parse_mountinfo(text: str) -> list[Mount]:
 
 def read_mounts(process: str = "self") -> list[Mount]:
     """Return the mounts that are visible to a process. Raises OSError if the process has exited."""
-    raw = Path(f"/proc/{process}/mountinfo").read_bytes()
-    return parse_mountinfo(raw.decode(errors="surrogateescape"))
+    return list(map(_parse, procfs.read_lines(process, "mountinfo")))
 
 
 def top_mount(mounts: Iterable[Mount], mount_point: str) -> Mount | None:
@@ -81,8 +80,3 @@ def _parse(line: str) -> Mount:
         master=groups.get("master", ""),
         has_context=",context=" in rest[-1],
     )
-
-
-def unescape(text: str) -> str:
-    """Decode the octal escapes in a field of mountinfo or fstab(5)."""
-    return _OCTAL.sub(lambda found: chr(int(found[1], 8)), text)

@@ -11,8 +11,9 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
+from agent.system import procfs
+from agent.system.text import one_line
 from recovery_kits.filesystem.mounts import Mount, read_mounts
 
 
@@ -26,32 +27,40 @@ class Namespace:
     def describe(self, mount: Mount) -> str:
         """Name the namespace's first process and a mount. Arguments may be secret, and are omitted."""
         pid = self.pids[0]
-        return (
-            f"pid {pid} ({read_process_file(pid, 'comm')}) has {mount.source} mounted on {mount.mount_point} "
+        return one_line(
+            f"pid {pid} ({name_of(pid)}) has {mount.source} mounted on {mount.mount_point} "
             "in another mount namespace"
         )
 
 
 def list_pids() -> list[int]:
     """Return the IDs of all visible processes in ascending order."""
-    return sorted(int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit())
+    return procfs.list_pids()
+
+
+def name_of(pid: int) -> str:
+    """Return the name of a process, or "" if it has exited."""
+    try:
+        return procfs.read_name(pid)
+    except OSError:
+        return ""
 
 
 def read_process_file(pid: int, name: str) -> str:
     """Return the text of /proc/PID/NAME, or "" if the process has exited."""
     try:
-        return Path(f"/proc/{pid}/{name}").read_text(errors="replace").strip()
+        return procfs.read_file(pid, name).decode(errors="replace").strip()
     except OSError:
         return ""
 
 
 def other_namespaces() -> list[Namespace]:
     """Return the mount namespaces of all visible processes, except that of this process."""
-    members, found = defaultdict[Path, list[int]](list), list[Namespace]()
-    for pid in list_pids():
+    members, found = defaultdict[str, list[int]](list), list[Namespace]()
+    for pid in procfs.list_pids():
         with suppress(OSError):  # The process has exited.
-            members[Path(f"/proc/{pid}/ns/mnt").readlink()].append(pid)
-    members.pop(Path("/proc/self/ns/mnt").readlink(), None)
+            members[procfs.read_link(pid, "ns/mnt")].append(pid)
+    members.pop(procfs.read_link("self", "ns/mnt"), None)
     for pids in members.values():
         with suppress(OSError):
             found.append(Namespace(pids, read_mounts(str(pids[0]))))

@@ -14,12 +14,13 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from agent.system import procfs
 from recovery_kits.contract import Finding, ProvidesStorage
 from recovery_kits.filesystem.applications import may_release_more, with_relatives
 from recovery_kits.filesystem.device import Device
 from recovery_kits.filesystem.holders import has_open_files
-from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts, unescape
-from recovery_kits.filesystem.namespaces import Namespace, Propagation, list_pids, other_namespaces
+from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts
+from recovery_kits.filesystem.namespaces import Namespace, Propagation, other_namespaces
 from recovery_kits.linux.obstacles import SEARCH_THREADS, StopScope
 
 SWAPS, BLOCK_DEVICES = Path("/proc/swaps"), Path("/sys/block")
@@ -101,7 +102,9 @@ class _Stop:
         """Return whether the kit will signal a holder, as it does all users if the local mount is busy."""
         if not any(has_open_files(pid, self.mount) for pid in holder.pids):
             return False
-        local = set(list_pids()).difference(own, [os.getpid()], *(namespace.pids for namespace in namespaces))
+        local = set(procfs.list_pids()).difference(
+            own, [os.getpid()], *(namespace.pids for namespace in namespaces)
+        )
         return any(has_open_files(pid, self.mount) for pid in local)
 
     def loop_devices(self) -> Iterator[Finding]:
@@ -137,11 +140,14 @@ class _Stop:
 
 def _listed_paths(table: Path) -> list[str]:
     """Return the distinct paths in the first column of a kernel table."""
-    return sorted({unescape(line.split()[0]) for line in _read(table).split("\n") if line.startswith("/")})
+    try:
+        return procfs.read_listed_paths(table)
+    except OSError:
+        return []  # The kernel lacks the feature.
 
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text(errors="surrogateescape").rstrip("\n")
+        return procfs.read_attribute(path)
     except OSError:
-        return ""  # The kernel lacks the feature, or the device has been detached.
+        return ""  # The device has been detached.

@@ -27,6 +27,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from agent.config.toml.host_port import HostPort
+from agent.system import procfs
 from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy.configuration import USER, ProxyInstance
@@ -309,16 +310,15 @@ def _new_description(setup: ProxySetup) -> str:
 
 def _master_of(worker: int) -> int:
     try:
-        stat = Path(f"/proc/{worker}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError) as error:
+        return procfs.read_stat(worker).parent_pid
+    except procfs.EXITED as error:
         raise OSError(f"its worker process {worker} has exited") from error
-    return int(stat.rpartition(")")[2].split()[1])
 
 
 def _has_exited(pid: int) -> bool:
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
+        return procfs.read_stat(pid).state == "Z"
+    except procfs.EXITED:
         return True
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_address
 from pathlib import Path
 
+from agent.system import procfs
 from recovery_kits.linux.netlink import (
     ACKNOWLEDGE,
     CREATE,
@@ -156,7 +157,7 @@ def _describe_sender(port: int) -> str:
     The port ID of a process's first netlink socket equals its PID. The owner of any other socket is unknown.
     """
     try:
-        return f"{Path(f'/proc/{port}/comm').read_text().strip()} (process {port})"
+        return f"{procfs.read_name(port)} (process {port})"
     except OSError:
         return "an unknown process"
 

@@ -23,11 +23,9 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
 
-from agent.system import syscalls
+from agent.system import procfs, syscalls
 
-_PROC = Path("/proc")
 PYTHON_FLAGS = ("-I", "-S")  # Python flags for a kit's helper programs: isolated mode, and no site packages.
 
 
@@ -59,35 +57,28 @@ def running_as(
 
     A process must also satisfy `matches`, and belong to the current user or to `users`.
     """
-    pids = [int(entry.name) for entry in _PROC.iterdir() if entry.name.isdecimal()]
     allowed_uids = {os.getuid(), *users}
     return [
         (name, process)
-        for pid in pids
+        for pid in procfs.list_pids()
         if (name := _name(pid)) in names
         and (process := _read_process(pid, name)) is not None
         and matches(process)
-        and user_of(_PROC / str(pid)) in allowed_uids
+        and user_of(pid) in allowed_uids
     ]
 
 
-def user_of(process: Path) -> int | None:
-    """Return the real UID of the process with the given /proc directory, or None if it has exited.
-
-    The UID is read from the `status` file. The directory's owner is unsuitable, because it is the effective
-    UID of a setuid program, and root for a process that is not dumpable.
-    """
+def user_of(process: procfs.ProcessId) -> int | None:
+    """Return the real UID of the process with the given PID or /proc directory, or None if it has exited."""
     try:
-        lines = (process / "status").read_text(errors="replace").splitlines()
+        return procfs.read_uids(process)[0]
     except OSError:
         return None
-    return next(int(line.split()[1]) for line in lines if line.startswith("Uid:"))
 
 
 def has_signal_handler(pid: int, number: signal.Signals) -> bool:
     """Return whether the process `pid` has a handler for a signal. Raise OSError if it has exited."""
-    lines = (_PROC / str(pid) / "status").read_text(errors="replace").splitlines()
-    handled = next(int(line.split()[1], 16) for line in lines if line.startswith("SigCgt:"))
+    handled = int(procfs.read_fields(pid, "status")["SigCgt"], 16)
     return bool(handled >> (number - 1) & 1)
 
 
@@ -145,7 +136,7 @@ def _kill(process: Process, name: str, deadline: float) -> None:
 def _name(pid: int) -> str:
     """Return the name of a process from /proc/PID/comm, or "" if the process has exited."""
     try:
-        return os.fsdecode((_PROC / str(pid) / "comm").read_bytes().strip())
+        return procfs.read_name(pid)
     except OSError:
         return ""
 
@@ -154,10 +145,7 @@ def _read_process(pid: int, name: str) -> Process | None:
     """Return a snapshot of the process `pid`, or None if it is not named `name` or has exited."""
     if _name(pid) != name:
         return None
-    folder = _PROC / str(pid)
     try:
-        argv = os.fsdecode((folder / "cmdline").read_bytes()).split("\0")[:-1]
-        start_ticks = int((folder / "stat").read_text().rpartition(")")[2].split()[19])
+        return Process(pid, procfs.read_command_line(pid), procfs.read_stat(pid).start_ticks)
     except OSError:
         return None
-    return Process(pid, tuple(argv), start_ticks)

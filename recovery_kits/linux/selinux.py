@@ -13,13 +13,12 @@ import stat
 from collections.abc import Collection
 from pathlib import Path
 
-from agent.system import file_labels
+from agent.system import file_labels, procfs
 from agent.system.manual import page
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 
 _ENFORCE = Path("/sys/fs/selinux/enforce")
-_PROC = Path("/proc")
 # The domains in which the distributions' policies run the services for which they have no rules.
 _UNCONFINED_DOMAINS = ("unconfined", "initrc_t", "init_t", "kernel_t")
 
@@ -88,8 +87,8 @@ def label_note(mount_point: str = "", *, is_bind: bool = False) -> Finding:
 def find_confining_domain(pid: int | str) -> str | None:
     """Return the domain, such as httpd_t, in which the policy confines a process, or None."""
     try:
-        context = (_PROC / str(pid) / "attr/current").read_text()
+        context = procfs.read_security_label(pid)
     except OSError:  # The process has exited.
         return None
-    domain = file_labels.type_of(context.strip("\0\n"))
+    domain = file_labels.type_of(context)
     return domain if domain and not domain.startswith(_UNCONFINED_DOMAINS) else None

@@ -14,8 +14,8 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from enum import Enum, auto
-from pathlib import Path
 
+from agent.system import procfs
 from recovery_kits.contract import Authority, Tools
 
 POLL_INTERVAL_S = 0.02
@@ -129,8 +129,7 @@ def _work(pids: Collection[int]) -> float:
     ticks = transferred = 0
     for pid in pids:
         with suppress(OSError):  # The process has exited.
-            stat = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            ticks += int(stat[11]) + int(stat[12])  # utime and stime
-            io = Path(f"/proc/{pid}/io").read_bytes().split()
-            transferred += int(io[1]) + int(io[3])  # rchar and wchar
+            ticks += procfs.read_stat(pid).cpu_ticks
+            io = procfs.read_fields(pid, "io")
+            transferred += int(io["rchar"]) + int(io["wchar"])
     return ticks / _TICKS_PER_S / MIN_CPU_SHARE + transferred / MIN_BYTES_PER_S

@@ -14,16 +14,14 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
-from itertools import islice
 from pathlib import Path
 
 from agent.config.toml.host_port import HostPort
+from agent.system import procfs
 from recovery_kits.linux.netlink import DUMP, request
 
-_PROC = Path("/proc")
 _MAX_DESCRIPTORS = 1_024  # For each process. A server opens its listeners before its connections.
 _ESTABLISHED = "01"
-_UNIX_LISTEN = b"00010000"  # the flags of a listening socket in /proc/net/unix
 _SOCK_DIAG, _BY_FAMILY, _TCP_LISTEN = 4, 20, 10  # NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and TCP_LISTEN
 _DIAG_REQUEST = struct.Struct("=BBxxI48x")  # family, protocol, state mask; no address or port filter
 _DIAG_RESPONSE = struct.Struct("!4xH2x16s")  # the socket's local port and address
@@ -159,7 +157,10 @@ def tcp_listeners() -> list[TcpListener]:
     """Return all listening TCP sockets."""
     listeners = list[TcpListener]()
     for table in ("tcp", "tcp6"):
-        with suppress(FileNotFoundError), (_PROC / "net" / table).open() as lines:  # IPv6 may be disabled.
+        with (
+            suppress(FileNotFoundError),
+            Path(procfs.ROOT, "net", table).open() as lines,
+        ):  # IPv6 may be disabled.
             next(lines)
             for fields in map(str.split, lines):
                 if int(fields[3], 16) != _TCP_LISTEN:
@@ -174,10 +175,7 @@ def socket_inodes(pids: Collection[int]) -> set[str]:
     inodes = set[str]()
     for pid in pids:
         with suppress(OSError):
-            for descriptor in islice((_PROC / str(pid) / "fd").iterdir(), _MAX_DESCRIPTORS):
-                with suppress(FileNotFoundError):  # The descriptor was closed during the scan.
-                    if (target := str(descriptor.readlink())).startswith("socket:["):
-                        inodes.add(target.removeprefix("socket:[").removesuffix("]"))
+            inodes.update(procfs.read_socket_inodes(pid, _MAX_DESCRIPTORS))
     return inodes
 
 
@@ -187,12 +185,10 @@ def listens_on_path(pid: int, path: Path) -> bool:
     A server may bind to a temporary name with a suffix and then rename the file, which does not change the
     address. Return False if the process has exited or cannot be inspected.
     """
-    # The fields are: number, references, protocol, flags, type, state, inode and address.
-    rows = (line.split(maxsplit=7) for line in (_PROC / "net" / "unix").read_bytes().splitlines()[1:])
     return any(
-        _holds_socket(_PROC / str(pid), fields[6].decode())
-        for fields in rows
-        if len(fields) == 8 and fields[3] == _UNIX_LISTEN and fields[7].startswith(bytes(path))
+        _holds_socket(pid, inode)
+        for inode, address in procfs.read_unix_listeners("self")
+        if address.startswith(str(path))
     )
 
 
@@ -216,7 +212,7 @@ def _sockets(*kinds: str) -> Iterator[list[str]]:
     """
     for table in (name for kind in kinds for name in (kind, f"{kind}6")):
         try:
-            lines = (_PROC / "net" / table).read_text().splitlines()[1:]
+            lines = Path(procfs.ROOT, "net", table).read_text().splitlines()[1:]
         except FileNotFoundError:  # IPv6 is disabled on this host.
             continue
         yield from map(str.split, lines)
@@ -239,25 +235,16 @@ def _find_holder(inode: str, uid: int) -> PortHolder:
     """Find the process that has the socket `inode` open. Return only the UID if that process is not
     visible.
     """
-    for process in _PROC.iterdir():  # `Path.glob` would raise an error if a process exits during the scan.
+    for pid in procfs.list_pids():
         with suppress(OSError):  # The process has exited.
-            if process.name.isdigit() and _holds_socket(process, inode):
-                name = (process / "comm").read_text(errors="replace").strip()
-                return PortHolder(uid, int(process.name), name)
+            if _holds_socket(pid, inode):
+                return PortHolder(uid, pid, procfs.read_name(pid))
     return PortHolder(uid)
 
 
-def _holds_socket(process: Path, inode: str) -> bool:
-    """Return whether the process with the given /proc directory is known to have the socket `inode` open."""
-    wanted = Path(f"socket:[{inode}]")
+def _holds_socket(pid: int, inode: str) -> bool:
+    """Return whether a process is known to have the socket `inode` open."""
     try:
-        return any(_links_to(descriptor, wanted) for descriptor in (process / "fd").iterdir())
+        return inode in procfs.read_socket_inodes(pid)
     except OSError:  # The process has exited or belongs to another user.
-        return False
-
-
-def _links_to(descriptor: Path, target: Path) -> bool:
-    try:
-        return descriptor.readlink() == target
-    except FileNotFoundError:  # The descriptor was closed during the scan.
         return False

@@ -185,7 +185,7 @@ def _mapper_name(device: Path) -> str:
     A backup snapshot, for example, can be removed at any time.
     """
     try:
-        return (device / "dm/name").read_text().strip()
+        return (device / "dm/name").read_text(errors="replace").strip()
     except OSError as error:
         if is_resource_exhaustion(error):
             raise

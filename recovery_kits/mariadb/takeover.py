@@ -12,6 +12,8 @@ import uuid
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
+from agent.system import procfs
+from agent.system.text import is_nameable
 from recovery_kits.contract import DataPath, NeededFile, Run, Same, TakeoverNeeds
 from recovery_kits.databases.kit import DatabaseParameters
 from recovery_kits.databases.takeover import (
@@ -134,12 +136,12 @@ def _plugins(directory: Path, options: str, pids: Collection[int]) -> Iterator[t
     real = directory.resolve()
     for pid in pids:  # The mapped files cover INSTALL PLUGIN, INSTALL COMPONENT and loadable functions.
         try:
-            maps = Path(f"/proc/{pid}/maps").read_text(errors="replace")
-        except (FileNotFoundError, ProcessLookupError):  # The process has exited.
+            mappings = procfs.read_mappings(pid, (str(real),))
+        except procfs.EXITED:
             continue
-        for line in maps.splitlines():
-            path = Path(line.split(None, 5)[-1].removesuffix(" (deleted)"))
-            if path.parent == real:
+        for mapping in mappings:
+            path = Path(mapping.resolve().path)
+            if path.parent == real and is_nameable(path.name):
                 yield directory / path.name, "a loaded plugin"
     for value in _PLUGIN_OPTION.findall(options):
         for entry in _split(value):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from agent.system import procfs
+from agent.system.text import one_line
 from recovery_kits.filesystem.mounts import read_mounts
 
 _BLOCK = Path("/sys/class/block")
@@ -17,7 +19,11 @@ def users(device: str) -> list[str]:
     """
     directory = _BLOCK / device
     number = _text(directory / "dev")
-    found = [f"mounted on {mount.mount_point}" for mount in read_mounts() if mount.device_number == number]
+    found = [
+        f"mounted on {one_line(mount.mount_point)}"
+        for mount in read_mounts()
+        if mount.device_number == number
+    ]
     if f"/dev/{device}" in _swaps():
         found.append("used as swap")
     found += [f"{holder} is stacked on it" for holder in holders(device)]
@@ -45,11 +51,14 @@ def mapped_device(name: str, *, on: str | None = None) -> str | None:
 def _describe_holder(holder: str) -> str:
     """Return a holder's kernel name with its device-mapper name, if any: "dm-0 (vg-data)" or "md127"."""
     name = _text(_BLOCK / holder / "dm" / "name")
-    return f"{holder} ({name})" if name else holder
+    return f"{holder} ({one_line(name)})" if name else holder
 
 
-def _swaps() -> set[str]:
-    return {line.split()[0] for line in _text(Path("/proc/swaps")).splitlines()[1:]}
+def _swaps() -> list[str]:
+    try:
+        return procfs.read_listed_paths(Path("/proc/swaps"))
+    except OSError:  # The kernel does not support swapping.
+        return []
 
 
 def _names(directory: Path) -> list[str]:
@@ -61,6 +70,6 @@ def _names(directory: Path) -> list[str]:
 
 def _text(path: Path) -> str:
     try:
-        return path.read_text().strip()
+        return procfs.read_attribute(path).strip()
     except OSError:  # The device has disappeared, or does not have this attribute.
         return ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import os
 import re
@@ -11,13 +12,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from agent.system import procfs
+from agent.system.text import one_line
 from recovery_kits.contract import CommandFailed, Run
 
 # apt holds the first lock across all the runs of dpkg that make up one upgrade.
 LOCKS = (Path("/var/lib/dpkg/lock-frontend"), Path("/var/lib/dpkg/lock"), Path("/var/lib/rpm/.rpm.lock"))
 MAX_PROCESSES = 32  # The further processes of a large service are workers that map the same files.
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: the type, whence, start, length and PID.
-_REPLACED = r" r-xp [^/]*(/(usr|opt|lib|lib64|bin|sbin)/.*) \(deleted\)$"
+_REPLACED = r" r-xp [^/]*/(usr|opt|lib|lib64|bin|sbin)/.* \(deleted\)$"
+_MAX_MATCHES = 3  # For each process. The first match may be a file whose name has that ending.
 
 
 def package_manager_start() -> float | None:
@@ -31,8 +35,7 @@ def package_manager_start() -> float | None:
             query = _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
             kind, *_, pid = _FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_GETLK, query))
             if kind != fcntl.F_UNLCK:
-                ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
-                age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+                age_s = procfs.read_stat(pid).age_s()
                 return time.monotonic() - age_s
     return None
 
@@ -46,8 +49,21 @@ async def replaced_program(run: Run, pids: Sequence[int]) -> str:
         return ""
     maps = [f"/proc/{pid}/maps" for pid in sorted(pids)[:MAX_PROCESSES]]
     try:
-        output = await run("grep", "-hsE", "--max-count=1", _REPLACED, *maps)
+        # In another locale, the pattern would not match a path that is not valid in its encoding.
+        output = await run(
+            "grep", "-aHsE", f"--max-count={_MAX_MATCHES}", _REPLACED, *maps, env={"LC_ALL": "C"}
+        )
     except CommandFailed as error:  # There is no match, or one of the processes has exited.
         output = error.output
-    match = re.search(_REPLACED, output, re.MULTILINE)
-    return match[1] if match else ""
+    # The pattern skips a line whose start or end has been cut off.
+    lines = re.findall(r"^/proc/(\d+)/maps:(.* \(deleted\))$", output, re.MULTILINE)
+    return await asyncio.to_thread(_find_deleted, lines) if lines else ""
+
+
+def _find_deleted(lines: Sequence[tuple[str, str]]) -> str:
+    """Return the first deleted file among pairs of a PID and a line of its maps, or "". This blocks."""
+    for pid, line in lines:
+        for mapping in procfs.parse_mappings(pid, line.encode()):
+            if (file := mapping.resolve()).is_deleted:
+                return one_line(file.path)
+    return ""

@@ -193,6 +193,13 @@ async def test_long_detail_is_truncated_keeping_head_and_tail() -> None:
 
 
 @on_loop
+async def test_detail_with_a_path_that_is_not_utf8_can_be_encoded() -> None:
+    async with action_harness(raising(KitError("t", "restore", "/mnt/\udcff is busy"))) as harness:
+        harness.start()
+        assert await harness.wait_result() == (Outcome.FAILED, "/mnt/? is busy")
+
+
+@on_loop
 async def test_action_is_cancelled_on_timeout() -> None:
     async with action_harness(forever) as each:
         each.start(timeout_ms=20)

@@ -27,7 +27,7 @@ from agent.executor.restore_gate import WORK_DIRECTORY
 from agent.services.config_files import disk
 from agent.services.config_files.messages import FileState
 from agent.services.hosts import directories
-from agent.system import file_labels, leftovers, selinux_policy
+from agent.system import file_labels, leftovers, procfs, selinux_policy
 from agent.system.atomic_file import replace_file
 from recovery_kits.databases.server import make_directory
 from recovery_kits.filesystem.mounts import parse_mountinfo
@@ -311,7 +311,7 @@ def test_plan_says_when_a_database_leaves_the_unit_that_confines_it(
     root, monkeypatch, enforces, context, count
 ):
     (create(root / "7/attr") / "current").write_text(context)
-    monkeypatch.setattr(selinux, "_PROC", root)
+    monkeypatch.setattr(procfs, "ROOT", str(root))
     monkeypatch.setattr(selinux, "is_enforcing", lambda: enforces)
     monkeypatch.setattr(database, "host", SimpleNamespace(show_unit=lambda _: {"MainPID": "7"}))
     notes = database.describe_lost_confinement("postgresql.service")

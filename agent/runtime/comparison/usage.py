@@ -18,12 +18,12 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide
 from agent.runtime.fingerprint import is_credential
+from agent.system import procfs
 from agent.system.text import is_nameable
 
 MAX_OBSERVED_FILES = 10_000
@@ -110,7 +110,7 @@ class Observer:
                 self.gap = "too many files were opened"
             elif pid in members:
                 with suppress(OSError):
-                    path = Path(f"/proc/self/fd/{descriptor}").readlink()
+                    path = Path(procfs.read_link("self", f"fd/{descriptor}"))
                     # A process with another root directory may know another file under the same name.
                     if os.path.samestat(os.fstat(descriptor), path.stat()):
                         self._files.add(str(path))
@@ -141,10 +141,9 @@ def _subscribe(stack: ExitStack) -> int:
 
 def _is_member(pid: int, units: set[str]) -> bool:
     try:
-        groups = Path(f"/proc/{pid}/cgroup").read_text(errors="replace")
+        return procfs.is_in_units(pid, units)
     except OSError:  # The process has exited.
         return False
-    return not units.isdisjoint(re.split(r"[/\n]", groups))
 
 
 def classify(files: Mapping[Path, bool], scope: Scope) -> Usage:
@@ -204,11 +203,30 @@ def is_required(entry: Path) -> bool:
 
 def paths_in_use(pids: Iterable[int]) -> set[str]:
     """Return the code that processes have loaded, and the directories of their logs. This blocks."""
+    return {path for pid in pids for path in find_loaded_code(pid) | find_log_directories(pid)}
+
+
+def find_loaded_code(pid: int) -> set[str]:
+    """Return the installed programs and libraries that a process runs, even if replaced. This blocks."""
+    try:
+        mappings = procfs.read_mappings(pid)
+    except OSError:  # The process has exited.
+        return set()
+    files = {mapping.resolve() for mapping in mappings if mapping.permissions == "r-xp"}
+    # A deleted file without a successor was temporary, or existed only in memory.
+    return {
+        file.path
+        for file in files
+        if is_nameable(file.path) and (not file.is_deleted or os.path.isfile(file.path))  # noqa: PTH113 (never raises)
+    }
+
+
+def find_log_directories(pid: int) -> set[str]:
+    """Return the directories below /var/log in which a process has files open."""
     found = set[str]()
-    for pid in pids:
-        with suppress(OSError):  # The process has exited.
-            maps = Path(f"/proc/{pid}/maps").read_text(errors="replace")
-            found.update(re.findall(r" r-xp [^/\n]*(/\S+)$", maps, re.MULTILINE))
-            for descriptor in islice(Path(f"/proc/{pid}/fd").iterdir(), _MAX_DESCRIPTORS):
-                found.update(re.findall(r"^(/var/log/.+)/", str(descriptor.readlink())))
+    with suppress(OSError):  # The process has exited.
+        for _, target in procfs.read_descriptors(pid, _MAX_DESCRIPTORS):
+            directory = target.rpartition("/")[0]
+            if directory.startswith("/var/log/") and is_nameable(directory):
+                found.add(directory)
     return found

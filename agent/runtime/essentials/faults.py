@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from agent.runtime.essentials.units import Listener
+from agent.system import procfs
 from recovery_kits.linux.sockets import PortHolder, tcp_listeners
 
 _READ, _WRITE, _SEARCH = 4, 2, 1
@@ -145,7 +146,6 @@ def find_occupants(listeners: Iterable[Listener], units: Collection[str]) -> lis
 def _is_member(pid: int | None, units: Collection[str]) -> bool:
     """Return whether a process belongs to one of `units`, which the check for strays reports."""
     try:
-        groups = Path(f"/proc/{pid}/cgroup").read_text(errors="replace") if pid else ""
+        return pid is not None and procfs.is_in_units(pid, units)
     except OSError:  # The process has exited, and has released the port.
         return True
-    return not set(units).isdisjoint(re.split(r"[/\n]", groups))

@@ -55,7 +55,7 @@ class Wrappers:
         names = []
         for block in list_matching(SYS_BLOCK, "dm-*"):
             with suppress(FileNotFoundError):
-                names.append((block / "dm/name").read_text().strip())
+                names.append((block / "dm/name").read_text(errors="replace").strip())
         legs = [name.removeprefix(self._prefix) for name in names if name.startswith(self._prefix)]
         return sorted(legs, key=lambda leg: leg.startswith("nbd"))
 

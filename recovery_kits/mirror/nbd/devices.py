@@ -259,7 +259,7 @@ def _identifier_attribute(identifier: str) -> bytes:
 
 def _first_line(file: Path) -> str | None:
     try:
-        return file.read_text().rstrip("\n")
+        return file.read_text(errors="replace").rstrip("\n")
     except OSError:  # The device has just been disconnected.
         return None
 

@@ -15,9 +15,7 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from agent.system import syscalls
-
-_PROC = Path("/proc")
+from agent.system import procfs, syscalls
 
 
 def kill_relays(directory: Path) -> None:
@@ -38,12 +36,11 @@ def _find_lock_owners(inode: int) -> list[int]:
     The device number is ignored, because stat(2) reports a different one on some filesystems.
     Source: proc_locks(5).
     """
-    owners = []
-    for line in (_PROC / "locks").read_text().splitlines():
-        match line.split():
-            case [_, "FLOCK", _, "WRITE", pid, file, *_] if file.endswith(f":{inode}") and int(pid) > 0:
-                owners.append(int(pid))
-    return owners
+    return [
+        lock.pid
+        for lock in procfs.read_flocks()
+        if lock.is_exclusive and lock.inode == inode and lock.pid > 0
+    ]
 
 
 def _kill_if_open(pid: int, record: Path) -> None:
@@ -55,9 +52,7 @@ def _kill_if_open(pid: int, record: Path) -> None:
                 raise
             return  # The process has exited too, but its number still names the session of a child.
         try:
-            for descriptor in (_PROC / str(pid) / "fd").iterdir():
-                with suppress(FileNotFoundError):  # The descriptor was closed during the scan.
-                    if descriptor.readlink() == record:
-                        syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
+            if any(target == str(record) for _, target in procfs.read_descriptors(pid)):
+                syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
         finally:
             os.close(pidfd)

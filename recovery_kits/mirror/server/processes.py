@@ -24,14 +24,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.system import syscalls
+from agent.system import procfs, syscalls
 from recovery_kits.linux.processes import PYTHON_FLAGS, user_of
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME, recorded_client
 
 LISTENER = Path(__file__).with_name("listener.py")
 _NBDKIT, _NBDKIT_PID_FILE = "nbdkit", "pid-"  # the name of the pid file ends with the client's address
-_PROC = Path("/proc")
 _SCAN_TIMEOUT_S = 10.0  # Scanning /proc normally takes milliseconds.
 _EXEC_TIMEOUT_S, _EXEC_POLL_INTERVAL_S = (
     1.0,
@@ -69,13 +68,9 @@ def listening_addresses(name: str, port: int) -> set[str]:
     The listener may have any runtime directory, and may belong to root as well as to this user.
     """
     addresses = set[str]()
-    for pid in _pids():
+    for pid in procfs.list_pids():
         process = _identify(pid)
-        if (
-            process is None
-            or process.export_json is None
-            or user_of(_PROC / str(pid)) not in {0, os.getuid()}
-        ):
+        if process is None or process.export_json is None or user_of(pid) not in {0, os.getuid()}:
             continue
         with suppress(ValueError, KeyError, TypeError):  # the command line holds no export
             export = json.loads(process.export_json)
@@ -91,8 +86,7 @@ def client_turnover(listener: ServerProcess) -> int:
     proc_pid_stat(5)). The listener reaps the previous connection process when the next client arrives. Raises
     OSError.
     """
-    stat = (_PROC / str(listener.pid) / "stat").read_text(errors="replace")
-    return int(stat.rpartition(")")[2].split()[8])
+    return procfs.read_stat(listener.pid).child_faults
 
 
 async def kill(processes: Iterable[ServerProcess], *, timeout_s: float) -> None:
@@ -134,12 +128,8 @@ async def _wait_for_exit(pidfd: int) -> None:
         loop.remove_reader(pidfd)
 
 
-def _pids() -> list[int]:
-    return [int(entry.name) for entry in _PROC.iterdir() if entry.name.isdecimal()]
-
-
 def _scan() -> list[ServerProcess]:
-    pids = _pids()
+    pids = procfs.list_pids()
     deadline = time.monotonic() + _EXEC_TIMEOUT_S
     return [process for pid in pids if (process := _identify_after_exec(pid, deadline)) is not None]
 
@@ -164,7 +154,7 @@ def _identify_after_exec(pid: int, deadline: float) -> ServerProcess | None:
 def _identify_own(pid: int) -> ServerProcess | None:
     """Identify a server process of this user. Return None for any other process, or if it has exited."""
     process = _identify(pid)
-    return process if process is not None and user_of(_PROC / str(pid)) == os.getuid() else None
+    return process if process is not None and user_of(pid) == os.getuid() else None
 
 
 def _identify(pid: int) -> ServerProcess | None:
@@ -173,10 +163,10 @@ def _identify(pid: int) -> ServerProcess | None:
     Return None for any other process.
     """
     try:
-        argv = os.fsdecode((_PROC / str(pid) / "cmdline").read_bytes()).split("\0")[:-1]
+        argv = procfs.read_command_line(pid)
         if not argv:
-            name, state = _stat(pid)
-            is_exiting = name in {CONNECTION_NAME, _NBDKIT} and state not in "ZX"
+            stat = procfs.read_stat(pid)
+            is_exiting = stat.name in {CONNECTION_NAME, _NBDKIT} and not stat.is_dead
             return ServerProcess(pid, None) if is_exiting or _runs_nbdkit(pid) else None
     except OSError:  # The process has just exited.
         return None
@@ -196,7 +186,7 @@ def _identify(pid: int) -> ServerProcess | None:
 def _classify(pid: int, script: Path, directory: Path, text: str) -> ServerProcess | None:
     """Distinguish a listener from its forked connection process, which has the same command line."""
     try:
-        name, _ = _stat(pid)
+        name = procfs.read_stat(pid).name
     except OSError:  # the process has just exited
         return None
     if name == CONNECTION_NAME:
@@ -210,23 +200,16 @@ def _runs_nbdkit(pid: int) -> bool:
     The link /proc/PID/exe is set early in an exec and disappears when the process starts to exit.
     """
     try:
-        return (_PROC / str(pid) / "exe").readlink().name == _NBDKIT
+        return Path(procfs.read_link(pid, "exe")).name == _NBDKIT
     except OSError:
         return False
-
-
-def _stat(pid: int) -> tuple[str, str]:
-    """Return the name and the state of a process from /proc/PID/stat; see proc_pid_stat(5)."""
-    stat = (_PROC / str(pid) / "stat").read_text(errors="replace")
-    name, _, fields = stat.partition("(")[2].rpartition(")")
-    return name, fields.split()[0]
 
 
 def _describe_stuck(pid: int, timeout_s: float) -> str:
     """Return the error text for a process that has not exited after SIGKILL."""
     state = "unknown"
     with suppress(OSError):
-        state = _stat(pid)[1]
+        state = procfs.read_stat(pid).state
     return (
         f"process {pid} has not exited {timeout_s:g} s after it was killed; "
         f"its state is {state} (state D means that it is waiting for a device)"

@@ -185,7 +185,7 @@ def test_process_that_enters_the_directory_during_the_copy_causes_a_rollback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = Host(tmp_path, monkeypatch)
-    monkeypatch.setattr(writers, "_processes", lambda: [Path(f"/proc/{os.getpid()}")])
+    monkeypatch.setattr(writers, "_processes", lambda: [os.getpid()])
     monkeypatch.setattr(writers, "GRACE_S", 0)
     monkeypatch.setattr(host.outage, "begin", lambda _: monkeypatch.chdir(tmp_path / "uploads"))
     host.protect()

@@ -21,6 +21,7 @@ from agent.cli.guided.protect.tree_copy import TreeCopy, Usage, measure
 from agent.cli.guided.steps import StepError
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostReport
+from agent.system import procfs
 from recovery_kits.filesystem.mounts import parse_mountinfo
 
 # Unlike Python's mmap, the C library keeps no descriptor of a mapped file.
@@ -239,7 +240,7 @@ def test_loop_device_is_refused_only_if_it_can_write_to_the_data(
 
 
 def test_open_file_that_has_been_deleted_is_no_use_of_its_directory(tmp_path):
-    process = Path(f"/proc/{os.getpid()}")
+    process = os.getpid()
     with (tmp_path / "temporary").open("w"):
         assert list(writers._uses(process, [], [str(tmp_path)])) == [
             (f"writes to {tmp_path}/temporary", True)
@@ -249,13 +250,12 @@ def test_open_file_that_has_been_deleted_is_no_use_of_its_directory(tmp_path):
 
 
 def test_writer_in_a_container_is_found_by_a_path_that_this_host_lacks(tmp_path, monkeypatch):
-    (tmp_path / "fd").mkdir()
-    (tmp_path / "maps").touch()
-    (tmp_path / "fd/3").symlink_to(tmp_path / "maps")
-    monkeypatch.setattr(
-        Path, "readlink", lambda link: Path("/in-container/rows" if link.name == "3" else "/")
-    )
-    uses = writers._uses(tmp_path, ["/srv/data"], ["/in-container"])
+    (process := tmp_path / "7/fd").mkdir(parents=True)
+    (tmp_path / "7/maps").touch()
+    (process / "3").symlink_to(tmp_path / "7/maps")
+    monkeypatch.setattr(procfs, "ROOT", str(tmp_path))
+    monkeypatch.setattr(procfs, "read_link", lambda _, name: "/in-container/rows" if name == "fd/3" else "/")
+    uses = writers._uses(7, ["/srv/data"], ["/in-container"])
     assert list(uses) == [("writes to /in-container/rows", True)]
 
 

@@ -18,8 +18,10 @@ from pathlib import Path
 import pytest
 
 from agent.core.enums import Health
+from agent.system import procfs
 from recovery_kits.contract import KitError, Site
 from recovery_kits.lb_health import LbHealthKit, LbHealthParameters, processes
+from tests.support.fake_proc import format_stat
 from tests.support.waiting import on_loop, until
 
 pytestmark = pytest.mark.slow
@@ -226,12 +228,12 @@ def test_lookup_skips_command_line_of_differently_named_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Reading the command line of a process that is blocked on disk I/O would block the reader too."""
-    monkeypatch.setattr("recovery_kits.linux.processes._PROC", tmp_path)
+    monkeypatch.setattr(procfs, "ROOT", str(tmp_path))
     for pid, name in (("7", "lb-health"), ("8", "postgres")):
         (tmp_path / pid).mkdir()
         (tmp_path / pid / "comm").write_text(f"{name}\n")
         (tmp_path / pid / "cmdline").write_text("python\0-I\0-S\0/x/responder.py\0owner\0{}\0")
-        (tmp_path / pid / "stat").write_text(f"{pid} (x) S{' 1' * 30}")
+        (tmp_path / pid / "stat").write_text(format_stat(int(pid), name))
         (tmp_path / pid / "status").write_text(f"Uid:\t{os.getuid()}\n")
     assert processes.responders("owner") == [processes.Responder(7, "owner", None)]
 

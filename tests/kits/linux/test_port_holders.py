@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from agent.system import procfs
 from recovery_kits.linux import sockets
 
 
@@ -28,7 +29,7 @@ def test_process_that_exits_during_scan_is_skipped(
             return original(path)
 
         monkeypatch.setattr(os, name, list_after_exit)
-    monkeypatch.setattr(sockets, "_PROC", tmp_path)
+    monkeypatch.setattr(procfs, "ROOT", str(tmp_path))
     found = sockets._find_holder("77", 0)
     monkeypatch.undo()
     assert found == sockets.PortHolder(0, int(holder), "server")

@@ -131,10 +131,10 @@ def test_unreadable_device_name_does_not_fail_check(
     lvm.add_devices("my--data-db", "my--data-logs", "going")
     read = Path.read_text
 
-    def read_text(file: Path) -> str:
+    def read_text(file: Path, errors: str | None = None) -> str:
         if "dm-going" in file.parts:
             raise OSError(number, os.strerror(number))
-        return read(file)
+        return read(file, errors=errors)
 
     monkeypatch.setattr(Path, "read_text", read_text)
     assert asyncio.run(LvmKit(GROUP, tools(lvm)).quick_check()).health is health

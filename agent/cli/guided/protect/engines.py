@@ -18,8 +18,9 @@ from agent.cli.guided.steps import StepError
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
 from agent.services.hosts import system
+from agent.system import procfs
 from agent.system.manual import page
-from agent.system.text import shell_word
+from agent.system.text import is_nameable, shell_word
 from recovery_kits.databases.kit import MissingPrerequisiteError
 from recovery_kits.databases.listeners import tcp_listeners
 from recovery_kits.linux.processes import Process
@@ -177,8 +178,10 @@ def move_postgresql_config(server: Server, copy: Path, *, listen_everywhere: boo
 
 
 def _inspect(engine: Engine, unit: str, pid: int) -> Server:
-    process = Path(f"/proc/{pid}")
-    data, argv = (process / "cwd").readlink(), (process / "cmdline").read_text().strip("\0").split("\0")
+    data = Path(procfs.read_link(pid, "cwd"))
+    argv = list(procfs.read_command_line(pid))
+    while argv and not argv[-1]:  # A server that shortens its arguments pads them with terminators.
+        argv.pop()
     if not (data / engine.essential).exists() or (engine.kit == "mariadb" and (data / MYSQL.marker).exists()):
         actual = "mariadb" if (data / MARIADB.marker).exists() else "mysql"
         cli = f"try: kage protect {shell_word(actual)} --mirror DISK"
@@ -194,6 +197,9 @@ def _inspect(engine: Engine, unit: str, pid: int) -> Server:
     else:
         _require_known_options(unit, [option for option in argv[1:] if not option.startswith(_KNOWN_OPTIONS)])
         config = next((item.partition("=")[2] for item in argv if item.startswith("--defaults-file=")), None)
+    for path in (str(data), config or ""):
+        if not is_nameable(path):
+            raise StepError(f"{unit} uses {path}, whose name is not printable UTF-8", "rename it")
     listeners = tcp_listeners(Process(pid, tuple(argv)))
     return Server(
         kit=engine.kit,

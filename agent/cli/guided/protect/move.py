@@ -34,6 +34,7 @@ from agent.cli.guided.steps import StepError, describe_copy, ignore_signals, int
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
 from agent.decoding import decode_json
+from agent.system import procfs
 from agent.system.atomic_file import replace_file
 from recovery_kits.databases.server import DatabaseServer
 
@@ -183,9 +184,8 @@ class Move:
     def _mapped_files(self) -> set[Path]:
         files = set[Path]()
         for pid in self._server_pids():
-            with suppress(FileNotFoundError, ProcessLookupError):  # A session has ended.
-                lines = Path(f"/proc/{pid}/maps").read_text(errors="surrogateescape").splitlines()
-                files |= {Path(line.split(None, 5)[-1]) for line in lines}
+            with suppress(*procfs.EXITED):  # A session has ended.
+                files |= {Path(mapping.target) for mapping in procfs.read_mappings(pid)}
         return files
 
 

@@ -27,9 +27,10 @@ from agent.cli.guided.steps import StepError
 from agent.services.hosts import system
 from agent.services.hosts.directories import remove_private_parents
 from agent.services.hosts.messages import HostError
+from agent.system import procfs
 from recovery_kits.filesystem.applications import with_relatives
-from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts, unescape
-from recovery_kits.filesystem.namespaces import Propagation, other_namespaces, read_process_file
+from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts
+from recovery_kits.filesystem.namespaces import Propagation, name_of, other_namespaces
 from recovery_kits.filesystem.obstacles import BLOCK_DEVICES, NFS_EXPORTS
 
 GRACE_S = 10.0  # A short job, such as one from cron, has this long to finish.
@@ -80,7 +81,7 @@ def describe_private_mounts(directories: Sequence[str]) -> list[str]:
         ]
         if paths := view.aliases(private):
             pid = namespace.pids[0]
-            name = f"process {pid} ({read_process_file(pid, 'comm')})"
+            name = f"process {pid} ({name_of(pid)})"
             return [f"{name} will see the moved data in {paths[0]} only after it has been restarted."]
     return []
 
@@ -114,14 +115,15 @@ def adopt_strays(strays: Path, path: Path, *, since_ns: int = 0, via: Sequence[P
 def mapped_files() -> set[Path]:
     """Return the files that are mapped for writing, whose timestamps may not reveal a change."""
     files = set[Path]()
-    for process in _processes():
+    for pid in _processes():
         with suppress(OSError):  # The process has exited.
-            files |= {Path(file) for file, flags in _mappings(process) if flags.endswith("s")}
+            mappings = procfs.read_mappings(pid)
+            files |= {Path(mapping.target) for mapping in mappings if mapping.permissions.endswith("s")}
     return files
 
 
 def _find_holders(directories: Sequence[str], units: Collection[str]) -> Iterator[Holder]:
-    groups = {int(process.name): read_process_file(int(process.name), "cgroup") for process in _processes()}
+    groups = {pid: _cgroups(pid) for pid in _processes()}
     members = [pid for pid, group in groups.items() if not set(units).isdisjoint(re.split("[/\n]", group))]
     own, mounts = with_relatives(members) if members else set(), read_mounts()
     namespaces = other_namespaces() if groups else []
@@ -136,7 +138,7 @@ def _find_holders(directories: Sequence[str], units: Collection[str]) -> Iterato
             yield _process_holder(namespace.pids[0], groups, f"has its own mounts, in which {text}")
     for pid in sorted(groups.keys() - own):
         with suppress(OSError):  # The process has exited.
-            for text, writes in _uses(Path(f"/proc/{pid}"), local, aliases.get(pid, ())):
+            for text, writes in _uses(pid, local, aliases.get(pid, ())):
                 yield _process_holder(pid, groups, text)._replace(writes=writes)
 
 
@@ -145,7 +147,7 @@ def _process_holder(pid: int, groups: Mapping[int, str], text: str) -> Holder:
     units = [name for name in re.split("[/\n]", group) if name.endswith(".service")]
     remedy = "leave the directory with `cd /`, or " if "working directory" in text else ""
     remedy += f"stop that process, which belongs to {units[-1]}" if units else "stop that process"
-    text = f"process {pid} ({read_process_file(pid, 'comm')}) {text}"
+    text = f"process {pid} ({name_of(pid)}) {text}"
     return Holder(text, remedy, may_stop=not group.endswith(".service") and bool(_CONTAINER.search(group)))
 
 
@@ -194,52 +196,57 @@ def _rebase(path: str, old: str, new: str) -> str:
 
 
 def _kernel_holders(directories: Sequence[str], units: Collection[str]) -> Iterator[Holder]:
-    for table in (NFS_EXPORTS, *BLOCK_DEVICES.glob("loop*/loop/backing_file")):
-        with suppress(OSError):  # The kernel has no NFS server, or the device has been detached.
-            for line in table.read_text(errors="surrogateescape").splitlines():
-                path = unescape(line.partition("\t")[0])
-                if not any(is_below(path, directory) for directory in directories):
-                    continue
-                if table == NFS_EXPORTS:
-                    may_stop = any("nfs" in unit for unit in units)
-                    yield Holder(f"NFS exports {path}", "unexport it with exportfs -u", may_stop=may_stop)
-                elif (table.parents[1] / "ro").read_text().strip() == "0" and os.path.lexists(path):
-                    text = f"/dev/{table.parents[1].name} uses {path}"
-                    yield Holder(text, "detach it with losetup", may_stop=True)
+    def is_inside(path: str) -> bool:
+        return any(is_below(path, directory) for directory in directories)
+
+    with suppress(OSError):  # The kernel has no NFS server.
+        may_stop = any("nfs" in unit for unit in units)
+        for path in filter(is_inside, procfs.read_listed_paths(NFS_EXPORTS)):
+            yield Holder(f"NFS exports {path}", "unexport it with exportfs -u", may_stop=may_stop)
+    for attribute in BLOCK_DEVICES.glob("loop*/loop/backing_file"):
+        with suppress(OSError):  # The device has been detached.
+            device = attribute.parents[1]
+            path = procfs.read_attribute(attribute)
+            if is_inside(path) and procfs.read_attribute(device / "ro") == "0" and os.path.lexists(path):
+                yield Holder(f"/dev/{device.name} uses {path}", "detach it with losetup", may_stop=True)
 
 
-def _processes() -> Iterator[Path]:
-    return (entry for entry in Path("/proc").iterdir() if entry.name.isdigit())
+def _processes() -> list[int]:
+    return procfs.list_pids()
 
 
-def _mappings(process: Path, prefixes: tuple[str, ...] = ("/",)) -> list[tuple[str, str]]:
-    """Return the path and the flags of each mapped file whose path starts with one of `prefixes`."""
-    text = (process / "maps").read_text(errors="surrogateescape")
-    rows = (
-        [line.split(None, 5) for line in text.splitlines()] if any(map(text.__contains__, prefixes)) else []
-    )
-    return [(row[-1], row[1]) for row in rows if row[-1].startswith(prefixes)]
+def _cgroups(pid: int) -> str:
+    """Return the paths of the control groups of a process, one on each line, or "" if it has exited."""
+    try:
+        return "\n".join(procfs.read_cgroups(pid).values())
+    except OSError:
+        return ""
 
 
-def _uses(process: Path, local: Sequence[str], aliases: Sequence[str]) -> Iterator[tuple[str, bool]]:
+def _uses(pid: int, local: Sequence[str], aliases: Sequence[str]) -> Iterator[tuple[str, bool]]:
     """Yield each use that a process makes of the directories, and whether it allows writing.
 
     `local` are their paths in this mount namespace, and `aliases` those in the process's own, if it has one.
     """
     prefixes, own_prefixes = (tuple(f"{path}/" for path in paths) for paths in ((*local, *aliases), aliases))
     roles = {"cwd": "has its working directory in", "root": "has its root directory in"}
-    for link in (*(process / name for name in roles), *(process / "fd").iterdir()):
+    targets = {f"fd/{number}": target for number, target in procfs.read_descriptors(pid)}
+    for name in (*roles, *targets):
         with suppress(FileNotFoundError):  # The file has been closed or deleted.
-            file = str(link.readlink())
-            if not f"{file}/".startswith(prefixes) or not (info := link.stat()).st_nlink:
+            file = targets.get(name) or procfs.read_link(pid, name)
+            if not f"{file}/".startswith(prefixes):
+                continue
+            link = Path(procfs.ROOT, str(pid), name)
+            if not (info := link.stat()).st_nlink:
                 continue
             # A container can have another file at the same path.
             if f"{file}/".startswith(own_prefixes) or link.samefile(file):
                 if stat.S_ISDIR(info.st_mode):
-                    yield f"{roles.get(link.name, 'has opened the directory')} {file}", True
+                    yield f"{roles.get(name, 'has opened the directory')} {file}", True
                 else:
                     writes = bool(link.lstat().st_mode & stat.S_IWUSR)
                     yield f"{'writes to' if writes else 'reads'} {file}", writes
-    for file, flags in _mappings(process, own_prefixes or prefixes):
-        if not file.endswith(" (deleted)"):
-            yield f"has mapped {file}", flags[1] == "w" and flags.endswith("s")
+    for mapping in procfs.read_mappings(pid, own_prefixes or prefixes):
+        if not mapping.resolve().is_deleted:
+            flags = mapping.permissions
+            yield f"has mapped {mapping.target}", flags[1] == "w" and flags.endswith("s")

@@ -12,10 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from agent.system import procfs
 from recovery_kits.mirror.server import processes as module
 from recovery_kits.mirror.server.processes import ServerProcess, find_server_processes
 from tests.kits.mirror.nbd_servers import NbdSandbox
 from tests.support.capabilities import needs, program
+from tests.support.fake_proc import format_stat
 
 STARTS = 300  # Some runs catch none of these in exec; the later tests cover that case deterministically.
 PID = 4711
@@ -59,10 +61,10 @@ def executed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], No
     process = tmp_path / "proc" / str(PID)
     process.mkdir(parents=True)
     (process / "exe").symlink_to(f"/usr/sbin/{PROGRAM}")
-    (process / "stat").write_text(f"{PID} (python3) R 1")  # During exec, the name changes later than `exe`.
+    (process / "stat").write_text(format_stat(PID, "python3", "R"))  # An exec changes `exe` before the name.
     (process / "status").write_text(f"Name:\tpython3\nUid:\t{os.getuid()}\t0\t0\t0\n")
     (process / "cmdline").write_bytes(b"")
-    monkeypatch.setattr(module, "_PROC", tmp_path / "proc")
+    monkeypatch.setattr(procfs, "ROOT", str(tmp_path / "proc"))
 
     def finish_exec() -> None:
         (process / "cmdline").write_bytes(b"nbdkit\0-s\0-P\0/run/dir1/pid\0")
@@ -99,5 +101,5 @@ def test_exiting_connection_process_counts_until_its_disk_io_has_completed(
 ) -> None:
     process = tmp_path / "proc" / str(PID)
     (process / "exe").unlink()
-    (process / "stat").write_text(f"{PID} (kage-nbd) {state} 1")
+    (process / "stat").write_text(format_stat(PID, "kage-nbd", state))
     assert asyncio.run(find_server_processes(Path("/run/dir1"))) == found
