@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Mapping
@@ -64,9 +65,11 @@ def read_variables() -> tuple[dict[str, str], list[str]]:
     """Read and parse the environment file, which is optional. Raise OSError if it is unreadable."""
     try:
         with environment_path().open("rb") as file:
-            content = file.read(_MAX_BYTES)
+            content = file.read(_MAX_BYTES + 1)
     except FileNotFoundError:
         return {}, []
+    if len(content) > _MAX_BYTES:
+        raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), str(environment_path()))
     variables, mistakes = parse_variables(content.decode(errors="replace"))
     if b"\0" in content or any("\ufffd" in value for value in variables.values()):
         return {}, ["the file is ignored, because it is not UTF-8 text"]

@@ -64,5 +64,7 @@ async def may_release_more(kit: Kit[Any]) -> bool:
 
 def _script_calls_manager(kit: Kit[Any]) -> bool:
     with kit.parameters.remove.open(errors="replace") as script:
-        lines = script.read(_MAX_SCRIPT_BYTES).splitlines()
-    return any(_MANAGERS.search(line) for line in lines if not line.lstrip().startswith("#"))
+        text = script.read(_MAX_SCRIPT_BYTES + 1)
+    if len(text) > _MAX_SCRIPT_BYTES:
+        return True  # The unread part may call one.
+    return any(_MANAGERS.search(line) for line in text.splitlines() if not line.lstrip().startswith("#"))

@@ -179,6 +179,14 @@ async def test_program_that_a_unit_names_without_its_directory_is_located(tmp_pa
     ]
 
 
+def test_unit_needs_a_program_with_spaces_but_no_optional_one(monkeypatch):
+    monkeypatch.setattr(units, "_belongs_to_host", lambda *_: True)
+    start = "{ path=%s ; argv[]=app ; ignore_errors=%s ; pid=0 }"
+    properties = defaultdict(str, ExecStart=start % ("/opt/my app", "no"), ExecStartPre=start % ("/x", "yes"))
+    needs = units.describe_unit("web", "web.service", properties, [], scope=Scope())
+    assert (needs.programs, needs.origins[-1]) == (["/opt/my app"], "/opt/my app")
+
+
 def test_faults_of_files(tmp_path):
     file = tmp_path / "program"
     (tmp_path / "loop").symlink_to("loop")

@@ -41,6 +41,12 @@ def test_file_is_read_as_systemd_reads_it(
     assert [mistake in text and "secret" not in text for text in mistakes] == [True] * bool(mistake)
 
 
+def test_oversized_file_is_an_error_instead_of_a_truncated_value(file: Path) -> None:
+    file.write_text(f"A={'x' * (1 << 20)}\n")
+    with pytest.raises(OSError, match="File too large"):
+        read_variables()
+
+
 @pytest.mark.parametrize(
     ("command", "own", "added"),
     [

@@ -115,6 +115,18 @@ def test_obstacle_is_certain_unless_stop_of_dependent_may_release_it(kit: Any, i
     assert [finding.certain for finding in find_obstacles(kit)] == [is_certain]
 
 
+@pytest.mark.parametrize(("limit", "is_certain"), [(10, True), (9, False)])
+def test_obstacle_is_uncertain_if_the_stop_script_is_too_long_to_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: int, is_certain: bool
+) -> None:
+    monkeypatch.setattr(applications, "_MAX_SCRIPT_BYTES", limit)
+    obstacles.SWAPS.write_text("/mnt/data/swap file 1024\n")
+    kit = dependent("generic", DAEMON)
+    kit.parameters.remove = tmp_path / "remove"
+    kit.parameters.remove.write_text("kill 4711\n")
+    assert [finding.certain for finding in find_obstacles(kit)] == [is_certain]
+
+
 @pytest.mark.parametrize(
     ("source", "point", "is_obstacle"),
     [
