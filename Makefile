@@ -34,7 +34,7 @@ demo-loopback: setup-loopback
 demo-lab: lab ## Run the demo in virtual machines, with a mirror (as root)
 	$(PYTHON) -m tests.demo lab $(ARGS)
 
-# CI sets ROTATION to the date, which selects that day's share of the expensive tests (tests/rotation/schedule.py).
+# CI sets ROTATION to `off`, or to the date whose share of the expensive tests it runs (tests/rotation/schedule.py).
 PYTEST := $(PYTHON) -m pytest$(if $(ROTATION), -p tests.rotation.plugin --rotation $(ROTATION))
 SLOWEST ?= 10 # The number of tests and of files whose durations each parallel run lists.
 # Use two workers per processor, because the tests spend half of their time waiting.

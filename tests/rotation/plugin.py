@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Generator
+from dataclasses import dataclass
 from datetime import date
-from typing import Any
 
 import pytest
 
@@ -13,13 +12,21 @@ from tests.rotation.schedule import FAILED_FILE, LEFT_OUT_FILE, Schedule, find_p
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rotation", type=date.fromisoformat, metavar="YYYY-MM-DD", help="the day to run")
+    parser.addoption("--rotation", metavar="YYYY-MM-DD", help="the day to run, or `off` for all days")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    # Only the controlling process learns of a test that has crashed its worker.
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(FailureRecorder(config))
 
 
 @pytest.hookimpl(trylast=True)  # Must run after `-m` has selected the suite.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the tests that wait for another day, and record them for each file. Quick tests never wait."""
-    schedule = Schedule.load(config.rootpath, config.getoption("rotation"))
+    if (day := config.getoption("rotation")) == "off":
+        return
+    schedule = Schedule.load(config.rootpath, date.fromisoformat(day))
     left_out = schedule.find_left_out(item.nodeid for item in items if not item.get_closest_marker("quick"))
     # Every worker collects the same tests, so only one of them records the result.
     if getattr(config, "workerinput", {}).get("workerid", "gw0") == "gw0":
@@ -31,13 +38,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if item.nodeid not in left_out]
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, pytest.TestReport]:
-    """Record a failed test that could rotate away."""
-    report = yield
-    if report.failed and (part := find_part(item.nodeid)):
-        _append(item.config, FAILED_FILE, name_for_rerun(item.nodeid, part))
-    return report
+@dataclass(eq=False)
+class FailureRecorder:
+    """Records each failed test that could rotate away."""
+
+    config: pytest.Config
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed and (part := find_part(report.nodeid)):
+            _append(self.config, FAILED_FILE, name_for_rerun(report.nodeid, part))
 
 
 def _append(config: pytest.Config, name: str, line: str) -> None:

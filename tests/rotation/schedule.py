@@ -63,6 +63,7 @@ _MATRICES = (
     "tests/runtime/test_ranking.py",
     "tests/runtime/test_supervisor.py",
     "tests/simulation/*",
+    *(f"!tests/simulation/test_{name}.py" for name in ("outage", "voters", "without_quorum")),
 )
 PARTS = (
     Part(
@@ -163,13 +164,17 @@ class Schedule:
         for test_id in tests:
             groups[name_for_rerun(test_id, part)].append(test_id)
         for position, (name, group) in enumerate(sorted(groups.items())):
-            if name in self.reruns or (part.unit is Unit.FILE and self._is_due(position)):
+            if any(map(self._is_rerun, group)) or (part.unit is Unit.FILE and self._is_due(position)):
                 continue
             if part.unit is not Unit.CASE:
                 yield from group
             elif len(group) >= MIN_MATRIX_CASES:
                 first_turn = zlib.crc32(name.encode())  # Otherwise, one day would get every first case.
                 yield from (case for turn, case in enumerate(group, first_turn) if not self._is_due(turn))
+
+    def _is_rerun(self, test_id: str) -> bool:
+        """Return whether `RERUN_FILE` lists a test, its function or its file."""
+        return not self.reruns.isdisjoint((test_id, test_id.partition("[")[0], test_id.partition("::")[0]))
 
     def _is_due(self, turn: int) -> bool:
         return turn % PERIOD_DAYS == self.day.toordinal() % PERIOD_DAYS

@@ -63,6 +63,8 @@ def test_function_with_few_cases_is_no_matrix():
         "tests/fencing/test_ec2.py",
         "tests/lab/test_data_path.py",
         "tests/lab/test_quickstart.py",  # Its nodes have a real watchdog.
+        "tests/simulation/test_outage.py",
+        "tests/simulation/test_without_quorum.py",
         "tests/systemd/test_follow.py",
         "tests/systemd/test_protect_application.py",
     ],
@@ -100,6 +102,24 @@ def test_failed_test_runs_daily_with_the_tests_that_it_may_need(failed, expected
     assert runs.keys() == set(ROTATING)
 
 
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        (MIRROR[1], MIRROR[:2]),
+        (MATRIX[3], MATRIX),
+        ("tests/aws_faults/test_a.py", MATRIX),
+        ("tests/terraform/test_b.py", TERRAFORM),
+    ],
+)
+def test_rerun_may_name_a_case_a_function_or_a_file(line, expected):
+    assert daily(count_runs(reruns=[line])) == expected
+
+
+def test_every_rerun_names_a_part_or_an_existing_file():
+    names = Schedule.load(PROJECT, DAYS[0]).reruns - {part.name for part in PARTS}
+    assert [name for name in names if not (PROJECT / name.partition("::")[0]).is_file()] == []
+
+
 def test_nothing_rotates_in_a_tree_without_the_last_release(tmp_path: Path):
     (tmp_path / ".ci").mkdir()
     (tmp_path / schedule.RERUN_FILE).write_bytes(b"# A comment.\r\n\r\n mysql\r\n")
@@ -135,24 +155,37 @@ def test_quick(case):
 WITHOUT_CHANGES = "from tests.rotation import schedule\nschedule.changed_files = lambda *_: []\n"
 
 
+SAMPLE_PATH = "tests/aws_faults/test_sample.py"
+
+
+def create_project(root: Path, tests: str) -> None:
+    files = {SAMPLE_PATH: tests, "conftest.py": WITHOUT_CHANGES, schedule.RERUN_FILE: "", "pytest.ini": ""}
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def run_pytest(root: Path, day: date | str, workers: str) -> str:
+    options = ("-p", "tests.rotation.plugin", f"--rotation={day}", "--numprocesses", workers)
+    argv = (sys.executable, "-P", "-m", "pytest", *options, SAMPLE_PATH)
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(PROJECT)}
+    return subprocess.run(
+        argv, cwd=root, env=environment, capture_output=True, text=True, timeout=120, check=False
+    ).stdout
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", ["0", "2"])
 def test_pytest_records_what_it_leaves_out_and_reruns_what_has_failed(tmp_path: Path, workers: str):
-    path = "tests/aws_faults/test_sample.py"
-    files = {path: SAMPLE, "conftest.py": WITHOUT_CHANGES, schedule.RERUN_FILE: "", "pytest.ini": ""}
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-
-    def run(day: date) -> str:
-        options = ("-p", "tests.rotation.plugin", f"--rotation={day}", "--numprocesses", workers)
-        argv = (sys.executable, "-P", "-m", "pytest", *options, path)
-        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(PROJECT)}
-        return subprocess.run(
-            argv, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120, check=False
-        ).stdout
-
-    assert "2 failed, 6 passed" in run(DAYS[0])
-    assert (tmp_path / schedule.LEFT_OUT_FILE).read_text() == f"matrices: 4 of 12 in {path}\n"
+    create_project(tmp_path, SAMPLE)
+    assert "2 failed, 6 passed" in run_pytest(tmp_path, DAYS[0], workers)
+    assert (tmp_path / schedule.LEFT_OUT_FILE).read_text() == f"matrices: 4 of 12 in {SAMPLE_PATH}\n"
     (tmp_path / schedule.FAILED_FILE).rename(tmp_path / schedule.RERUN_FILE)
-    assert "6 failed, 6 passed" in run(DAYS[1])
+    assert "6 failed, 6 passed" in run_pytest(tmp_path, DAYS[1], workers)
+
+
+@pytest.mark.slow
+def test_run_without_rotation_records_a_test_that_crashes_its_worker(tmp_path: Path):
+    create_project(tmp_path, "import os\n\ndef test_crash():\n    os._exit(1)\n")
+    assert "1 failed" in run_pytest(tmp_path, "off", "1")
+    assert (tmp_path / schedule.FAILED_FILE).read_text() == f"{SAMPLE_PATH}::test_crash\n"

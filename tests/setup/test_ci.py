@@ -93,7 +93,7 @@ def test_one_variable_runs_everything(tmp_path: Path) -> None:
     done = run_ci(tmp_path, KAGE_ROTATION="off", WAITING="mysql terraform simulation")
     commands = (tmp_path / "build/commands").read_text()
     assert "left out" not in done.stdout
-    assert "ROTATION" not in commands
+    assert "test-lab ROTATION=off" in commands
     for command in ("test-mysql", "providers", "simulate SEEDS=1000"):
         assert command in commands
 
