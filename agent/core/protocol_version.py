@@ -77,6 +77,7 @@ CAMPAIGN_ROUNDS_VERSION = 4  # the first version whose turns grow with the hiera
 GENERATION_VERSION = 6  # the first version that records generations in registers (`policy.generations`)
 RESTART_VERSION = 4  # the first version with the command `Restart`
 START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)
+READINESS_PROBE_VERSION = 7  # the first version whose requested readiness check probes the client paths
 HISTORY_VERSION = 6  # the first version that keeps a history of compared files
 COMPARISON_VERSION = 4  # the first version that compares directories and packages, and copies files
 SELINUX_VERSION = 6  # the first version that compares SELinux

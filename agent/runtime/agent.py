@@ -257,6 +257,7 @@ class Agent:
             failed_trials=self.readiness.service.shortfalls,
             recorded=self.readiness.records.shortfalls,
             probe_clients=lambda name: self.client_paths.probe_before_move(name),  # noqa: PLW0108 (created later)
+            get_moves=lambda: self.context.moves,
         )
         self.context = self._make_context()
         self._kits.share_timer = TimerStamps(self.context).share
@@ -285,6 +286,8 @@ class Agent:
             submit=self.command,
             get_config=lambda: self.config,
             check_target=self._move_targets.rejection,
+            check_outage=self._move_targets.check_outage,
+            check_findings=self._move_targets.check_findings,
             host_event_due=self._move_targets.host_event_due,
             awaits_client_path=lambda name: self.client_paths.is_pending(name),  # noqa: PLW0108 (created later)
             waive_return=lambda name, node: self.client_paths.waive_return(name, node),  # noqa: PLW0108

@@ -7,21 +7,22 @@ are not in the context. The composition root passes each of them only to the ser
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from enum import Flag, auto
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol
 
 from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
 from agent.core.effects import Answer, Kind, Severity
-from agent.core.enums import OnShutdown
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text
 from agent.core.protocol_version import CURRENT_VERSION
+from agent.runtime.move_checks import MoveCause
 from agent.runtime.operations.gate import OperationGate
+from agent.runtime.planned_moves import CheckPeer, CheckTarget, PlannedMove, PlannedMoves
 from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
@@ -36,23 +37,6 @@ class Submit(Protocol):
 
     def __call__(self, command: Command, user: str = "", /) -> Coroutine[Any, Any, Answer]:
         """Submit `command` on behalf of `user`, and return the core's response."""
-
-
-class TargetChecks(Flag):
-    """The findings on a target that prevent a planned move."""
-
-    ACCESS = auto()  # The target does not prove its access to AWS, for whatever reason.
-    FAILURES = auto()  # The start would certainly fail.
-    ALL = ACCESS | FAILURES
-
-
-class CheckTarget(Protocol):
-    """Checks the target of a planned move; see `MoveTargets.rejection`."""
-
-    def __call__(
-        self, name: HierarchyId, target: NodeId | None, checks: TargetChecks = TargetChecks.ALL, /
-    ) -> Awaitable[str]:
-        """Return the reason not to move the hierarchy `name` to `target`, or ""."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +54,10 @@ class ServiceContext:
     get_config: Callable[[], Config]
     # Returns the reason not to move a hierarchy to a node (None: its successor), or ""; see `move_targets`.
     check_target: CheckTarget
+    # Describes the throttling or the outage of AWS that would stall a start on a target, or returns "".
+    check_outage: CheckPeer = lambda _name, _node: asyncio.sleep(0, "")
+    # Returns the findings on a target that postpone a switchback, or "".
+    check_findings: CheckPeer = lambda _name, _node: asyncio.sleep(0, "")
     # Returns the obstacles to stopping hierarchies of one owner together; see `stop_obstacles`.
     find_obstacles: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]] = find_none
     # Returns whether a client path of a hierarchy that has worked before still lacks a result.
@@ -87,6 +75,20 @@ class ServiceContext:
         """Return the active configuration, which may change at any `await`."""
         return self.get_config()
 
+    @cached_property
+    def moves(self) -> PlannedMoves:
+        """Return the checks before a planned move. A service uses these, and not the fields behind them."""
+        return PlannedMoves(
+            me=self.me,
+            cluster=self.cluster,
+            list_hierarchies=lambda: self.config.cluster.hierarchies,
+            operations=self.operations,
+            search_owner=self.find_obstacles,
+            check_target=self.check_target,
+            check_outage=self.check_outage,
+            check_findings=self.check_findings,
+        )
+
     def local_conditions(self) -> list[ConditionView]:
         """Return the active conditions of this node's services, kits and core."""
         return [
@@ -94,55 +96,9 @@ class ServiceContext:
             for found in (*self.conditions.active(), *self.cluster.conditions())
         ]
 
-    def check_operation(self, name: HierarchyId) -> str:
-        """Return the reason why a guided operation forbids a planned move of a hierarchy, or ""."""
-        return self.operations.check_move(name) if self.operations else ""
-
     async def check_change(self, config: Config) -> str:
         """Return the reason why a guided operation forbids a change to `config`, or ""."""
         return await self.operations.check_change(config) if self.operations else ""
-
-    async def check_stop(self, *names: HierarchyId) -> str:
-        """Return the reason why the owner of the hierarchies `names` could not stop them, or ""."""
-        return describe_certain(await self.find_obstacles(names))
-
-    async def check_move(self, name: HierarchyId, target: NodeId | None) -> str:
-        """Return the owner's or the target's reason not to move a hierarchy to `target`, or ""."""
-        if target is not None and target == self.cluster.owner_of(name):
-            return ""
-        return await self.check_stop(name) or await self.check_target(name, target)
-
-    async def check_departure(self, node: NodeId) -> str:
-        """Return the owner's or the targets' reasons not to move all hierarchies off `node`, or ""."""
-        if self.operations and (reason := self.operations.check_departure(node)):
-            return reason
-        names = self.movable_hierarchies(node)
-        return await self.check_stop(*names) or await self.check_successors(node, leaves=True)
-
-    async def check_evacuation(self, node: NodeId) -> str:
-        """Return the certain reasons why the moves for the maintenance of `node` would fail, or ""."""
-        names = self.movable_hierarchies(node)
-        return await self.check_stop(*names) or await _join(
-            self.check_target(name, None, TargetChecks.FAILURES) for name in names
-        )
-
-    def movable_hierarchies(self, node: NodeId) -> list[HierarchyId]:
-        """Return the hierarchies that `node` owns, except those in maintenance."""
-        names = (spec.name for spec in self.config.cluster.hierarchies)
-        return [
-            name
-            for name in names
-            if self.cluster.owner_of(name) == node and self.cluster.hierarchy_maintenance(name) is None
-        ]
-
-    async def check_successors(self, node: NodeId, *, leaves: bool = False) -> str:
-        """Return the reasons not to move the hierarchies of `node`, which is lost or `leaves`, or ""."""
-        movable, checks = set(self.movable_hierarchies(node)), dict[HierarchyId, TargetChecks]()
-        for spec in self.config.cluster.hierarchies:
-            if self.cluster.owner_of(spec.name) == node:
-                moves = spec.name in movable and not (leaves and spec.on_shutdown is OnShutdown.STOP)
-                checks[spec.name] = TargetChecks.ALL if moves else TargetChecks.ACCESS
-        return await _join(self.check_target(name, None, wanted) for name, wanted in checks.items())
 
     @property
     def protocol_version(self) -> int:
@@ -154,7 +110,34 @@ class ServiceContext:
         """Return the other configured voters, whether or not they are reachable."""
         return [node for node in self.config.cluster.nodes if node != self.me]
 
+    # Release 0.6.0 had the following methods. New code names its cause in a call of `moves.check`.
 
-async def _join(checks: Iterable[Awaitable[str]]) -> str:
-    """Run checks concurrently, and join their reasons."""
-    return "; ".join(filter(None, await asyncio.gather(*checks)))
+    def check_operation(self, name: HierarchyId) -> str:
+        """Return the reason why a guided operation forbids a planned move of a hierarchy, or ""."""
+        return self.operations.check_move(name) if self.operations else ""
+
+    async def check_stop(self, *names: HierarchyId) -> str:
+        """Return the reason why the owner of the hierarchies `names` could not stop them, or ""."""
+        return describe_certain(await self.find_obstacles(names))
+
+    async def check_move(self, name: HierarchyId, target: NodeId | None) -> str:
+        """Return the owner's or the target's reason not to move a hierarchy to `target`, or ""."""
+        move = PlannedMove(hierarchy=name, target=target)
+        return (await self.moves.check(MoveCause.SWITCHOVER_PLAN, move)).reason
+
+    async def check_departure(self, node: NodeId) -> str:
+        """Return the owner's or the targets' reasons not to move all hierarchies off `node`, or ""."""
+        return (await self.moves.check(MoveCause.LEAVE, PlannedMove(node=node))).reason
+
+    async def check_evacuation(self, node: NodeId) -> str:
+        """Return the certain reasons why the moves for the maintenance of `node` would fail, or ""."""
+        return (await self.moves.check(MoveCause.MAINTENANCE_COMMAND, PlannedMove(node=node))).reason
+
+    async def check_successors(self, node: NodeId, *, leaves: bool = False) -> str:
+        """Return the reasons not to move the hierarchies of `node`, which is lost or `leaves`, or ""."""
+        cause = MoveCause.LEAVE_PLAN if leaves else MoveCause.NODE_LOSS_PLAN
+        return (await self.moves.check(cause, PlannedMove(node=node, obstacles=()))).reason
+
+    def movable_hierarchies(self, node: NodeId) -> list[HierarchyId]:
+        """Return the hierarchies that `node` owns, except those in maintenance."""
+        return self.moves.movable_hierarchies(node)

@@ -1,9 +1,7 @@
 """Checks the target of a planned move, before the owner stops anything.
 
-A command is refused if a check fails. A move that the core starts, for maintenance, reach or a switchback,
-waits for these checks and for the owner's search for obstacles (`stop_obstacles`). A switchback is optional,
-so it also waits for the other findings that the table of checks marks with `Move.NO_SWITCHBACK`.
-A move for maintenance also waits while AWS throttles the target or does not respond to it.
+`move_checks` states which of these checks each cause needs. A move that the core starts, for maintenance,
+reach or a switchback, waits until this module has cleared it.
 
 If a move stalls, the check of the access to AWS on both nodes shows whether a rollback would help.
 
@@ -47,11 +45,12 @@ from agent.core.protocol_version import (
 from agent.core.state import Activity, PlannedArrival
 from agent.executor.check_runner import CHECK_TIMEOUT_S, MAX_CHECK_S
 from agent.executor.preflight import blocking_findings, may_be_repaired, validation_findings
-from agent.runtime.context import TargetChecks
+from agent.runtime.move_checks import Check, MoveCause
+from agent.runtime.planned_moves import PlannedMove, PlannedMoves, TargetChecks
 from agent.runtime.readiness_findings import identify_kit_finding
 from agent.runtime.readiness_records import Shortfall
-from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
-from agent.runtime.view import running_owner
+from agent.runtime.stop_obstacles import Obstacle, find_none
+from agent.runtime.view import ClusterView, running_owner
 from agent.system.clock import boottime_ms
 from agent.system.readiness_checks import CHECKS, KIT_CODES, CheckId, Move, identify
 from recovery_kits.contract import Finding, Kit
@@ -75,6 +74,12 @@ class _FailureRequest(msgspec.Struct, frozen=True):
 
 CHECK_FAILURES = Method("check-failures", json_of(_FailureRequest), json_of(list[str]), CHECK_TIMEOUT_S + 1.0)
 
+_CAUSES = {
+    Cause.MAINTENANCE: MoveCause.MAINTENANCE,
+    Cause.REACH: MoveCause.REACH,
+    Cause.SWITCHBACK: MoveCause.SWITCHBACK,
+}
+
 
 def _describe(node: NodeId, name: HierarchyId, problems: Sequence[str]) -> str:
     return f"{node} is not ready to take over {name}: {'; '.join(problems)}"
@@ -97,7 +102,9 @@ class MoveTargets:
         failed_trials: Callable[[HierarchyId], Sequence[Shortfall]] = lambda _name: (),
         recorded: Callable[[HierarchyId], Sequence[Shortfall]] = lambda _name: (),
         probe_clients: Callable[[HierarchyId], Awaitable[None]] = lambda _name: asyncio.sleep(0),
+        get_moves: Callable[[], PlannedMoves] | None = None,
     ) -> None:
+        self._get_moves = get_moves or self._make_moves
         self._failed_trials = failed_trials
         self._recorded = recorded
         self._probe_clients = probe_clients  # See `ClientPathMonitor.probe_before_move`.
@@ -157,6 +164,19 @@ class MoveTargets:
                 for cause, targets in due.items():
                     clearances |= dict.fromkeys(targets, group.create_task(self._check_moves(cause, targets)))
                 await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _make_moves(self) -> PlannedMoves:
+        """Return the checks for an instance that has no `ServiceContext`."""
+        return PlannedMoves(
+            me=self._node.state.me,
+            cluster=ClusterView(self._node, dict),
+            list_hierarchies=lambda: self._node.state.cluster.hierarchies,
+            operations=None,
+            search_owner=self._find_obstacles,
+            check_target=self.rejection,
+            check_outage=self.check_outage,
+            check_findings=self.check_findings,
+        )
 
     def _note_repeated_command(self) -> None:
         """Check and report the postponed moves again if the operator has repeated the maintenance command."""
@@ -295,24 +315,25 @@ class MoveTargets:
         machine = self._node.context.machines.get(name)
         tags = machine.state.resources if machine is not None else {}
         record = maintenance.node_record(self._node.state, self._node.state.me)
-        is_announced = record is not None and (record.announced or self.host_event_due.is_set())
-        if is_announced or cause is Cause.REACH:  # Like a failover, these moves prevent or end an outage.
-            obstacles = [obstacle for obstacle in obstacles if not obstacle.is_operation]
-        reason = describe_certain(obstacle for obstacle in obstacles if obstacle.about in {name, *tags})
+        move = PlannedMove(
+            hierarchy=name,
+            target=target,
+            # `scheduled_events` has waited as long as it could.
+            force=record is not None and (record.announced or self.host_event_due.is_set()),
+            obstacles=[obstacle for obstacle in obstacles if obstacle.about in {name, *tags}],
+        )
+        _, failed, reason = await self._get_moves().check(_CAUSES[cause], move)
+        if failed is None:
+            return None
+        if failed is Check.OUTAGE:
+            return message("move-awaits-aws", why=reason)
         if cause is not Cause.SWITCHBACK:
-            named = target if cause is Cause.REACH else None
-            if not is_announced:  # `scheduled_events` has waited as long as it could.
-                reason = reason or await self.rejection(name, named, TargetChecks.FAILURES)
-            awaits_aws = not (reason or is_announced) and cause is Cause.MAINTENANCE
-            if awaits_aws and (outage := await self._aws_outage(name, target)):
-                return message("move-awaits-aws", why=outage)
-            return message("move-postponed", why=reason) if reason else None
-        if reason := reason or await self._start_obstacle(name, target):
-            return message("switchback-obstructed", why=reason)
-        reason = await self.rejection(name, target, TargetChecks.ACCESS)
-        return message("switchback-postponed", why=reason) if reason else None
+            return message("move-postponed", why=reason)
+        if failed is Check.ACCESS:
+            return message("switchback-postponed", why=reason)
+        return message("switchback-obstructed", why=reason)
 
-    async def _aws_outage(self, name: HierarchyId, target: NodeId) -> str:
+    async def check_outage(self, name: HierarchyId, target: NodeId) -> str:
         """Describe the throttling or the outage of AWS that would stall a start on `target`, or return ""."""
         machine = self._node.context.machines.get(name)
         if (
@@ -327,7 +348,7 @@ class MoveTargets:
             problems = [str(error)]
         return _describe(target, name, problems) if problems else ""
 
-    async def _start_obstacle(self, name: HierarchyId, target: NodeId) -> str:
+    async def check_findings(self, name: HierarchyId, target: NodeId) -> str:
         """Return why the peer `target` would fail to start a hierarchy, or "" if it knows of no reason."""
         if not self._supports(target, START_CHECK_VERSION):
             return ""

@@ -29,7 +29,9 @@ from agent.core.phrases import Text, message
 from agent.core.protocol_version import DRILL_UNDO_VERSION
 from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
+from agent.runtime.move_checks import MoveCause
 from agent.runtime.move_targets import RETRY_INTERVAL_S
+from agent.runtime.planned_moves import PlannedMove
 from agent.runtime.result import REJECTION, Rejection
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
@@ -155,7 +157,8 @@ class DrillCleanup:
         ):
             return False
         pending.retry_s = now + context.config.cluster.runs_ms / 1_000
-        if await context.check_move(undo.hierarchy, context.me):
+        move = PlannedMove(hierarchy=undo.hierarchy, target=context.me)
+        if (await context.moves.check(MoveCause.DRILL_UNDO, move)).failed:
             pending.retry_s = now + RETRY_INTERVAL_S
             return False
         answer = await context.submit(BringInService(hierarchy=undo.hierarchy, node=context.me), undo.user)

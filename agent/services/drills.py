@@ -24,6 +24,8 @@ from agent.core.messages import BringInService
 from agent.core.phrases import Phrase, message
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
+from agent.runtime.move_checks import Check, MoveCause
+from agent.runtime.planned_moves import PlannedMove
 from agent.runtime.result import REJECTION, Rejection, Result, Status
 from agent.services.drill_cleanup import DrillCleanup, Undo
 
@@ -111,10 +113,8 @@ class DrillRunner:
         loss = self._context.cluster.quorum_loss(NodeId(name), at) if event in NODE_EVENTS else ""
         if loss and not options.force:
             return Result.rejected(message("drill-needs-force", why=loss))
-        if reason := "; ".join(filter(None, map(self._context.check_operation, self._hierarchies(request)))):
-            return Result.rejected(reason)
-        if not options.force and (reason := await self._check_targets(request, options)):
-            return Result.rejected(message("drill-target-not-ready", why=reason))
+        if (refusal := await self._check_move(request, options)) is not None:
+            return refusal
         owner = self._target(request)
         if owner is None or not (records := self._undo_records(request, owner, options)):
             return await self._trigger(request, options)
@@ -124,14 +124,20 @@ class DrillRunner:
             await self.cleanup.send(owner, records, discard=True)
         return result
 
-    async def _check_targets(self, request: _DrillRequest, options: DrillOptions) -> str:
-        """Return the reason why the owner or the target of the drill's move is not ready, or ""."""
-        if request.event == "leave":
-            return await self._context.check_departure(NodeId(request.name))
+    async def _check_move(self, request: _DrillRequest, options: DrillOptions) -> Result | None:
+        """Return the refusal of a drill whose move fails its checks, or None."""
         if request.event in NODE_EVENTS:
-            return await self._context.check_successors(NodeId(request.name))
-        name = next(iter(self._hierarchies(request)), None)
-        return "" if name is None else await self._context.check_move(name, options.node)
+            cause = MoveCause.LEAVE_DRILL if request.event == "leave" else MoveCause.NODE_LOSS_DRILL
+            move = PlannedMove(node=NodeId(request.name), force=options.force)
+        elif names := self._hierarchies(request):
+            cause = MoveCause.DRILL
+            move = PlannedMove(hierarchy=names[0], target=options.node, force=options.force)
+        else:
+            return None
+        _, failed, reason = await self._context.moves.check(cause, move)
+        if failed is Check.OPERATION:
+            return Result.rejected(reason)  # `--force` would not help.
+        return Result.rejected(message("drill-target-not-ready", why=reason)) if failed else None
 
     def _hierarchies(self, request: _DrillRequest) -> list[HierarchyId]:
         """Return the hierarchies that a drill moves."""

@@ -43,6 +43,8 @@ from agent.pools.health import (
 )
 from agent.pools.reports import PolicyStatus
 from agent.runtime.context import ServiceContext
+from agent.runtime.move_checks import MoveCause
+from agent.runtime.planned_moves import PlannedMove
 from agent.runtime.result import Rejection, Result
 from agent.services.approvals import PendingTask, Task, task_number
 from agent.services.policy_sampler import PolicySampler, Sample
@@ -370,7 +372,8 @@ class HierarchyHealth:
             return None
         expires_s, problem = self._target_checks.get(subject.name, (0.0, ""))
         if context.clock.monotonic() >= expires_s:
-            problem = await context.check_target(subject.name, target)
+            move = PlannedMove(hierarchy=subject.name, target=target)
+            problem = (await context.moves.check(MoveCause.HEALTH_PROPOSAL, move)).reason
             self._target_checks[subject.name] = context.clock.monotonic() + TARGET_CHECK_INTERVAL_S, problem
         return Rejection(problem) if problem else None
 
@@ -387,7 +390,8 @@ class HierarchyHealth:
         target = self._context.cluster.switchover_target(subject.name, self._context.clock.boottime_ms())
         if target is None:
             return Rejection(message("no-switchover-target", name=subject.name))
-        if reason := await self._context.check_stop(subject.name):
+        move = PlannedMove(hierarchy=subject.name, target=target)
+        if reason := (await self._context.moves.check(MoveCause.HEALTH_MOVE, move)).reason:
             return Rejection(reason)
         response = await self._context.submit(BringInService(hierarchy=subject.name, node=target))
         return None if response.accepted else Rejection(response.text)

@@ -26,6 +26,8 @@ from agent.core.phrases import Phrase, message
 from agent.decoding import decode_json
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
+from agent.runtime.move_checks import MoveCause
+from agent.runtime.planned_moves import PlannedMove
 from agent.runtime.result import Result
 from agent.services.approvals import PendingTask, Task, task_number
 from agent.system.atomic_file import replace_file
@@ -124,7 +126,8 @@ class ScheduledEventMonitor:
             event.begins for event in self._due_events(now) if event.id not in self._maintenance_started
         ]
         has_time = now < min(starts, default=now) - LAST_CHANCE_S
-        problem = await self._context.check_successors(self._context.me) if has_time else ""
+        move = PlannedMove(node=self._context.me, force=not has_time)
+        problem = (await self._context.moves.check(MoveCause.SCHEDULED_EVENT, move)).reason if starts else ""
         if problem:
             self._context.conditions.set(Kind.ANNOUNCED, "move", message("announced-postponed", why=problem))
         else:

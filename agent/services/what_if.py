@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import msgspec
@@ -23,6 +24,8 @@ from agent.plan.incidents import Incident, NodeLeaves, NodeLost
 from agent.plan.outcome import HierarchyOutcome, simulate_incident
 from agent.plan.simulation import ClusterSimulation, Snapshot
 from agent.runtime.context import ServiceContext
+from agent.runtime.move_checks import MoveCause
+from agent.runtime.planned_moves import PlannedMove
 from agent.runtime.stop_obstacles import Obstacle
 from agent.storage.notice_log import LoggedNotice
 from agent.system.timeslice import run_in_slices
@@ -81,25 +84,16 @@ class IncidentSimulator:
 
     async def check_targets(self, incident: Incident) -> str:
         """Return why a node that would take over is not ready, or "", as a real move would."""
-        if isinstance(incident, NodeLost | NodeLeaves):
-            return await self._context.check_successors(
-                incident.node, leaves=isinstance(incident, NodeLeaves)
-            )
-        if isinstance(incident, BringInService) and incident.node is not None:
-            return await self._context.check_target(incident.hierarchy, incident.node)
-        return ""
+        if (planned := _planned_move(incident)) is None:
+            return ""
+        cause, move = planned
+        # A plan shows the obstacles on the owner separately, so they must not end the checks.
+        return (await self._context.moves.check(cause, replace(move, obstacles=()))).reason
 
     async def find_obstacles(self, incident: Incident) -> list[Obstacle]:
         """Return the obstacles on the owner that a real planned move would find."""
-        context = self._context
-        if isinstance(incident, NodeLeaves):
-            return await context.find_obstacles(context.movable_hierarchies(incident.node))
-        if isinstance(incident, BringInService) and incident.node not in {
-            None,
-            context.cluster.owner_of(incident.hierarchy),
-        }:
-            return await self.stop_obstacles(incident.hierarchy)
-        return []
+        planned = _planned_move(incident)
+        return [] if planned is None else await self._context.moves.find_obstacles(*planned)
 
     async def stop_obstacles(self, name: HierarchyId) -> list[Obstacle]:
         """Return the obstacles to stopping one hierarchy on its owner."""
@@ -116,6 +110,17 @@ class IncidentSimulator:
     async def _handle_state(self, _request: None) -> _StateResponse:
         context = self._context
         return _StateResponse(context.clock.boottime_ms(), self._incarnation, context.cluster.encoded_state())
+
+
+def _planned_move(incident: Incident) -> tuple[MoveCause, PlannedMove] | None:
+    """Return the cause and the move whose checks a plan of `incident` shows, or None if it has none."""
+    if isinstance(incident, NodeLost):
+        return MoveCause.NODE_LOSS_PLAN, PlannedMove(node=incident.node)
+    if isinstance(incident, NodeLeaves):
+        return MoveCause.LEAVE_PLAN, PlannedMove(node=incident.node)
+    if isinstance(incident, BringInService) and incident.node is not None:
+        return MoveCause.SWITCHOVER_PLAN, PlannedMove(hierarchy=incident.hierarchy, target=incident.node)
+    return None
 
 
 def _decode_snapshot(node: NodeId, response: _StateResponse) -> Snapshot:

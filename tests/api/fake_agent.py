@@ -47,6 +47,8 @@ from agent.pools.reports import MonitoringStatus, Order, PoolShown
 from agent.pools.start_order import Together
 from agent.reconfig.history import Version, Versions
 from agent.reconfig.progress import ChangeResult
+from agent.runtime.move_checks import Check, MoveCause, checks_for
+from agent.runtime.planned_moves import Clearance, PlannedMove
 from agent.runtime.result import Rejection, Result, Status
 from agent.services.approvals import Task
 from agent.services.config_files.messages import FileReport
@@ -249,20 +251,16 @@ class FakeAgent:
     async def forecast_votes(self, text: str, name: str) -> VoteForecast:
         return self.forecast
 
-    async def catch_up(self, *_names: str) -> None:
-        pass
-
-    async def check_target(self, name: str, node: str) -> str:
-        return self.unready_target
-
-    async def check_stop(self, _name: str) -> str:
-        return ""
-
-    async def check_evacuation(self, _node: str) -> str:
-        return ""
-
-    async def check_successors(self) -> str:
-        return self.unready_target
+    async def check(self, cause: MoveCause, move: PlannedMove) -> Clearance:
+        checks = checks_for(cause, force=move.force)
+        target = move.target
+        if move.find_ready is not None:
+            target, reason = await move.find_ready()
+            if reason:
+                return Clearance(target, Check.READINESS, reason)
+        if self.unready_target and {Check.ACCESS_AND_START, Check.OLDER_TARGET} & set(checks):
+            return Clearance(target, Check.ACCESS_AND_START, self.unready_target)
+        return Clearance(target)
 
     def depart(self, *, keep_quorum: bool, keep_services: bool, revocable: bool) -> AnswerReport:
         if keep_quorum and self.forecast.quorum_loss:

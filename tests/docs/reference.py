@@ -7,7 +7,15 @@ from pathlib import Path
 from types import MappingProxyType
 
 from agent.config.reference import reference
-from tests.docs import cli_page, events_page, kits_page, readiness_page, replicas_page, settings_by_release
+from tests.docs import (
+    cli_page,
+    events_page,
+    kits_page,
+    moves_page,
+    readiness_page,
+    replicas_page,
+    settings_by_release,
+)
 from tests.docs.value_column import shorten_values
 
 FOLDER = Path(__file__).parents[2] / "docs" / "reference"
@@ -27,3 +35,5 @@ if __name__ == "__main__":
     FOLDER.mkdir(exist_ok=True)
     for name, page in PAGES.items():
         (FOLDER / name).write_text(page())
+    moves = FOLDER / "moves.md"
+    moves.write_text(moves_page.with_table(moves.read_text()))

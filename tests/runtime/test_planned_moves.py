@@ -41,8 +41,8 @@ SPIES = {
     "stop": (StopObstacles, "find"),
     "access": (MoveTargets, "_check"),
     "start": (MoveTargets, "_failures_of"),
-    "outage": (MoveTargets, "_aws_outage"),
-    "findings": (MoveTargets, "_start_obstacle"),
+    "outage": (MoveTargets, "check_outage"),
+    "findings": (MoveTargets, "check_findings"),
 }
 HEADER = "[hierarchy.app]\n"
 SWITCHBACK = 'switchback = "automatic"\nswitchback_after = "10s"\n'
@@ -104,7 +104,7 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "switchover": Case(kage("switchover"), "catch-up readiness stop operation catch-up stop access start"),
+    "switchover": Case(kage("switchover"), "catch-up readiness stop operation stop access start"),
     "named switchover": Case(kage("switchover --node b"), "operation catch-up stop access start"),
     "switchover to owner": Case(kage("switchover --node a"), "operation catch-up", stops=False),
     "forced switchover": Case(kage("switchover --force"), ""),

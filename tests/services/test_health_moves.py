@@ -72,7 +72,7 @@ class LeakingCluster:
             def check_ms(self, spec: Hierarchy) -> int:
                 return 900
 
-        async def check_target(_name: object, target: NodeId | None) -> str:
+        async def check_target(_name: object, target: NodeId | None, _checks: object) -> str:
             return self.target_problem if target else ""  # Without a target, any sound standby suffices.
 
         def feed(event: Event) -> None:

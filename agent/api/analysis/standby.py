@@ -8,8 +8,6 @@ from agent.api.analysis.lookup import require_hierarchy
 from agent.api.reports import HierarchyView, ReadyView, StandbyView, StatusReport
 from agent.system.readiness_checks import effect_of
 
-RECHECK_DELAY_S = 1.1  # Longer than the time for which an agent caches the result of its readiness check.
-
 
 def standbys_of(views: Sequence[ReadyView], name: str) -> list[StandbyView]:
     """Return the results of the readiness check for the standbys of one hierarchy."""
@@ -21,8 +19,8 @@ def select_standby(
 ) -> str | None:
     """Return the best standby that is ready, or None.
 
-    After None, the caller repeats the check once, because a cached result may predate a switchover or a
-    repair. A standby that has only failed its last trial then qualifies, because the move is its next trial.
+    After None, the caller repeats the check once, because a standby may not have noticed a recent switchover
+    yet. A standby that has only failed its last trial then qualifies, because the move is its next trial.
     """
     ready = {standby.node for standby in standbys if standby.ready}
     if is_recheck and not ready:

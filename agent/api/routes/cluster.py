@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -25,7 +26,7 @@ from agent.api.analysis.lookup import (
 )
 from agent.api.analysis.prometheus import render_metrics
 from agent.api.analysis.service_state import failed_on
-from agent.api.analysis.standby import RECHECK_DELAY_S, describe_no_standby, select_standby, standbys_of
+from agent.api.analysis.standby import describe_no_standby, select_standby, standbys_of
 from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import (
     AnswerReport,
@@ -62,7 +63,9 @@ from agent.core.messages import AskKit, BringInService, Confirm, Recover, Restar
 from agent.core.resources.manual_stop import START, STOP
 from agent.decoding import decode_json
 from agent.executor.overtime import END_WAIT
+from agent.runtime.move_checks import Check, MoveCause
 from agent.runtime.move_targets import CHECK_ACCESS
+from agent.runtime.planned_moves import PlannedMove
 
 T = TypeVar("T")
 
@@ -297,7 +300,8 @@ class ClusterEndpoints:
         )
         # This is a query parameter, because an older agent rejects an unknown field of the body.
         revocable = read_number(request, "revocable", default=int(body.check_targets), minimum=0, maximum=1)
-        if body.check_targets and (reason := await self._await_check(self._core.check_successors())):
+        move = PlannedMove(force=not body.check_targets)
+        if reason := (await self._await_check(self._core.check(MoveCause.LEAVE, move))).reason:
             return command_response(_unready_target(reason))
         return command_response(
             self._core.depart(
@@ -330,6 +334,14 @@ class ClusterEndpoints:
                 "the web console is not allowed to start a superseded configuration",
                 "use `kage start --use-local-config` on the node",
             )
+        if body.node is not None:
+            move = PlannedMove(
+                hierarchy=HierarchyId(hierarchy.name), target=NodeId(body.node), force=body.force
+            )
+            if reason := (await self._await_check(self._core.check(MoveCause.NAMED_SWITCHOVER, move))).reason:
+                return command_response(_unready_target(reason))
+            if not body.force:
+                hierarchy = self._require_hierarchy(hierarchy.name)  # The term may have changed meanwhile.
         return command_response(await self._bring_in_service(hierarchy, body))
 
     async def switch_over(self, request: Request) -> Response:
@@ -338,28 +350,39 @@ class ClusterEndpoints:
         name, owner = hierarchy.name, hierarchy.nodes.get(hierarchy.owner or "")
         if owner is None or owner.phase in {"unknown", "stopping"}:
             return command_response(AnswerReport(accepted=False, text=f"{name} is not in service"))
-        await self._await_check(self._core.catch_up(HierarchyId(name)))
+        move = PlannedMove(hierarchy=HierarchyId(name), find_ready=partial(self._choose_standby, hierarchy))
+        checks = self._core.check(MoveCause.SWITCHOVER, move)
+        # The client allows for three checks of a target: two of readiness, and the remaining ones.
+        node, failed, reason = await self._await_with_timeout(checks, extra_s=3 * CHECK_ACCESS.timeout_s)
+        if failed is Check.READINESS:
+            return command_response(AnswerReport(accepted=False, text=reason))
+        if reason:
+            answer = _unready_target(reason)
+        elif (current := self._require_hierarchy(name)).held:
+            answer = AnswerReport(accepted=False, text=f"{name} has been stopped in the meantime")
+        else:
+            # With the term, the later of two concurrent requests cannot move the hierarchy back.
+            term = hierarchy.term if body.term is None else body.term
+            answer = await self._bring_in_service(current, InServiceBody(node=node, term=term))
+        return command_response(SwitchoverReport(node=node, **msgspec.structs.asdict(answer)))
+
+    async def _choose_standby(self, hierarchy: HierarchyView) -> tuple[NodeId | None, str]:
+        """Return the best ready standby of a hierarchy and "", or None and the reason why it has none."""
+        name = hierarchy.name
         standbys = []
         for is_recheck in (False, True):
-            await asyncio.sleep(RECHECK_DELAY_S if is_recheck else 0)
             standbys = standbys_of(await self._await_check(self._reports.ready()), name)
             if node := select_standby(self._reports.status(), name, standbys, is_recheck=is_recheck):
-                # With the term, the later of two concurrent requests cannot move the hierarchy back.
-                move = InServiceBody(node=node, term=hierarchy.term if body.term is None else body.term)
-                answer = await self._bring_in_service(hierarchy, move, is_switchover=True)
-                return command_response(SwitchoverReport(node=node, **msgspec.structs.asdict(answer)))
-        return command_response(AnswerReport(accepted=False, text=describe_no_standby(hierarchy, standbys)))
+                return NodeId(node), ""
+        return None, describe_no_standby(hierarchy, standbys)
 
-    async def _bring_in_service(
-        self, hierarchy: HierarchyView, body: InServiceBody, *, is_switchover: bool = False
-    ) -> AnswerReport:
+    async def _check_stop(self, name: HierarchyId) -> str:
+        """Return the reason not to stop a hierarchy that is to start again, or ""."""
+        checks = self._core.check(MoveCause.RESTART, PlannedMove(hierarchy=name))
+        return (await self._await_with_timeout(checks)).reason
+
+    async def _bring_in_service(self, hierarchy: HierarchyView, body: InServiceBody) -> AnswerReport:
         node = None if body.node is None else NodeId(body.node)
-        if node is not None and not body.force:
-            if reason := await self._await_check(self._core.check_target(HierarchyId(hierarchy.name), node)):
-                return _unready_target(reason)
-            hierarchy = self._require_hierarchy(hierarchy.name)  # The term may have changed during the check.
-        if is_switchover and hierarchy.held:
-            return AnswerReport(accepted=False, text=f"{hierarchy.name} has been stopped in the meantime")
         if body.term not in {None, hierarchy.term}:
             text = (
                 f"the ownership of {hierarchy.name} has changed since you read its status: the term is now "
@@ -384,9 +407,7 @@ class ClusterEndpoints:
         body = await self._await_with_timeout(read_body(request))
         hierarchy = self._require_movable_hierarchy(request.path_params["name"])
         options, name = _stop_options(body), HierarchyId(hierarchy.name)
-        if options.check_obstacles and (
-            reason := await self._await_with_timeout(self._core.check_stop(name))
-        ):
+        if options.check_obstacles and (reason := await self._check_stop(name)):
             return command_response(AnswerReport(accepted=False, text=f"{reason}. Nothing was stopped"))
         stop = take_out_of_service(self._backend, hierarchy, with_all=options.with_all)
         return command_response(await self._await_with_timeout(stop))
@@ -404,7 +425,7 @@ class ClusterEndpoints:
             )
         if len(restarted_tags(hierarchy, tag)) == len(tags):
             self._require_movable_hierarchy(name)
-            if reason := await self._await_with_timeout(self._core.check_stop(name)):
+            if reason := await self._check_stop(name):
                 return command_response(AnswerReport(accepted=False, text=f"{reason}. Nothing was stopped"))
         command = Restart(hierarchy=name, tag=None if tag is None else Tag(tag))
         return command_response(await self._await_with_timeout(self._core.command(command)))

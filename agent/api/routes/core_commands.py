@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 from msgspec import UNSET
 
@@ -16,15 +17,17 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import SEQUENCE_VERSION
+from agent.runtime import planned_moves
 from agent.runtime.context import ServiceContext
+from agent.runtime.move_checks import Check, MoveCause
 from agent.runtime.operations.records import OperationRecords
+from agent.runtime.planned_moves import Clearance, PlannedMove
 from agent.runtime.result import Result
-from agent.runtime.stop_obstacles import describe_certain
 
 # The request is whether the caller starts everything, and the response whether the opposite was cancelled.
 BEGIN_SEQUENCE = Method("begin-sequence", json_of(bool), json_of(bool), 10.0)
 
-CatchUp = Callable[[HierarchyId], Awaitable[None]]
+CatchUp = planned_moves.CatchUp
 
 
 class CoreCommands:
@@ -34,12 +37,8 @@ class CoreCommands:
         self, context: ServiceContext, depart: Callable[[Departing], None], catch_up: CatchUp | None = None
     ) -> None:
         self._context, self._depart = context, depart
-        self._catch_up = catch_up
-
-    async def catch_up(self, *names: HierarchyId) -> None:
-        """Let the owner's latest settings follow to the standbys of hierarchies that are about to move."""
-        if self._catch_up is not None:
-            await asyncio.gather(*map(self._catch_up, names))
+        if catch_up is not None:
+            context.moves.catch_up = catch_up
 
     async def command(self, command: Command) -> AnswerReport:
         """Submit a command to the core. An accepted command has started, but may not have finished yet."""
@@ -82,29 +81,13 @@ class CoreCommands:
         """Return the lowest protocol version among the voting nodes, including those that are down."""
         return self._context.protocol_version
 
-    async def check_target(self, name: HierarchyId, node: NodeId) -> str:
-        """Return the reason not to move a running hierarchy to `node`, or "" if there is none."""
-        if self._context.check_operation(name):
-            return ""  # The command itself is refused, without the advice to use --force.
-        await self.catch_up(name)
-        return await self._context.check_move(name, node)
-
-    async def check_successors(self) -> str:
-        """Return the reasons not to move this node's hierarchies to their successors, or ""."""
-        await self.catch_up(*self._context.movable_hierarchies(self._context.me))
-        return await self._context.check_departure(self._context.me)
-
-    async def check_stop(self, name: HierarchyId) -> str:
-        """Return the reason why the owner of a hierarchy could not stop it, or ""."""
-        # A guided operation refuses the command itself, if the stop would harm it.
-        return describe_certain(
-            found for found in await self._context.find_obstacles([name]) if not found.is_operation
-        )
-
-    async def check_evacuation(self, node: NodeId) -> str:
-        """Return the reason why `node` could not move its hierarchies for maintenance, or ""."""
-        await self.catch_up(*self._context.movable_hierarchies(node))
-        return await self._context.check_evacuation(node)
+    async def check(self, cause: MoveCause, move: PlannedMove) -> Clearance:
+        """Run the checks before a planned move or stop. A move without a subject empties this node."""
+        if move.hierarchy is None and move.node is None:
+            move = replace(move, node=self._context.me)
+        clearance = await self._context.moves.check(cause, move)
+        # The operation refuses the command itself, without the advice to use --force.
+        return Clearance(clearance.target) if clearance.failed is Check.OPERATION else clearance
 
     def depart(
         self, *, keep_quorum: bool = False, keep_services: bool = False, revocable: bool = False
@@ -142,6 +125,29 @@ class CoreCommands:
             for name, reason in outages.items()
             if name not in pools
         )
+
+    # Release 0.6.0 had the following methods. New code names its cause in a call of `check`.
+
+    async def catch_up(self, *names: HierarchyId) -> None:
+        """Let the owner's latest settings follow to the standbys of hierarchies that are about to move."""
+        if (catch_up := self._context.moves.catch_up) is not None:
+            await asyncio.gather(*map(catch_up, names))
+
+    async def check_target(self, name: HierarchyId, node: NodeId) -> str:
+        """Return the reason not to move a running hierarchy to `node`, or "" if there is none."""
+        return (await self.check(MoveCause.NAMED_SWITCHOVER, PlannedMove(hierarchy=name, target=node))).reason
+
+    async def check_successors(self) -> str:
+        """Return the reasons not to move this node's hierarchies to their successors, or ""."""
+        return (await self.check(MoveCause.LEAVE, PlannedMove())).reason
+
+    async def check_stop(self, name: HierarchyId) -> str:
+        """Return the reason why the owner of a hierarchy could not stop it, or ""."""
+        return (await self.check(MoveCause.RESTART, PlannedMove(hierarchy=name))).reason
+
+    async def check_evacuation(self, node: NodeId) -> str:
+        """Return the reason why `node` could not move its hierarchies for maintenance, or ""."""
+        return (await self.check(MoveCause.MAINTENANCE_COMMAND, PlannedMove(node=node))).reason
 
 
 def answer_report(result: Result) -> AnswerReport:

@@ -20,6 +20,8 @@ from agent.api.views.facade import Facade
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Maintain, Maintenance, shorten_reason
 from agent.pools.reports import Order
+from agent.runtime.move_checks import MoveCause
+from agent.runtime.planned_moves import PlannedMove
 from agent.services.pools.commands import DEFAULT_MAINTENANCE_MS, MAINTENANCE
 from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.worker import PoolWorker
@@ -80,7 +82,8 @@ class MaintenanceEndpoints:
         _check_options(status, body)
         orders = await self._pool_orders(status, body)
         moves = body.move and body.for_ms != 0 and not orders
-        if moves and (reason := await self._core.check_evacuation(NodeId(body.name or ""))):
+        move = PlannedMove(node=NodeId(body.name or ""))
+        if moves and (reason := (await self._core.check(MoveCause.MAINTENANCE_COMMAND, move)).reason):
             text = f"{reason}. Nothing was changed. Fix the problem first, or use `kage switchover --force`"
             return command_response(AnswerReport(accepted=False, text=text))
         ends_others = body.name is None and any(

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import time
-
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.analysis.standby import (
-    RECHECK_DELAY_S,
     describe_unready,
     is_ready_for_trial,
     ranked_standbys,
@@ -38,6 +35,5 @@ def find_ready_standby(client: AgentClient, name: str) -> tuple[str | None, list
     standbys = standbys_of(client.ready(), name)
     if best := select_standby(client.status(), name, standbys, is_recheck=False):
         return best, standbys
-    time.sleep(RECHECK_DELAY_S)
     standbys = standbys_of(client.ready(), name)
     return select_standby(client.status(), name, standbys, is_recheck=True), standbys

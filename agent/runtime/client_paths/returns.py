@@ -29,6 +29,8 @@ from agent.core.phrases import Text, message
 from agent.core.policy.reachability import allows_switchback
 from agent.runtime.client_paths.verified import PathKey
 from agent.runtime.context import ServiceContext
+from agent.runtime.move_checks import MoveCause
+from agent.runtime.planned_moves import PlannedMove
 from agent.runtime.service_records import Probe, ServiceRecords
 from agent.system.blocking import BlockingRunner
 from recovery_kits.linux.answer_watch import AnswerWatch
@@ -245,8 +247,13 @@ class MoveReturns:
 
     async def _decide(self, name: HierarchyId, move: _Move, check_readiness: ReadinessCheck) -> None:
         context, origin = self._context, move.origin
+
+        async def find_ready() -> tuple[NodeId, str]:
+            return origin, await check_readiness(name, origin)
+
         if not (why := self._find_objection(name, move)):
-            why = await check_readiness(name, origin) or await context.check_move(name, origin)
+            back = PlannedMove(hierarchy=name, find_ready=find_ready)
+            why = (await context.moves.check(MoveCause.RETURN, back)).reason
             if self._moves[name] is not move or not (self.target(name) and self._failed_probes(name)):
                 return  # The path has recovered during the checks, or another command has intervened.
             why = why or self._find_objection(name, move)

@@ -113,8 +113,7 @@ def test_ready_says_when_standby_last_served(agent, kage, capsys, service, expec
 
 
 @pytest.mark.parametrize(("topics", "moves"), [(["trial"], True), (["trial", "disk"], False)])
-def test_failed_trial_alone_does_not_refuse_switchover(agent, kage, monkeypatch, topics, moves) -> None:
-    monkeypatch.setattr("agent.api.routes.cluster.RECHECK_DELAY_S", 0)
+def test_failed_trial_alone_does_not_refuse_switchover(agent, kage, topics, moves) -> None:
     shortfalls = [Shortfall(topic, "problem", "remedy") for topic in topics]
     agent.ready_views = [make_ready_view([StandbyCheck("groupware", 1.0, shortfalls, "db-01")])]
     kage("switchover", "groupware", "--no-wait")
