@@ -75,6 +75,7 @@ ALLOWED = {
         "agent.system.file_labels",
         "agent.system.manual",
         "agent.system.package_hints",
+        "agent.system.unit_properties",
         "agent.system.procfs",
         "agent.decoding",
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),

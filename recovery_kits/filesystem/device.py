@@ -19,6 +19,7 @@ from agent.config.errors import BadParameter
 from agent.system import procfs
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.filesystem.mounts import Mount, is_below
+from recovery_kits.sdk.output import read_output
 
 _TAGS = ("LABEL=", "UUID=", "PARTLABEL=", "PARTUUID=")
 # The types that the mount table can list for a network share whose configured type leaves the choice open.
@@ -132,7 +133,7 @@ class Device:
         if not (parameters.is_block_device and parameters.device.startswith(_TAGS)):
             return cls(parameters, parameters.device)
         try:
-            return cls(parameters, (await run("findfs", parameters.device)).strip())
+            return cls(parameters, (await read_output(run, "findfs", parameters.device)).strip())
         except CommandFailed:
             return cls(parameters, parameters.device, found=False)
 

@@ -47,6 +47,7 @@ from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unst
 from recovery_kits.linux.kernel import explained_by_kernel
 from recovery_kits.linux.obstacles import SEARCH_THREADS, FindsObstacles, StopScope
 from recovery_kits.linux.write_stall import max_stall_ms, report_stall
+from recovery_kits.sdk.output import read_output
 
 PROBE_FILE = ".kagemusha-check"
 # A shell script that tests writing to the probe file. It unlinks the file and creates it exclusively, so that
@@ -238,7 +239,9 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
 
         The filesystem stores owners by numeric ID, so these must have the same IDs on every node.
         """
-        output = await self.tools.run("sh", "-c", _LIST_OWNERS_SCRIPT, "sh", str(self.parameters.mount_point))
+        output = await read_output(
+            self.tools.run, "sh", "-c", _LIST_OWNERS_SCRIPT, "sh", str(self.parameters.mount_point)
+        )
         owners = (line.partition(" ")[::2] for line in output.splitlines())
         return [Same("user" if kind == "u" else "group", name) for kind, name in owners if not name.isdigit()]
 

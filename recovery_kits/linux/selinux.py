@@ -17,6 +17,7 @@ from agent.system import file_labels, procfs
 from agent.system.manual import page
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
+from recovery_kits.sdk.output import read_output
 
 _ENFORCE = Path("/sys/fs/selinux/enforce")
 # The domains in which the distributions' policies run the services for which they have no rules.
@@ -34,7 +35,7 @@ def is_enforcing() -> bool:
 async def is_unlabelled(mount_point: str, run: Run) -> bool:
     """Return whether the root directory of a mounted filesystem is known to have no label."""
     try:
-        output = await run("stat", "--format=%C", "--", mount_point, env={"LC_ALL": "C"})
+        output = await read_output(run, "stat", "--format=%C", "--", mount_point, env={"LC_ALL": "C"})
     except CommandFailed as error:
         return "No data available" in error.output  # A host without SELinux substitutes no label.
     return file_labels.UNLABELLED in output
@@ -49,7 +50,8 @@ async def label_new_filesystem(point: Path, run: Run, *, ignored: Collection[str
         return
     lost = point / "lost+found"
     others = [word for name in (lost.name, *ignored) for word in ("!", "-name", name)]
-    if await run("find", str(point), "-mindepth", "1", "-maxdepth", "1", *others, "-print", "-quit"):
+    entries = (str(point), "-mindepth", "1", "-maxdepth", "1", *others)
+    if await read_output(run, "find", *entries, "-print", "-quit"):
         return
     policy = file_labels.Policy()
     label = await asyncio.to_thread(policy.find_label, point, stat.S_IFDIR)

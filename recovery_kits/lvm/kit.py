@@ -25,6 +25,7 @@ from agent.system.programs import find_program
 from agent.system.text import shell_word
 from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion, list_matching
+from recovery_kits.sdk.output import read_output
 
 BLOCK = Path("/sys/block")
 _NO_DEVICES_FILE = ("--devicesfile", "")
@@ -171,7 +172,7 @@ class LvmKit(Kit[LvmParameters]):
         report.
         """
         argv = (program, *_NO_DEVICES_FILE, "--reportformat", "json", "--options", columns)
-        output = decode_json(await self.tools.run(*argv, self.parameters.group))
+        output = decode_json(await read_output(self.tools.run, *argv, self.parameters.group))
         try:
             ((rows,),) = (report.values() for report in output["report"])
         except (KeyError, TypeError, AttributeError) as error:

@@ -28,6 +28,7 @@ from recovery_kits.linux.processes import Process
 from recovery_kits.linux.users import as_user
 from recovery_kits.mariadb.installation import MariadbInstallation, persisted_settings
 from recovery_kits.mariadb.validation import UNSET
+from recovery_kits.sdk.output import read_output
 
 _DATA_SETTINGS = {  # The settings that name a directory or file with data, relative to the data directory.
     "innodb-data-home-dir": "the InnoDB data directory",
@@ -94,8 +95,8 @@ async def takeover_needs(
     data, user, pids = parameters.data, installed.user, [process.pid for process in main]
     values = await _settings(run, data, installed)
     defaults = [f"--defaults-file={installed.config}"] if installed.config else []
-    options = await run(
-        *await asyncio.to_thread(as_user, user), installed.command[0], *defaults, "--print-defaults"
+    options = await read_output(
+        run, *await asyncio.to_thread(as_user, user), installed.command[0], *defaults, "--print-defaults"
     )
     configs = [installed.config] if installed.config else [*_SYSTEM_CONFIGS, Path(installed.home, ".my.cnf")]
     tree = await asyncio.to_thread(read_config_tree, configs, parse_includes)

@@ -15,6 +15,7 @@ from pathlib import Path
 from agent.system import procfs
 from agent.system.text import one_line
 from recovery_kits.contract import CommandFailed, Run
+from recovery_kits.sdk.output import read_output
 
 # apt holds the first lock across all the runs of dpkg that make up one upgrade.
 LOCKS = (Path("/var/lib/dpkg/lock-frontend"), Path("/var/lib/dpkg/lock"), Path("/var/lib/rpm/.rpm.lock"))
@@ -50,8 +51,8 @@ async def replaced_program(run: Run, pids: Sequence[int]) -> str:
     maps = [f"/proc/{pid}/maps" for pid in sorted(pids)[:MAX_PROCESSES]]
     try:
         # In another locale, the pattern would not match a path that is not valid in its encoding.
-        output = await run(
-            "grep", "-aHsE", f"--max-count={_MAX_MATCHES}", _REPLACED, *maps, env={"LC_ALL": "C"}
+        output = await read_output(
+            run, "grep", "-aHsE", f"--max-count={_MAX_MATCHES}", _REPLACED, *maps, env={"LC_ALL": "C"}
         )
     except CommandFailed as error:  # There is no match, or one of the processes has exited.
         output = error.output
