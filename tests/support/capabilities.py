@@ -119,7 +119,8 @@ def _attempt(*argv: str, user: int | None = None) -> str:
         return str(error)
     if result.returncode == 0:
         return ""
-    return result.stderr.strip().partition("\n")[0] or f"{argv[0]} exited with code {result.returncode}"
+    lines = result.stderr.strip().splitlines() or [f"{argv[0]} exited with code {result.returncode}"]
+    return lines[-1] if lines[0].startswith("Traceback") else lines[0]
 
 
 def _probe_root() -> str:

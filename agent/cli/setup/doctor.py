@@ -110,9 +110,9 @@ def _recommend_defaults(config: Config) -> Iterator[str]:
     names = [spec.name for spec in config.cluster.hierarchies if spec.name not in config.with_0_7_defaults]
     if names:
         yield (
-            f"these hierarchies keep the defaults of an earlier release: {', '.join(names)}. Once no node is "
-            f'older than 0.7.0, set defaults = "{RECOMMENDED_DEFAULTS}" in their tables, which restarts '
-            f"nothing. {page('docs/reference/compatibility.md')} lists what that changes."
+            f"these hierarchies keep the defaults of an earlier release: {', '.join(names)}. Once no node or "
+            f'worker is older than 0.7.0, set defaults = "{RECOMMENDED_DEFAULTS}" in their tables, which '
+            f"restarts nothing. {page('docs/reference/compatibility.md')} lists what that changes."
         )
 
 
