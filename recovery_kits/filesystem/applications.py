@@ -6,11 +6,13 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Any
 
+from agent.system import procfs
 from agent.system.unit_properties import parse_commands
 from recovery_kits.contract import Kit
-from recovery_kits.filesystem.namespaces import list_pids, read_process_file
+from recovery_kits.filesystem.namespaces import name_of
 from recovery_kits.linux.obstacles import SEARCH_THREADS
 from recovery_kits.systemd.unit import query_properties
 
@@ -29,11 +31,12 @@ _MAX_SCRIPT_BYTES = 1 << 20
 
 def with_relatives(pids: Collection[int]) -> set[int]:
     """Return the living `pids`, the other members of their control groups, and all their descendants."""
-    groups, children = dict[int, str](), defaultdict[int, list[int]](list)
-    for pid in list_pids():
-        if status := read_process_file(pid, "stat").rpartition(")")[2].split():
-            groups[pid] = read_process_file(pid, "cgroup")
-            children[int(status[1])].append(pid)
+    groups, children = dict[int, tuple[str, ...]](), defaultdict[int, list[int]](list)
+    for pid in procfs.list_pids():
+        with suppress(OSError):  # The process has exited.
+            parent_pid = procfs.read_stat(pid).parent_pid
+            groups[pid] = tuple(procfs.read_cgroups(pid).values())
+            children[parent_pid].append(pid)
     shared = {groups.get(pid) for pid in pids} - {groups.get(os.getpid()), groups.get(1)}
     found = [pid for pid, group in groups.items() if pid in pids or group in shared]
     for pid in found:  # The list grows during the iteration.
@@ -46,9 +49,7 @@ async def may_release_more(kit: Kit[Any]) -> bool:
     if not kit.is_application or kit.aws_services or kit.kind == "nfs":
         return False
     pids = set(kit.processes())
-    commands = await SEARCH_THREADS.run(
-        lambda: [read_process_file(pid, "comm") for pid in with_relatives(pids)]
-    )
+    commands = await SEARCH_THREADS.run(lambda: [name_of(pid) for pid in with_relatives(pids)])
     if not commands:
         return True  # The application's processes are unknown.
     if kit.kind in _SELF_CONTAINED:

@@ -134,6 +134,6 @@ def _name(device: str) -> str:
 
 def _read_attribute(path: Path) -> str:
     try:
-        return path.read_text().strip()
+        return path.read_text(errors="replace").strip()
     except OSError:
         return ""

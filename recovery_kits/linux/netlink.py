@@ -170,7 +170,7 @@ def as_u32(content: bytes) -> int:
 
 def text(content: bytes) -> str:
     """Decode the payload of a netlink attribute as a string, without the terminating NUL."""
-    return content.rstrip(b"\0").decode()
+    return content.rstrip(b"\0").decode(errors="replace")
 
 
 def _messages(data: bytes) -> Iterator[tuple[int, RawMessage]]:

@@ -17,6 +17,7 @@ from agent.cli.guided.protect import writers
 from agent.cli.guided.steps import StepError
 from agent.process import app_cgroup, resource_cgroup
 from agent.runtime.comparison.usage import paths_in_use
+from agent.services.config_files.follow.loads import executable_of
 from agent.system import addresses, procfs
 from recovery_kits.databases.listeners import unix_listeners
 from recovery_kits.filesystem import holders, obstacles
@@ -24,7 +25,7 @@ from recovery_kits.filesystem.mounts import Mount
 from recovery_kits.filesystem.namespaces import Namespace
 from recovery_kits.haproxy import proxy
 from recovery_kits.ip import links
-from recovery_kits.linux import processes, sockets
+from recovery_kits.linux import netlink, processes, sockets
 from recovery_kits.mariadb import takeover
 from recovery_kits.mirror import holders as mirror_holders
 from recovery_kits.systemd import packages
@@ -71,6 +72,16 @@ def test_plugin_keeps_a_name_that_ends_like_a_deleted_file(tmp_path: Path) -> No
     with mapping_process(tmp_path / "a.so (deleted)", tmp_path / "b.so") as pid:
         (tmp_path / "b.so").unlink()
         assert {path.name for path, _ in takeover._plugins(tmp_path, "", [pid])} == {"a.so (deleted)", "b.so"}
+
+
+def test_program_keeps_a_name_that_ends_like_a_deleted_file(tmp_path: Path) -> None:
+    program = tmp_path / "sh (deleted)"
+    program.write_bytes(Path("/bin/sh").read_bytes())
+    program.chmod(0o700)
+    with subprocess.Popen(["sh"], executable=program, stdin=subprocess.PIPE) as process:
+        assert executable_of(process.pid) == program
+        program.unlink()
+        assert executable_of(process.pid) == program
 
 
 @pytest.mark.parametrize(("name", "shown"), [("my lib.so", "my lib.so"), (NOT_UTF8, "\ufffd")])
@@ -156,3 +167,7 @@ def test_address_is_found_on_an_interface_that_is_not_utf8(
     monkeypatch.setattr(addresses, "_IPV6_ADDRESSES", tmp_path / "if_inet6")
     monkeypatch.setattr(socket, "socket", MagicMock())  # The host may have no IPv6.
     assert addresses.is_local(IPv6Address("::1"))
+
+
+def test_interface_that_is_not_utf8_is_listed_by_netlink() -> None:
+    assert netlink.text(b"eth\xff\0") == "eth\ufffd"

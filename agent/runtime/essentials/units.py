@@ -5,10 +5,8 @@ from __future__ import annotations
 import os
 import pwd
 import re
-import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -16,6 +14,8 @@ import msgspec
 from agent.executor.data_placement import is_on_system_disk
 from agent.runtime.comparison.discovery import MAX_PROCESSES
 from agent.runtime.comparison.scope import Scope
+from agent.runtime.comparison.usage import find_loaded_code, find_log_directories
+from agent.system import procfs
 from agent.system.text import is_nameable
 from agent.system.unit_properties import (
     Command,
@@ -49,7 +49,6 @@ PROPERTIES = (
     *_CREATED,
 )
 FIRST_EPHEMERAL_PORT = 32_768  # A process may get such a port by chance, and another one at its next start.
-_MAX_DESCRIPTORS = 32  # A process opens its logs first.
 _MAX_SCRIPT_BYTES = 64 * 1024
 _DYNAMIC_IDS = range(61_184, 65_520)
 _TEMPORARY = re.compile(r"/(run|tmp|dev|proc|sys|var/(run|tmp|lock))(/.*)?")
@@ -129,7 +128,7 @@ def describe_unit(
             [path for pid in pids for path in _loaded_code(pid, started) if path not in programs]
         ),
         directories=uncreated([path for path in declared if path.startswith("/")]),
-        log_directories=uncreated([path for pid in pids for path in _log_directories(pid)]),
+        log_directories=uncreated([path for pid in pids for path in find_log_directories(pid)]),
         other_log_directories=uncreated(_list_log_directories()),
         environment_files=parse_environment_files(properties),
         start_user=properties["User"] or "root",
@@ -183,8 +182,7 @@ def _shares_root(pid: int) -> bool:
 def _read_uid(pid: int) -> Iterator[int]:
     """Yield the effective UID of a process. Its directory in /proc belongs to root after a change of UID."""
     with suppress(OSError):
-        status = Path(f"/proc/{pid}/status").read_text(errors="replace")
-        yield from map(int, re.findall(r"^Uid:\s+\d+\s+(\d+)", status, re.MULTILINE))
+        yield procfs.read_uids(pid)[1]
 
 
 def _user_name(uid: int) -> Iterator[str]:
@@ -194,26 +192,17 @@ def _user_name(uid: int) -> Iterator[str]:
 
 def _read_start_time(pid: int) -> Iterator[float]:
     with suppress(OSError):
-        ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
-        yield time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+        yield procfs.read_start_time(pid)
 
 
 def _loaded_code(pid: int, started: float) -> Iterator[str]:
-    with suppress(OSError):
-        maps = Path(f"/proc/{pid}/maps").read_text(errors="replace")
-        for path in set(re.findall(r" r-xp [^/\n]*(/\S+)$", maps, re.MULTILINE)):
-            # A process may unpack a library for itself at each start.
-            with suppress(OSError):
-                status = Path(path).stat()
-                is_installed = status.st_uid in {0, os.geteuid()} and status.st_ctime < started
-                if is_installed and not _OPTIONAL_LIBRARY.fullmatch(path):
-                    yield path
-
-
-def _log_directories(pid: int) -> Iterator[str]:
-    with suppress(OSError):
-        for descriptor in islice(Path(f"/proc/{pid}/fd").iterdir(), _MAX_DESCRIPTORS):
-            yield from re.findall(r"^(/var/log/.+)/", str(descriptor.readlink()))
+    for path in find_loaded_code(pid):
+        # A process may unpack a library for itself at each start.
+        with suppress(OSError):
+            status = Path(path).stat()
+            is_installed = status.st_uid in {0, os.geteuid()} and status.st_ctime < started
+            if is_installed and not _OPTIONAL_LIBRARY.fullmatch(path):
+                yield path
 
 
 def _list_log_directories() -> list[str]:

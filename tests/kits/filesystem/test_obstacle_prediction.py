@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from agent.system import procfs
 from recovery_kits.contract import Finding
 from recovery_kits.filesystem import applications, obstacles
 from recovery_kits.filesystem.mounts import parse_mountinfo
@@ -16,6 +17,7 @@ from recovery_kits.filesystem.namespaces import Propagation
 from recovery_kits.linux.obstacles import StopScope
 from recovery_kits.testing import tools
 from tests.kits.fakes import ScriptedRunner
+from tests.support.fake_proc import format_stat
 
 MOUNTS = """\
 22 1 259:1 / / rw shared:1 - ext4 /dev/root rw
@@ -37,13 +39,13 @@ PROCESSES = {  # The name, parent and control group of each process.
 
 @pytest.fixture(autouse=True)
 def fake_kernel_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def read_process_file(pid: int, file: str) -> str:
-        name, parent, group = PROCESSES[pid]
-        return {"comm": name, "stat": f"{pid} ({name}) S {parent}", "cgroup": f"0::/{group}"}[file]
-
+    for pid, (name, parent, group) in PROCESSES.items():
+        (process := tmp_path / "proc" / str(pid)).mkdir(parents=True)
+        (process / "comm").write_text(f"{name}\n")
+        (process / "stat").write_text(format_stat(pid, name, parent_pid=parent))
+        (process / "cgroup").write_text(f"0::/{group}\n")
+    monkeypatch.setattr(procfs, "ROOT", str(tmp_path / "proc"))
     monkeypatch.setattr(applications, "os", SimpleNamespace(getpid=lambda: AGENT))
-    monkeypatch.setattr(applications, "list_pids", lambda: sorted(PROCESSES))
-    monkeypatch.setattr(applications, "read_process_file", read_process_file)
     monkeypatch.setattr(obstacles, "read_mounts", lambda: parse_mountinfo(MOUNTS))
     monkeypatch.setattr(obstacles, "other_namespaces", list)
     monkeypatch.setattr(obstacles, "SWAPS", tmp_path / "swaps")

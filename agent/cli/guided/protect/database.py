@@ -26,6 +26,7 @@ from agent.cli.ui.terminal import ProgressLine, print_error, print_line
 from agent.core.phrases import message
 from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import pending_settings_path
+from agent.system import procfs
 from agent.system.atomic_file import replace_file
 from agent.system.manual import page
 from agent.system.unit_properties import split_list
@@ -87,7 +88,7 @@ def find_new_server(cluster: Cluster, engine: Engine, service: str, name: str) -
 def is_confined(unit: str) -> bool:
     """Return whether AppArmor enforces a profile on a unit's main process."""
     with suppress(OSError):  # The unit has no process, or the kernel has no security module.
-        return "(enforce)" in Path(f"/proc/{host.show_unit(unit)['MainPID']}/attr/current").read_text()
+        return "(enforce)" in procfs.read_security_label(host.show_unit(unit)["MainPID"])
     return False
 
 

@@ -10,7 +10,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import os
 import pwd
 import re
 import ssl
@@ -21,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.decoding import decode_json
+from agent.system import procfs
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.processes import user_of
 from recovery_kits.linux.users import as_user
@@ -28,7 +28,7 @@ from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.unit import query_properties, query_unit
 
 _PROPERTIES = ("InactiveExitTimestampMonotonic", "NeedDaemonReload", "ReloadResult")
-_NGINX_WORKER = b"nginx: worker process"
+_NGINX_WORKER = "nginx: worker process"
 # The server reports a setting that awaits a restart as an error, so such a change needs that restart.
 _POSTGRESQL_QUERY = """
 SELECT json_build_array(
@@ -85,13 +85,12 @@ async def inspect_unit(run: Run, unit: str) -> Instance:
 
 def start_time(pid: int) -> float:
     """Return the time at which a process was created. This blocks."""
-    ticks = int(Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[19])
-    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+    return procfs.read_start_time(pid)
 
 
 def executable_of(pid: int) -> Path:
     """Return the path of a process's program, even if an upgrade has replaced the file. This blocks."""
-    return Path(str(Path(f"/proc/{pid}/exe").readlink()).removesuffix(" (deleted)"))
+    return Path(procfs.resolve_link(pid, "exe").path)
 
 
 async def find_reload(run: Run, instance: Instance, after: float) -> Reload | None:
@@ -104,14 +103,13 @@ async def find_reload(run: Run, instance: Instance, after: float) -> Reload | No
 
 
 def _describe_program(pid: int) -> _Program:
-    process = Path(f"/proc/{pid}")
-    uid = user_of(process)
+    uid = user_of(pid)
     try:
         user = pwd.getpwuid(-1 if uid is None else uid).pw_name
     except KeyError:
         raise ValueError(f"the process {pid} has exited, or its user has no name") from None
     path = executable_of(pid)
-    command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+    command = " ".join(procfs.read_command_line(pid))
     return _Program(path.name, path, command, user, as_user(user))
 
 
@@ -126,7 +124,7 @@ def _oldest_worker(pids: Collection[int]) -> float:
     times = list[float]()
     for pid in pids:
         with suppress(OSError):  # The process has exited.
-            if Path(f"/proc/{pid}/cmdline").read_bytes().rstrip(b"\0 ") == _NGINX_WORKER:
+            if " ".join(procfs.read_command_line(pid)).rstrip(" ") == _NGINX_WORKER:
                 times.append(start_time(pid))
     return min(times, default=0.0)
 
