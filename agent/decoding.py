@@ -3,6 +3,9 @@
 msgspec analyses a class when it first decodes it, and publishes the result before it is complete. Another
 thread that decodes the class in that moment, even as a field of another class, crashes the process. These
 functions therefore analyse each type under a lock before they use it. Encoding needs no such analysis.
+
+msgspec also raises built-in exceptions for text that is not UTF-8, and for excessive nesting. These functions
+raise `msgspec.DecodeError` for every invalid input.
 """
 
 from __future__ import annotations
@@ -29,12 +32,18 @@ else:
     def decode_json(content, *, type=Any, **options):  # noqa: A002
         """Decode JSON as `msgspec.json.decode` does."""
         _analyse(type)
-        return msgspec.json.decode(content, type=type, **options)
+        try:
+            return msgspec.json.decode(content, type=type, **options)
+        except (UnicodeError, RecursionError) as error:
+            raise msgspec.DecodeError(f"JSON is malformed: {error}") from error
 
     def decode_msgpack(content, *, type=Any, **options):  # noqa: A002
         """Decode MessagePack as `msgspec.msgpack.decode` does."""
         _analyse(type)
-        return msgspec.msgpack.decode(content, type=type, **options)
+        try:
+            return msgspec.msgpack.decode(content, type=type, **options)
+        except (UnicodeError, RecursionError) as error:
+            raise msgspec.DecodeError(f"MessagePack data is malformed: {error}") from error
 
     def convert(value, type, **options):  # noqa: A002
         """Convert `value` to `type` as `msgspec.convert` does."""

@@ -22,8 +22,9 @@ from agent.config.load import parse
 from agent.config.model import Config
 from agent.config.resolve.workers import config_for_node
 from agent.core.ids import NodeId, Tag
-from agent.decoding import decode_json
 from agent.executor.factory import KitCreationError, KitFactory
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
@@ -65,14 +66,15 @@ class StandbyRecords:
         removed = {}
         for path in sorted(set(self._directory.glob("*.json")) - configured):
             try:
-                record = decode_json(path.read_bytes(), type=_Record)
+                document = read_document(StoreKind.STANDBY, path, _Record)
+                if (record := document.content) is None:
+                    raise ValueError(document.cause)
                 config = parse(record.config, self._active_config().source, kits(), None)
                 removed[record.tag] = factory.build(config_for_node(me, config))[record.tag]
             except (
                 OSError,
                 ValueError,
                 KeyError,
-                msgspec.DecodeError,
                 ConfigError,
                 KitCreationError,
             ) as error:

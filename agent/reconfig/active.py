@@ -18,8 +18,9 @@ import msgspec
 
 from agent.config.model import Config
 from agent.core.ids import HierarchyId
-from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
+from agent.system.documents import inspect_document, read_document
+from agent.system.stores import StoreKind
 
 SAVED_CONFIG_FILE = "accepted.json"  # the saved configuration, in the state directory
 SAVED_KEYS_FILE = (
@@ -48,13 +49,11 @@ def read_saved_config(state_dir: Path) -> SavedConfig | None:
         OSError: The file cannot be read.
         SavedConfigDamagedError: The file cannot be decoded.
     """
-    path = state_dir / SAVED_CONFIG_FILE
-    try:
-        return decode_json(path.read_bytes(), type=SavedConfig)
-    except FileNotFoundError:
-        return None
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise SavedConfigDamagedError(f"{path} is damaged ({error})") from error
+    document = inspect_document(state_dir / SAVED_CONFIG_FILE, SavedConfig)
+    document.require_replaceable()
+    if document.error is not None:
+        raise SavedConfigDamagedError(f"{document.path} is damaged ({document.cause})") from document.error
+    return document.content
 
 
 def save_config(state_dir: Path, config: Config, accepted_time: float) -> None:
@@ -63,9 +62,9 @@ def save_config(state_dir: Path, config: Config, accepted_time: float) -> None:
     Raise OSError if the write fails, in which case the previous configuration remains on disk.
     """
     names = frozenset(hierarchy.name for hierarchy in config.cluster.hierarchies)
-    with suppress(SavedConfigDamagedError):
-        if (previous := read_saved_config(state_dir)) is not None:
-            names |= previous.hierarchies
+    previous = read_document(StoreKind.SAVED_CONFIG, state_dir / SAVED_CONFIG_FILE, SavedConfig).content
+    if previous is not None:
+        names |= previous.hierarchies
     saved = SavedConfig(
         text=config.text, source=str(config.source), accepted_time=accepted_time, hierarchies=names
     )

@@ -25,12 +25,13 @@ from agent.config.load import digest_of
 from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.core.phrases import Text, message
-from agent.decoding import decode_json
 from agent.i18n import in_english
 from agent.reconfig.protocol import Lineage, has_same_text, merge_ancestors, version_id
 from agent.runtime.result import Rejection
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
+from agent.system.documents import FileState, read_document, set_aside
+from agent.system.stores import StoreKind
 
 HISTORY_FILE = "configurations.json"  # the version history, in the state directory
 # In the state directory: a cluster-wide version that is being committed or awaits a restart
@@ -75,16 +76,12 @@ class Versions:
         self._all = list[Version]()
 
     def load(self) -> None:
-        """Read the version history from disk. If the file is damaged, rename it and start empty."""
-        try:
-            self._all = decode_json(self.path.read_bytes(), type=list[Version])
-        except FileNotFoundError:
-            pass
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            backup = self.path.replace(self.path.with_name(f"{self.path.name}.damaged"))
-            _log.warning(
-                "The configuration history %s is damaged and was moved to %s: %s", self.path, backup, error
-            )
+        """Read the version history from disk. If the file is unusable, rename it and start empty."""
+        document = read_document(StoreKind.CONFIG_HISTORY, self.path, list[Version])
+        if document.state is FileState.UNKNOWN_FORMAT:  # The first save would follow immediately.
+            set_aside(document)
+        document.require_replaceable()
+        self._all = document.content or []
         self.loaded = True
 
     def save(self) -> None:
@@ -147,11 +144,13 @@ def clear_pending_restart(state_dir: Path) -> None:
 def read_pending_restart(state_dir: Path, text: str) -> PendingVersion | None:
     """Return the persisted version that awaits a rolling restart if its text is `text`, otherwise None."""
     try:
-        expected = decode_json((state_dir / PENDING_RESTART_FILE).read_bytes(), type=PendingVersion)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        expected = read_document(
+            StoreKind.PENDING_RESTART, state_dir / PENDING_RESTART_FILE, PendingVersion
+        ).content
+    except OSError:
         # Without the record, the reload rejects the file and reports that it needs a restart.
         return None
-    return expected if expected.version.text == text else None
+    return expected if expected is not None and expected.version.text == text else None
 
 
 class ConfigHistory:

@@ -20,10 +20,10 @@ import msgspec
 from agent.config.model import Config
 from agent.config.records import RECEIPTS, read_records
 from agent.core.phrases import Phrase, message
-from agent.decoding import decode_json
 from agent.reconfig.data_layout import PLAIN_DISK, DataLayout, Location, Service
 from agent.reconfig.history import HISTORY_FILE, Version
 from agent.system.data_overrides import DETACH_DATA, USE_OUTDATED_MIRROR
+from agent.system.documents import inspect_document
 
 _STORAGE_KITS = ("mirror", "filesystem")
 _DISK_LINKS = Path("/dev/disk")
@@ -62,10 +62,8 @@ def _list_resources(config: Config) -> list[object]:
 
 def _read_history(state_dir: Path) -> list[str]:
     """Return the texts of the stored versions. The agent itself reports a history that it cannot read."""
-    with suppress(OSError, msgspec.MsgspecError, UnicodeDecodeError):
-        versions = decode_json((state_dir / HISTORY_FILE).read_bytes(), type=list[Version])
-        return [version.text for version in versions]
-    return []
+    versions = inspect_document(state_dir / HISTORY_FILE, list[Version]).content or []
+    return [version.text for version in versions]
 
 
 def _choose_nodes(active: Config, proposed: Config, me: str) -> dict[str, str]:

@@ -94,6 +94,7 @@ from agent.system.conditions import Conditions
 from recovery_kits.contract import Kit
 
 ACTION_DRAIN_TIMEOUT_S = 4.0  # the time that a stopping agent waits for running kit actions to finish
+RECORDS_WAIT_S = 0.1  # the time that a starting agent waits for its record files, all together
 OVERDUE_INTERVALS = 10  # The agent counts as hung after this many heartbeat intervals without a step.
 
 _log = logging.getLogger(__name__)
@@ -147,10 +148,16 @@ class Agent:
             version=version,
             platform=platform,
         )
-        await agent.readiness.records.load()
-        await agent.readiness.service.load()
-        await agent.footprints.load()
-        await agent.operations.records.load()
+        # A slow read continues in the background. Only `operations.json` then delays anything: the starts.
+        owners = (
+            agent.readiness.records,
+            agent.readiness.service,
+            agent.footprints,
+            agent.operations.records,
+        )
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RECORDS_WAIT_S):
+                await asyncio.gather(*(owner.load() for owner in owners))
         # Rewrite the first release's state file, so that the next start trusts the saved configuration.
         if loaded.is_from_first_release:
             with suppress(StoreError):
@@ -305,6 +312,7 @@ class Agent:
             rpc=self.rpc,
             state_dir=self.state_dir,
             runtime_dir=runtime_dir,
+            emit=self.emit,
         )
         return OperationGate(records, view, lambda: self.config)
 

@@ -35,6 +35,7 @@ from agent.runtime.context import ServiceContext
 from agent.runtime.record_file import RecordFile
 from agent.runtime.view import running_owner
 from agent.system.blocking import DiskRunner
+from agent.system.stores import StoreKind
 from recovery_kits.contract import Check, Kit
 
 # After each start of a hierarchy, the interval between the updates of its footprints doubles in this range.
@@ -86,7 +87,13 @@ class Footprints:
         self._core = core
         self._kits = kits
         self._runtime_dir = runtime_dir
-        self._file = RecordFile(context.state_dir / "footprints.json", dict[HierarchyId, Records])
+        self._file = RecordFile(
+            context.state_dir / "footprints.json",
+            dict[HierarchyId, Records],
+            store=StoreKind.FOOTPRINTS,
+            merge=self._merge_stored,
+            emit=context.emit,
+        )
         self._records = dict[HierarchyId, Records]()
         self._updates = dict[HierarchyId, _Update]()
         self._proc = DiskRunner(TIMEOUT_S)
@@ -97,7 +104,11 @@ class Footprints:
 
     async def load(self) -> None:
         """Read the footprints that the agent's previous run has stored."""
-        self._records = await self._file.load()
+        await self._file.load()
+
+    def _merge_stored(self, stored: dict[HierarchyId, Records]) -> None:
+        for name, footprints in stored.items():
+            self._records[name] = footprints | self._records.get(name, {})
 
     def get(self, name: HierarchyId, tag: Tag) -> Footprint | None:
         """Return the last known footprint of a resource of the hierarchy `name`, if any."""

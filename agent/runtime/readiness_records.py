@@ -22,8 +22,9 @@ from agent.core.phrases import Phrase, message
 from agent.core.policy.readiness import is_frozen
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.readiness_schedule import CHECK_INTERVAL_S
-from agent.runtime.record_file import RecordFile
+from agent.runtime.record_file import RecordFile, emit_to
 from agent.system.clock import boottime_ms
+from agent.system.stores import StoreKind
 
 FILE_NAME = "readiness.json"
 
@@ -61,13 +62,22 @@ class ReadinessRecords:
         emit: Callable[[Notice], None],
     ) -> None:
         self._node, self._known, self._feed, self._emit = node, known, feed, emit
-        self._file = RecordFile(state_dir / FILE_NAME, dict[HierarchyId, ReadinessRecord])
+        self._file = RecordFile(
+            state_dir / FILE_NAME,
+            dict[HierarchyId, ReadinessRecord],
+            store=StoreKind.READINESS,
+            merge=self._merge_stored,
+            emit=emit_to(emit),
+        )
         self._records = dict[HierarchyId, ReadinessRecord]()
         self._published, self._quiet_until_s = dict(self._records), dict[HierarchyId, float]()
 
     async def load(self) -> None:
         """Restore the results of the agent's previous run."""
-        self._records = await self._file.load()
+        await self._file.load()
+
+    def _merge_stored(self, stored: dict[HierarchyId, ReadinessRecord]) -> None:
+        self._records = stored | self._records
 
     async def save(self) -> None:
         """Write the results to disk if they have changed. A failure is logged, and retried later."""

@@ -30,13 +30,14 @@ from agent.core.ids import FOREVER, NEVER, Instant, later
 from agent.core.messages import Register
 from agent.core.phrases import Text, message
 from agent.core.policy.shutdown import unattended_registers
-from agent.decoding import decode_json
 from agent.fencing import reset_scope
 from agent.fencing.guardian_supervisor import GuardianError, GuardianSupervisor
 from agent.fencing.reset_scope import ResetScope
 from agent.fencing.watchdog import Watchdog, WatchdogError
 from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.system.conditions import Conditions
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 
 RETRY_INTERVAL_S = 5.0
 NEAR_MISS_INTERVAL_MS = 60_000  # The minimum time between two events about the watchdog's near misses.
@@ -246,8 +247,8 @@ class LeftRunningFile:
     def read(self) -> tuple[Register, ...]:
         """Return the registers of the hierarchies left running, or () if the file is missing or damaged."""
         try:
-            return decode_json(self._path.read_bytes(), type=tuple[Register, ...])
-        except (OSError, ValueError, msgspec.DecodeError):
+            return read_document(StoreKind.LEFT_RUNNING, self._path, tuple[Register, ...]).content or ()
+        except OSError:
             return ()
 
     def write(self, registers: tuple[Register, ...]) -> None:

@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerRpc, json_of
+from agent.core.effects import Notice
 from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.node import Node
@@ -31,10 +32,11 @@ from agent.core.protocol_version import TRIAL_VERSION
 from agent.i18n import in_english
 from agent.runtime.comparison.packages import DATABASES
 from agent.runtime.readiness_records import Shortfall
-from agent.runtime.record_file import DISK_TIMEOUT_S, RecordFile
+from agent.runtime.record_file import DISK_TIMEOUT_S, RecordFile, emit_to
 from agent.system.blocking import DiskRunner
 from agent.system.readiness_checks import CheckId
 from agent.system.service_view import TRIAL, ServiceView
+from agent.system.stores import StoreKind
 
 FILE_NAME = "service-records.json"
 REFRESH_INTERVAL_S = 300.0  # After a crash, the recorded time of service is early by up to this much.
@@ -72,9 +74,19 @@ class ServiceRecords:
         state_dir: Path,
         config_digest: Callable[[], str],
         on_cleared: Callable[[HierarchyId], None],
+        emit: Callable[[Notice], None] = lambda _notice: None,
     ) -> None:
         self._node, self._rpc, self._config_digest, self._on_cleared = node, rpc, config_digest, on_cleared
-        self._file = RecordFile(state_dir / FILE_NAME, dict[HierarchyId, ServiceRecord])
+        self._file = RecordFile(
+            state_dir / FILE_NAME,
+            dict[HierarchyId, ServiceRecord],
+            store=StoreKind.SERVICE_RECORDS,
+            merge=self._merge_stored,
+            emit=emit_to(emit),
+        )
+        self._first_terms = dict[HierarchyId, int]()  # The terms at the start of this run of the agent.
+        # The fields that this run has set, which take precedence over a file that is read late.
+        self._updated_fields = dict[HierarchyId, set[str]]()
         self._records, self._disk = dict[HierarchyId, ServiceRecord](), DiskRunner(DISK_TIMEOUT_S)
         self._serving = frozenset[HierarchyId]()
         self._relied_on, self._views = dict[HierarchyId, list[str]](), dict[HierarchyId, ServiceView]()
@@ -85,18 +97,28 @@ class ServiceRecords:
 
     async def load(self) -> None:
         """Restore the records of the agent's previous run. Call this before the core's first step."""
-        saved = await self._file.load()
         for name in self._node.context.machines:
-            record = saved.get(name, ServiceRecord())
-            # An earlier release, which keeps no record, may have run in the missing terms.
-            has_gap = self._term(name) > record.term
-            self._records[name] = replace(record, since_time=time.time()) if has_gap else record
+            self._first_terms[name] = self._term(name)
+            self._records[name] = self._mark_gap(name, ServiceRecord())
             self._starts[name] = (self._term(name), -math.inf)
+        await self._file.load()
+
+    def _mark_gap(self, name: HierarchyId, record: ServiceRecord) -> ServiceRecord:
+        """Limit the claims of a record that lacks terms, in which an earlier release may have run."""
+        return replace(record, since_time=time.time()) if self._first_terms[name] > record.term else record
+
+    def _merge_stored(self, stored: dict[HierarchyId, ServiceRecord]) -> None:
+        for name in self._first_terms.keys() & stored.keys():
+            current = self._record(name)
+            changes = {field: getattr(current, field) for field in self._updated_fields.get(name, ())}
+            probes = dict.fromkeys((*stored[name].reached_by, *current.reached_by))
+            changes["reached_by"] = tuple(probes)[-MAX_PROBES:]
+            self._records[name] = replace(self._mark_gap(name, stored[name]), **changes)
 
     async def save(self) -> None:
         """Bring the records up to date, and write them if they have changed. A failure is retried later."""
         names = self._node.context.machines
-        for table in (self._records, self._relied_on, self._views, self._starts):
+        for table in (self._records, self._relied_on, self._views, self._starts, self._updated_fields):
             for name in table.keys() - names.keys():
                 del table[name]
         for name in names:
@@ -204,6 +226,8 @@ class ServiceRecords:
     async def _handle_clear_request(self, name: str) -> bool:
         hierarchy = HierarchyId(name)
         if self._record(hierarchy).failure is None:
+            if hierarchy in self._records and not self._file.is_read:
+                self._update(hierarchy, failure=None)  # The file may have a failure.
             return False
         self._update(hierarchy, failure=None)
         self._on_cleared(hierarchy)
@@ -221,6 +245,7 @@ class ServiceRecords:
 
     def _update(self, name: HierarchyId, **changes: object) -> None:
         self._records[name] = replace(self._record(name), **changes)
+        self._updated_fields.setdefault(name, set()).update(changes)
 
     def _term(self, name: HierarchyId) -> int:
         return self._node.context.authority.register(name).term

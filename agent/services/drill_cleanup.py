@@ -27,14 +27,13 @@ from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import BringInService, Recover
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import DRILL_UNDO_VERSION
-from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import MoveCause
 from agent.runtime.move_targets import RETRY_INTERVAL_S
 from agent.runtime.planned_moves import PlannedMove
 from agent.runtime.result import REJECTION, Rejection
-from agent.system.atomic_file import replace_file
-from agent.system.blocking import DiskRunner
+from agent.system.document_file import DocumentFile
+from agent.system.stores import StoreKind
 
 UNDO_FILE = "drill-undo.json"  # Relative to the state directory.
 POLL_INTERVAL_S, DISK_TIMEOUT_S, RPC_TIMEOUT_S = 0.25, 2.0, 3.0
@@ -80,7 +79,17 @@ class DrillCleanup:
 
     def __init__(self, context: ServiceContext, fail_resource: Callable[[Tag, Instant, str], None]) -> None:
         self._context, self._fail_resource = context, fail_resource
-        self._disk, self._pending = DiskRunner(DISK_TIMEOUT_S), dict[HierarchyId, _Pending]()
+        self._pending = dict[HierarchyId, _Pending]()
+        self._superseded = set[HierarchyId]()  # The hierarchies whose stored record a request has replaced.
+        self._file = DocumentFile(
+            StoreKind.DRILL_UNDO,
+            context.state_dir / UNDO_FILE,
+            list[Undo],
+            merge=self._resume,
+            snapshot=lambda: [pending.undo for pending in self._pending.values()],
+            timeout_s=DISK_TIMEOUT_S,
+            emit=context.emit,
+        )
         self._changed = asyncio.Event()
         context.rpc.register(UNDO, self._handle_request)
 
@@ -98,7 +107,7 @@ class DrillCleanup:
 
     async def run(self) -> None:
         """Load the stored records, and execute each record until it is complete or expires."""
-        await self._load()
+        await self._file.load()
         while True:
             if not self._pending:
                 self._changed.clear()
@@ -114,6 +123,7 @@ class DrillCleanup:
         time = clock.time()
         for undo in request.records:
             self._pending.pop(undo.hierarchy, None)
+            self._superseded.add(undo.hierarchy)
             if not request.discard:
                 stamped = msgspec.structs.replace(undo, time=time)
                 self._pending[undo.hierarchy] = _Pending(stamped, clock.monotonic())
@@ -189,26 +199,19 @@ class DrillCleanup:
                 Recover(hierarchy=undo.hierarchy, tag=undo.failed, here_only=True), undo.user
             )
 
-    async def _load(self) -> None:
+    def _resume(self, stored: list[Undo]) -> None:
         """Resume the records of the agent's previous run."""
-        path, clock = self._context.state_dir / UNDO_FILE, self._context.clock
-        try:
-            records = decode_json(await self._disk.run(path.read_bytes), type=list[Undo])
-        except FileNotFoundError:
-            return
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            _log.warning("cannot read %s, so an interrupted drill is not undone: %s", path, error)
-            return
-        for undo in records:
-            age_s = max(0.0, clock.time() - undo.time)
-            self._pending.setdefault(undo.hierarchy, _Pending(undo, clock.monotonic() - age_s))
+        clock = self._context.clock
+        for undo in stored:
+            if undo.hierarchy not in self._superseded:
+                age_s = max(0.0, clock.time() - undo.time)
+                self._pending[undo.hierarchy] = _Pending(undo, clock.monotonic() - age_s)
+        self._changed.set()
 
     async def _save(self) -> Rejection | None:
-        path = self._context.state_dir / UNDO_FILE
-        content = msgspec.json.encode([pending.undo for pending in self._pending.values()])
         try:
-            await self._disk.run(lambda: replace_file(path, content))
+            await self._file.save()
         except OSError as error:
-            _log.warning("cannot write %s: %s", path, error.strerror)
+            _log.warning("cannot write %s: %s", self._file.path, error.strerror)
             return Rejection(message("drill-undo-unsaved", node=self._context.me, why=str(error.strerror)))
         return None

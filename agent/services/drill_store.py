@@ -18,6 +18,8 @@ from agent.comm.rpc import BYTES, EMPTY, Method, compressed, json_of
 from agent.runtime.context import ServiceContext
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 
 FOLDER = "drills"  # Relative to the state directory.
 MAX_STORED = 100
@@ -89,7 +91,9 @@ class DrillStore:
     def _read(self) -> Iterator[bytes]:
         remaining_bytes = MAX_LISTED_BYTES
         for path in self._report_paths()[:MAX_LISTED]:
-            report = path.read_bytes()
+            if (content := read_document(StoreKind.DRILL_REPORT, path, msgspec.Raw).content) is None:
+                continue
+            report = bytes(content)
             remaining_bytes -= len(report)
             if remaining_bytes < 0:
                 return

@@ -16,22 +16,20 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
-import msgspec
-
 from agent.aws.errors import AwsError
 from agent.aws.scheduled_events import Announcement, read_announcements
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
 from agent.core.phrases import Phrase, message
-from agent.decoding import decode_json
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import MoveCause
 from agent.runtime.planned_moves import PlannedMove
 from agent.runtime.result import Result
 from agent.services.approvals import PendingTask, Task, task_number
-from agent.system.atomic_file import replace_file
-from agent.system.blocking import BlockingRunner, DiskRunner
+from agent.system.blocking import BlockingRunner
+from agent.system.document_file import DocumentFile
+from agent.system.stores import StoreKind
 
 POLL_INTERVAL_S = 30.0
 METADATA_TIMEOUT_S, DISK_TIMEOUT_S = 5.0, 5.0
@@ -62,11 +60,16 @@ class ScheduledEventMonitor:
         read: Callable[[], tuple[Announcement, ...]] = read_announcements,
     ) -> None:
         self._context, self._read = context, read
-        self._metadata, self._disk = (
-            BlockingRunner("the metadata service", timeout_s=METADATA_TIMEOUT_S, max_pending=1),
-            DiskRunner(DISK_TIMEOUT_S),
+        self._metadata = BlockingRunner("the metadata service", timeout_s=METADATA_TIMEOUT_S, max_pending=1)
+        self._file = DocumentFile(
+            StoreKind.ANNOUNCEMENTS,
+            context.state_dir / "announcements.json",
+            dict[str, bool | None],
+            merge=self._merge_stored,
+            snapshot=lambda: self._decisions,
+            timeout_s=DISK_TIMEOUT_S,
+            emit=context.emit,
         )
-        self._file = context.state_dir / "announcements.json"
         self._events: tuple[Announcement, ...] = ()
         # The decision for each event ID. None means that the event was reported and awaits a decision.
         self._decisions: dict[str, bool | None] = {}
@@ -85,11 +88,11 @@ class ScheduledEventMonitor:
 
     async def load_decisions(self) -> None:
         """Load the decisions on scheduled events that a previous run of the agent saved."""
-        try:
-            content = await self._disk.run(self._file.read_bytes)
-            self._decisions = decode_json(content, type=dict[str, bool | None])
-        except (OSError, msgspec.MsgspecError):
-            self._decisions = {}  # Approval is requested again.
+        await self._file.load()  # Without the file, approval is requested again.
+
+    def _merge_stored(self, stored: dict[str, bool | None]) -> None:
+        decided = {id_: decision for id_, decision in self._decisions.items() if decision is not None}
+        self._decisions = {**self._decisions, **stored, **decided}
 
     async def poll(self, now: float) -> None:
         """Fetch the scheduled events once, report new ones, and start or end node maintenance as needed."""
@@ -176,13 +179,12 @@ class ScheduledEventMonitor:
         self._decisions = {id_: saved for id_, saved in self._decisions.items() if id_ in known} | {
             event.id: decision
         }
-        content = msgspec.json.encode(self._decisions)
         try:
-            await self._disk.run(lambda: replace_file(self._file, content))
+            await self._file.save()
         except OSError as error:
             _log.warning(
                 "Cannot write %s, so AWS scheduled events may need approval again after a restart: %s",
-                self._file,
+                self._file.path,
                 error.strerror,
             )
 

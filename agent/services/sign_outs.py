@@ -20,10 +20,9 @@ import msgspec
 
 from agent.comm.rpc import Method, json_of
 from agent.core.ids import NodeId
-from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
-from agent.system.atomic_file import replace_file
-from agent.system.blocking import DiskRunner
+from agent.system.document_file import DocumentFile
+from agent.system.stores import StoreKind
 
 FILE = "sign-outs.json"  # Relative to the state directory.
 MAX_REVOKED_PER_USER = 200  # Beyond this, the node accepts no further sign-out of that user.
@@ -51,10 +50,17 @@ class SignOuts:
     """Records revoked tokens on this node, and replicates them to the other voters."""
 
     def __init__(self, context: ServiceContext) -> None:
-        self._context, self._path = context, context.state_dir / FILE
-        self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._context = context
         self._entries = _Entries()
-        self._stored: _Entries | None = None  # The contents of the file, or None until it has been read.
+        self._file = DocumentFile(
+            StoreKind.SIGN_OUTS,
+            context.state_dir / FILE,
+            _Entries,
+            merge=self._add,
+            snapshot=lambda: self._entries,
+            timeout_s=DISK_TIMEOUT_S,
+            emit=context.emit,
+        )
         self._informed = set[NodeId]()  # The peers that are known to have all entries.
         self._retry: asyncio.Task[list[NodeId]] | None = None
         context.rpc.register(EXCHANGE, self._handle_exchange)
@@ -97,30 +103,20 @@ class SignOuts:
 
     async def _merge(self, entries: Mapping[str, _Entry]) -> None:
         """Add entries, drop the expired ones, and store the list if it has grown."""
-        if self._stored is None and (stored := await self._load()) is not None:
-            self._stored, entries = stored, {**stored, **entries}
-        now, known = time.time(), self._entries
-        self._entries = {id_: entry for id_, entry in {**known, **entries}.items() if entry.until > now}
-        if not self._entries.keys() <= known.keys():
-            self._informed.clear()
-        # A file that has not been read must not be replaced, because its tokens would become valid again.
-        if self._stored is None or self._entries.keys() <= self._stored.keys():
+        await self._file.load()
+        if not self._add(entries):
             return
-        self._stored = self._entries
-        content = msgspec.json.encode(self._entries)
         try:
-            await self._disk.run(lambda: replace_file(self._path, content))
+            await self._file.save()
         except OSError as error:
-            _log.warning("Cannot store a console sign-out in %s: %s", self._path, error)
+            _log.warning("Cannot store a console sign-out in %s: %s", self._file.path, error)
 
-    async def _load(self) -> _Entries | None:
-        """Return the stored entries, or None if the disk is slow and the next call must try again."""
-        try:
-            return decode_json(await self._disk.run(self._path.read_bytes), type=_Entries)
-        except FileNotFoundError:
-            pass
-        except TimeoutError:
-            return None
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
-            _log.warning("Cannot read the console sign-outs in %s: %s", self._path, error)
-        return {}
+    def _add(self, entries: Mapping[str, _Entry]) -> bool:
+        """Add entries in memory, drop the expired ones, and return whether any entry is new."""
+        now = time.time()
+        known = self._entries
+        self._entries = {id_: entry for id_, entry in {**known, **entries}.items() if entry.until > now}
+        has_grown = not self._entries.keys() <= known.keys()
+        if has_grown:
+            self._informed.clear()
+        return has_grown

@@ -27,7 +27,6 @@ from agent.core.ids import HierarchyId
 from agent.core.messages import BringInService
 from agent.core.phrases import message
 from agent.core.protocol_version import OPERATION_VERSION
-from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
 from agent.runtime.operations.gate import RECHECK_TIMEOUT_S
 from agent.runtime.operations.records import OperationRecords
@@ -35,9 +34,11 @@ from agent.services.hosts import removal
 from agent.services.hosts.record import move_journal_path
 from agent.system import file_labels
 from agent.system.blocking import DiskRunner
+from agent.system.documents import read_document
 from agent.system.instance_lock import is_locked
 from agent.system.operation_lock import LockHeldError
 from agent.system.operation_record import ADD_DIRECTORY, OperationRecord
+from agent.system.stores import StoreKind
 
 INTERVAL_S = 10.0  # A journal must be found twice in a row, because systemd repeats a command that is killed.
 IDLE_INTERVAL_S = 30.0  # Applies while there is no journal, because each check starts a thread.
@@ -175,8 +176,10 @@ class UnfinishedCommands:
         path = move_journal_path(self._context.state_dir, name)
 
         def is_live_copy() -> bool:
-            journal = decode_json(path.read_bytes(), type=_Journal)
-            return not (journal.is_copied or journal.is_sealed or journal.application.units)
+            journal = read_document(StoreKind.PROTECT_JOURNAL, path, _Journal).content
+            return journal is not None and not (
+                journal.is_copied or journal.is_sealed or journal.application.units
+            )
 
         def discard() -> bool:
             if is_live_copy():  # Locking for a journal that stays could make its repetition fail.
@@ -203,14 +206,16 @@ def _read_journals(state_dir: Path, tags: Container[str]) -> tuple[dict[str, str
     commands, handovers, pattern = dict[str, str](), dict[str, _Handover](), move_journal_path(state_dir, "*")
     for path in _abandoned(pattern):
         try:
-            journal = decode_json(path.read_bytes(), type=_Journal)
-            if not any(unit.tag in tags for unit in journal.application.units):  # The commit adds the units.
+            journal = read_document(StoreKind.PROTECT_JOURNAL, path, _Journal).content
+            # The commit adds the units.
+            if journal is not None and not any(unit.tag in tags for unit in journal.application.units):
                 commands[path.stem] = journal.command
         except msgspec.DecodeError:
             commands[path.stem] = "kage protect …"  # The command explains how to repair its journal.
     for path in _abandoned(state_dir / removal.DIRECTORY / "*.json"):
         with suppress(msgspec.DecodeError):
-            handovers[path.stem] = decode_json(path.read_bytes(), type=_Handover)
+            if (handover := read_document(StoreKind.HANDOVER, path, _Handover).content) is not None:
+                handovers[path.stem] = handover
     return commands, handovers
 
 
@@ -227,8 +232,8 @@ def _read_retirements(state_dir: Path, names: Iterable[str]) -> dict[str, str]:
     for name in names:
         for path in _abandoned(removal.move_record_path(state_dir, name)):
             with suppress(msgspec.DecodeError):
-                server = decode_json(path.read_bytes(), type=_Server)
-                if any(Path(server.data, entry).exists() for entry in RETIRED_ENTRIES):
+                server = read_document(StoreKind.MOVED_DATABASE, path, _Server).content
+                if server and any(Path(server.data, entry).exists() for entry in RETIRED_ENTRIES):
                     commands[name] = f"kage protect {shlex.quote(server.unit)} …"
     return commands
 

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from agent.decoding import decode_json
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 
 PLAN_VARIABLE = "KAGE_PLAN_FILE"
 _ESTIMATE = re.compile(r"\b[\d,]+ (MB|s)\b")  # The data of a running service keeps changing its size.
@@ -28,10 +29,7 @@ class PinnedPlan(msgspec.Struct):
 
 def load_plan(path: Path) -> PinnedPlan:
     """Return the recorded plan, which has no steps if the file is missing or damaged."""
-    try:
-        return decode_json(path.read_bytes(), type=PinnedPlan)
-    except (FileNotFoundError, msgspec.DecodeError):
-        return PinnedPlan()
+    return read_document(StoreKind.PINNED_PLAN, path, PinnedPlan).content or PinnedPlan()
 
 
 def pin_plan(steps: Sequence[str], disks: dict[str, str], *, dry_run: bool) -> bool:

@@ -10,7 +10,8 @@ from typing import Any
 
 import msgspec
 
-from agent.decoding import decode_json
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 
 RECORD_VARIABLE = "KAGE_RECORD_FILE"
 PHRASE_SUFFIX = ".json"  # The file with this suffix has the text of a progress file as a `Line`.
@@ -58,7 +59,4 @@ class RunRecord(msgspec.Struct, kw_only=True):
 
 def load_record(path: Path) -> RunRecord | None:
     """Return the record in a file, or None if the file is missing or damaged."""
-    try:
-        return decode_json(path.read_bytes(), type=RunRecord)
-    except (FileNotFoundError, msgspec.DecodeError):
-        return None
+    return read_document(StoreKind.RUN_RECORD, path, RunRecord).content

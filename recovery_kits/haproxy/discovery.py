@@ -22,8 +22,9 @@ import msgspec
 from agent.aws import AwsError
 from agent.config.schema.balancer_pools import Pool, PoolMember
 from agent.config.toml.host_port import HostPort
-from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.haproxy.updates.member_names import MemberNames
 
@@ -240,7 +241,4 @@ def _instances(response: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _read(file: Path) -> dict[str, DiscoveredBackend]:
-    try:
-        return decode_json(file.read_bytes(), type=dict[str, DiscoveredBackend])
-    except (FileNotFoundError, msgspec.DecodeError):  # A file in an unknown format counts as empty.
-        return {}
+    return read_document(StoreKind.DISCOVERED_BACKENDS, file, dict[str, DiscoveredBackend]).content or {}

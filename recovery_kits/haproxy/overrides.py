@@ -21,8 +21,9 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 
 MAX_TOMBSTONES = 200  # The oldest are discarded beyond this number, which takes about 13 kB in an RPC reply.
 ENDED = 0.0  # The expiry time of an override that an operator has ended.
@@ -100,10 +101,8 @@ class OverrideStore(Generic[OverrideT]):
 
     def _read(self) -> dict[str, OverrideT]:
         with self._file_lock:
-            try:
-                self._cache = decode_json(self._file.read_bytes(), type=dict[str, self._kind])  # type: ignore[name-defined]
-            except (FileNotFoundError, msgspec.DecodeError):  # A file in an unknown format counts as empty.
-                self._cache = {}
+            schema = dict[str, self._kind]  # type: ignore[name-defined]
+            self._cache = read_document(StoreKind.OVERRIDES, self._file, schema).content or {}
             return self._cache
 
 

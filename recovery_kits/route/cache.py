@@ -4,7 +4,7 @@ The cache lets a restore update the routes without waiting for a search, and let
 was deleted from a table.
 
 Invariants:
-- A corrupt or oversized cache file is logged and treated as empty.
+- A corrupt or oversized cache file is logged, set aside and treated as empty.
 - A cache file that belongs to a different search is treated as empty.
 - Reading or writing the file delays the caller by at most DISK_TIMEOUT_S, and an I/O error is only logged.
 """
@@ -12,16 +12,14 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 
-from agent.decoding import decode_json
-from agent.system.atomic_file import replace_file
-from agent.system.blocking import BlockingRunner
+from agent.system.document_file import DocumentFile
+from agent.system.stores import StoreKind
 from recovery_kits.route.tables import TableId
 
 MAX_TABLES = 1_000  # The default AWS quota is 200 route tables per VPC.
@@ -45,14 +43,22 @@ class SearchCache:
     """Cache of one resource's last route table search, kept in a file to survive agent restarts."""
 
     def __init__(self, path: Path, query: str, log: Callable[[str], None]) -> None:
-        self._path, self._query, self._log = path, query, log
-        self._disk = BlockingRunner(f"the disk of {path}", timeout_s=DISK_TIMEOUT_S)
-        self._current: SearchResult | None = None  # None until the file has been read.
+        self._query = query
+        self._log = log
+        self._current = SearchResult(query)
+        self._file = DocumentFile(
+            StoreKind.ROUTE_CACHE,
+            path,
+            SearchResult,
+            merge=self._merge_stored,
+            snapshot=lambda: self._current,
+            timeout_s=DISK_TIMEOUT_S,
+            max_bytes=MAX_FILE_BYTES,
+        )
 
     async def load(self) -> SearchResult:
         """Return the cached search result, or an empty result. The file is read on first use."""
-        if self._current is None:
-            self._current = await self._read()
+        await self._file.load()
         return self._current
 
     async def store(
@@ -68,24 +74,17 @@ class SearchCache:
                 f"the search found the route tables {', '.join(tables)} "
                 f"(previously: {', '.join(before.tables) or 'none'})"
             )
-        data = msgspec.json.encode(self._current)
         try:
-            await self._disk.run(lambda: replace_file(self._path, data))
+            await self._file.save()
         except OSError as error:
             self._log(f"cannot save the route table cache for the next agent start: {error}")
 
-    async def _read(self) -> SearchResult:
-        try:
-            data = await self._disk.run(lambda: _read_bounded(self._path))
-            cached = decode_json(data, type=SearchResult)
-        except FileNotFoundError:
-            return SearchResult(self._query)
-        except (OSError, msgspec.DecodeError) as error:
-            self._log(f"cannot read the route table cache {self._path}: {error}")
-            return SearchResult(self._query)
-        return cached if cached.of == self._query else SearchResult(self._query)
-
-
-def _read_bounded(path: Path) -> bytes:
-    with path.open("rb") as file:
-        return file.read(MAX_FILE_BYTES)
+    def _merge_stored(self, stored: SearchResult) -> None:
+        """Use the stored result of this search. After a newer result, its other tables may have been lost."""
+        if stored.of != self._query:
+            return
+        if not self._current.tables:
+            self._current = stored
+        else:
+            lost = {*stored.tables, *stored.lost, *self._current.lost}.difference(self._current.tables)
+            self._current = replace(self._current, lost=tuple(sorted(lost))[:MAX_TABLES])

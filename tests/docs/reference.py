@@ -1,4 +1,4 @@
-"""Entry point of `make reference`, which writes the generated pages in docs/reference."""
+"""Entry point of `make reference`, which writes the pages in docs/reference and the list of stores."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from tests.docs import (
     readiness_page,
     replicas_page,
     settings_by_release,
+    stores_table,
 )
 from tests.docs.value_column import shorten_values
 
@@ -35,5 +36,6 @@ if __name__ == "__main__":
     FOLDER.mkdir(exist_ok=True)
     for name, page in PAGES.items():
         (FOLDER / name).write_text(page())
+    stores_table.PAGE.write_text(stores_table.update(stores_table.PAGE.read_text()))
     moves = FOLDER / "moves.md"
     moves.write_text(moves_page.with_table(moves.read_text()))

@@ -133,7 +133,7 @@ async def test_worked_path_is_remembered_across_restart_until_probes_are_off(tmp
         saved.parent.mkdir(parents=True)
         saved.write_text("[{damaged")
         async with listening_at_vip(local.port), running_node(tmp_path / "a", ME, text):
-            await until(lambda: VIP in saved.read_text())
+            await until(lambda: saved.exists() and VIP in saved.read_text())
         async with running_node(tmp_path / "a", ME, text) as a:
             await until_paths(a, a="failed")
             a.file.write_text(text.replace("[hierarchy.app]", '[hierarchy.app]\nclient_probes = "off"'))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import time
 
 import pytest
 
 from agent.services import sign_outs
+from agent.system import documents
 from tests.support.virtual_cluster.cluster import VirtualCluster, cluster_toml, simulate
 
 
@@ -52,18 +54,18 @@ def test_user_at_limit_is_rejected_and_others_can_still_sign_out(monkeypatch: py
 
 
 def test_sign_out_while_file_cannot_be_read_keeps_stored_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    def time_out(*_arguments: object, **_options: object) -> None:
-        raise TimeoutError
+    def lack_descriptors(*_arguments: object, **_options: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
 
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(cluster_toml("ab"))
         a, until = cluster["a"], time.time() + 2_000
         await cluster["b"].stop_agent()
         await a.call(a.services.sign_outs.revoke("sato", {"first": until}))
-        with monkeypatch.context() as slow_disk:
-            slow_disk.setattr(sign_outs, "decode_json", time_out)
-            await a.restart_agent()
-            await asyncio.sleep(5)
+        await a.restart_agent()
+        await asyncio.sleep(5)
+        with monkeypatch.context() as exhausted:
+            exhausted.setattr(documents, "_read", lack_descriptors)
             await a.call(a.services.sign_outs.revoke("sato", {"second": until}))
         assert await revoked(cluster, "a") == {"first", "second"}
         await a.restart_agent()

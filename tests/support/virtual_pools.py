@@ -32,9 +32,9 @@ from agent.pools.model import Mode, PoolSpec
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 from agent.runtime.view import ClusterView, LocalHierarchy
-from agent.services.pools import replication
 from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.worker import PoolWorker
+from agent.system import document_file
 from tests.support.messages import shows
 from tests.support.services import FakeClock, NoConsumption, Unavailable, make_config, make_context, reraise
 from tests.support.virtual_time import VirtualTime
@@ -183,8 +183,8 @@ class PoolSimulation:
         )
         cluster = Cluster(name="farm", nodes=VOTERS, paths=(), hierarchies=(), heartbeat=heartbeat)
         self._config = make_config(cluster, pools=self.pools, health=health_policies)
-        monkeypatch.setattr(replication, "DiskRunner", _InstantDisk)
-        monkeypatch.setattr(replication, "replace_file", lambda path, data: path.write_bytes(data))
+        monkeypatch.setattr(document_file, "DiskRunner", _InstantDisk)
+        monkeypatch.setattr(document_file, "replace_file", lambda path, data: path.write_bytes(data))
 
     def now_s(self) -> float:
         return self._clock.now_s

@@ -23,13 +23,12 @@ from agent.api.incidents.tracker import IncidentTracker
 from agent.api.reports.evidence import Evidence
 from agent.api.routes.backend import Backend
 from agent.core.effects import Kind
-from agent.decoding import decode_json
 from agent.notify.incident import read_announcement
 from agent.runtime.context import ServiceContext
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.storage.notice_log import DISK_TIMEOUT_S, NoticeLog
-from agent.system.atomic_file import replace_file
-from agent.system.blocking import DiskRunner
+from agent.system.document_file import DocumentFile
+from agent.system.stores import StoreKind
 
 FILE = "incidents.json"  # Relative to the state directory.
 BATCH_S = 0.25  # The events of this period are evaluated together, which limits the cost of a failover.
@@ -55,8 +54,17 @@ class IncidentReporter:
         self._same_boot = same_boot
         self._context, self._notices, self._history = context, notices, history
         self._backend, self._get_status = backend, backend.reports.status
-        self._path, self._disk = context.state_dir / FILE, DiskRunner(DISK_TIMEOUT_S)
-        self._stored = b""
+        self._ledger = Ledger()  # Without a stored ledger, the tracker fills this one from the event log.
+        self._file = DocumentFile(
+            StoreKind.INCIDENTS,
+            context.state_dir / FILE,
+            Ledger,
+            merge=self._adopt_stored,
+            # The tracker modifies the ledger in place, so only its encoded form is a snapshot.
+            snapshot=lambda: msgspec.Raw(msgspec.json.encode(self._ledger, order="deterministic")),
+            timeout_s=DISK_TIMEOUT_S,
+            emit=context.emit,
+        )
         self._is_disk_failing = False
         self._last_ids: dict[str, int] = {}  # the last event of each node that the tracker has read
         # Failures before this Unix time are history. A cold start may be over before this task begins.
@@ -67,7 +75,7 @@ class IncidentReporter:
     async def run(self) -> None:
         """Announce incidents for as long as any destination receives them, until cancelled."""
         while True:
-            if self._is_wanted():
+            while self._is_wanted():
                 await self._track()
             await self._wait(None)
             self._start_time = self._context.clock.time()
@@ -76,12 +84,15 @@ class IncidentReporter:
         return any(Kind.INCIDENT in setup.table.notices for setup in self._context.config.notify)
 
     async def _track(self) -> None:
-        clock, ledger = self._context.clock, await self._load()
+        """Announce incidents until they are no longer wanted, or the stored ledger arrives late."""
+        await self._file.load()
+        clock = self._context.clock
+        ledger = self._ledger
         self._repeat_lost(ledger)
         self._last_ids = {}
         tracker = IncidentTracker(ledger, self._get_status(), self._start_time, same_boot=self._same_boot)
         active_until = clock.monotonic() + ACTIVE_S
-        while self._is_wanted():
+        while self._is_wanted() and ledger is self._ledger:
             await self._update(tracker)
             if tracker.due():
                 await self._history.refresh()  # A peer may have made the announcement a moment ago.
@@ -89,7 +100,7 @@ class IncidentReporter:
             announcements = tracker.due()
             for announcement in announcements:
                 tracker.enter(self._context.me, announcement)
-            await self._save(ledger)
+            await self._save()
             for announcement in announcements:
                 self._notices.add(announcement.to_notice(clock.boottime_ms()))
             interval_s = IDLE_INTERVAL_S if tracker.is_quiet else UNWELL_INTERVAL_S
@@ -127,26 +138,16 @@ class IncidentReporter:
                 if own.time_ms >= oldest_ms and (own.subject, own.number, own.resolved) not in logged:
                     self._notices.add(own.to_notice(self._context.clock.boottime_ms()))
 
-    async def _load(self) -> Ledger:
-        """Return the stored ledger, or an empty one that the tracker fills from the event log."""
-        try:
-            self._stored = await self._disk.run(self._path.read_bytes)
-            return decode_json(self._stored, type=Ledger)
-        except FileNotFoundError:
-            pass
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
-            _log.warning("Cannot read %s, so the incidents are taken from the events: %s", self._path, error)
-        return Ledger()
+    def _adopt_stored(self, stored: Ledger) -> None:
+        """Continue with the stored ledger. The tracker adds the later announcements from the event log."""
+        self._ledger = stored
 
-    async def _save(self, ledger: Ledger) -> None:
-        content = msgspec.json.encode(ledger, order="deterministic")
-        if content == self._stored:
-            return
+    async def _save(self) -> None:
         try:
-            await self._disk.run(lambda: replace_file(self._path, content))
+            await self._file.save()
         except OSError as error:
             if not self._is_disk_failing:
-                _log.warning("Cannot store the open incidents in %s: %s", self._path, error)
+                _log.warning("Cannot store the open incidents in %s: %s", self._file.path, error)
             self._is_disk_failing = True
         else:
-            self._stored, self._is_disk_failing = content, False
+            self._is_disk_failing = False

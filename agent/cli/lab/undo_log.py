@@ -18,9 +18,10 @@ import msgspec
 
 from agent.cli.lab.errors import LabError
 from agent.cli.lab.outputs import Lab
-from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
+from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.manual import page
+from agent.system.stores import StoreKind
 
 FILE_NAME = "lab-check.undo.json"
 
@@ -41,16 +42,16 @@ class UndoLog:
     def __init__(self, directory: Path, lab: Lab) -> None:
         self.path, self.vpc_id = directory / FILE_NAME, lab.vpc_id
         self.changes: Changes | None = None
-        if not self.path.exists():
-            return
         hint = (
             f"undo its changes manually, "
             f"as {page('docs/how-to/check-the-lab.md')} describes, and delete the file"
         )
         try:
-            changes = decode_json(self.path.read_bytes(), type=Changes)
-        except msgspec.DecodeError as error:
-            raise LabError(f"cannot read {self.path}: {error}", hint) from error
+            changes = read_document(StoreKind.LAB_UNDO, self.path, Changes).content
+        except DamagedDocumentError as error:
+            raise LabError(str(error), hint) from error
+        if changes is None:
+            return
         if (
             changes.vpc_id != lab.vpc_id
             or not {changes.first_owner, changes.stopped} <= {None, *lab.nodes}

@@ -18,12 +18,10 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-import msgspec
-
 from agent.config.redaction import encodings, find_secrets, leaves, longest_first, redact, redact_toml
 from agent.config.toml.reader import Table
-from agent.decoding import decode_json
 from agent.reconfig.history import HISTORY_FILE, Version
+from agent.system.documents import inspect_document
 from agent.system.text import decode_text
 from recovery_kits.registry import kits
 
@@ -63,10 +61,7 @@ def redact_file(name: str, text: str, redact_text: Callable[[str], str]) -> str:
 
 
 def _earlier_configurations(state_dir: Path) -> list[str]:
-    try:
-        versions = decode_json((state_dir / HISTORY_FILE).read_bytes(), type=list[Version])
-    except (OSError, ValueError, msgspec.MsgspecError):
-        return []
+    versions = inspect_document(state_dir / HISTORY_FILE, list[Version]).content or []
     return [version.text for version in versions]
 
 

@@ -94,13 +94,12 @@ class ClientPathMonitor:
     ) -> None:
         self._context, self._node, self._get_kits = context, node, get_kits
         self._feed, self._redact, self._service = feed, redact, service
-        self._verified = VerifiedPaths(context.state_dir)
+        self._verified = VerifiedPaths(context.state_dir, context.emit)
         self._results = dict[_Path, ClientPathReport]()
         self._failing = set[_Path]()  # The paths whose last probe has failed, even if that is unconfirmed.
         self._failed_before_move = dict[HierarchyId, dict[PathKey, Instant]]()  # See `probe_before_move`.
         self._changed, self._start_lock = asyncio.Event(), asyncio.Lock()
         self._inputs: object = None
-        self._is_loaded = False
         self._obstacles: Sequence[Finding] = ()
         self.returns = (
             None
@@ -139,7 +138,8 @@ class ClientPathMonitor:
         """Schedule an update if the configuration, a node's report or a peer's liveness has changed."""
         state = node_context.state
         peers = [(peer.standing, peer.report) for peer in state.peers.values()]
-        if (inputs := (self._context.config.digest, state.published, peers)) != self._inputs:
+        inputs = (self._context.config.digest, state.published, peers, self._verified.is_read)
+        if inputs != self._inputs:
             self._changed.set()
             if self.returns is not None:
                 self.returns.note_arrivals()
@@ -170,7 +170,6 @@ class ClientPathMonitor:
     async def run(self) -> None:
         """Start and stop the probes to match the cluster's state, until cancelled."""
         await self._verified.load()
-        self._is_loaded = True
         tasks = dict[_Path, asyncio.Task[None]]()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._verified.run())
@@ -244,7 +243,7 @@ class ClientPathMonitor:
 
     def _record_service(self) -> None:
         """Report the failed paths to this node, and the hierarchies that answer on it."""
-        if self._service is None or self.returns is None or not self._is_loaded:
+        if self._service is None or self.returns is None or not self._verified.is_read:
             return
         answering = dict[HierarchyId, bool]()
         for spec in self._running_here():

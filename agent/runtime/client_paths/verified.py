@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from agent.core.ids import Tag
-from agent.decoding import decode_json
-from agent.system.atomic_file import replace_file
-from agent.system.blocking import DiskRunner
+from agent.system.document_file import DocumentFile, Emit
+from agent.system.stores import StoreKind
 
 FILE = "client-paths.json"  # Relative to the state directory.
 DISK_TIMEOUT_S, SAVE_RETRY_S = 10.0, 60.0
@@ -36,10 +34,23 @@ class PathKey(msgspec.Struct, frozen=True, order=True):
 class VerifiedPaths:
     """A set of client paths that is saved in the background."""
 
-    def __init__(self, state_dir: Path) -> None:
-        self._path, self._disk = state_dir / FILE, DiskRunner(DISK_TIMEOUT_S)
+    def __init__(self, state_dir: Path, emit: Emit | None = None) -> None:
+        self._file = DocumentFile(
+            StoreKind.CLIENT_PATHS,
+            state_dir / FILE,
+            list[PathKey],
+            merge=lambda stored: self.replace(self.keys.union(stored)),
+            snapshot=lambda: sorted(self.keys),
+            timeout_s=DISK_TIMEOUT_S,
+            emit=emit,
+        )
         self._changed = asyncio.Event()
         self.keys = frozenset[PathKey]()
+
+    @property
+    def is_read(self) -> bool:
+        """Return whether the set includes the saved paths, as far as they can be read."""
+        return self._file.is_read
 
     def replace(self, keys: frozenset[PathKey]) -> None:
         """Replace the set, and have `run` save it if it has changed."""
@@ -49,23 +60,17 @@ class VerifiedPaths:
 
     async def load(self) -> None:
         """Add the saved paths. A node that cannot read them learns them again from its peers and probes."""
-        try:
-            self.keys |= set(decode_json(await self._disk.run(self._path.read_bytes), type=list[PathKey]))
-        except FileNotFoundError:
-            pass
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
-            _log.warning("Cannot read the verified client paths in %s: %s", self._path, error)
+        await self._file.load()
 
     async def run(self) -> None:
         """Save the set after each change, until cancelled."""
+        await self._file.wait_until_read()
         while True:
             await self._changed.wait()
             self._changed.clear()
             try:
-                await self._disk.run(
-                    partial(replace_file, self._path, msgspec.json.encode(sorted(self.keys)))
-                )
+                await self._file.save()
             except OSError as error:
-                _log.warning("Cannot save the verified client paths in %s: %s", self._path, error)
+                _log.warning("Cannot save the verified client paths in %s: %s", self._file.path, error)
                 self._changed.set()
                 await asyncio.sleep(SAVE_RETRY_S)

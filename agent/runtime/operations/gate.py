@@ -5,6 +5,7 @@ Invariants:
 - An interrupted operation excludes only what would separate the service from data that is on its way.
 - A failover or a shutdown never waits for a record. Whatever its cause, no start reaches a withheld resource,
   a filesystem that is being replaced, or a confined resource on another node.
+- Until the stored records have been read, every start waits, and no stop does.
 """
 
 from __future__ import annotations
@@ -49,6 +50,10 @@ class OperationGate:
 
     async def submit(self, command: Command, execute: Callable[[Command], Awaitable[Answer]]) -> Answer:
         """Execute `command`, unless it conflicts with an operation."""
+        if isinstance(command, BringInService):
+            await self.records.load()
+        elif _discards_data(command) and (reason := await self._await_records()):
+            return Answer(RequestId(""), accepted=False, text=reason)
         if isinstance(command, BringInService) and command.node is None:
             for pinned in filter(self._is_stopped_with_local_data, self._list_foreign(command.hierarchy)):
                 command = replace(command, node=NodeId(pinned.node))
@@ -85,7 +90,9 @@ class OperationGate:
         ]
 
     def check_start(self, tag: Tag) -> str:
-        """Return the reason why a resource would start on incomplete data, or ""."""
+        """Return the reason why a resource could start on incomplete data, or ""."""
+        if reason := self.records.describe_unread():
+            return f"the start waits, because {reason}"
         for record in self.records.list_open():
             if tag in record.withheld and self.records.lacks_data(record):
                 return record.refusal
@@ -97,6 +104,8 @@ class OperationGate:
 
     async def check_change(self, config: Config) -> str:
         """Return the reason why `config` must not be proposed now, or ""."""
+        if reason := await self._await_records():
+            return reason
         if self.records.is_abandoned(REQUESTER.get()):
             return "the operation has been abandoned"
         for record in self._list_foreign():
@@ -108,6 +117,12 @@ class OperationGate:
             if record.is_pinned and old.resources.keys() != new.resources.keys():
                 return record.refusal
         return ""
+
+    async def _await_records(self) -> str:
+        """Wait briefly for the stored records, and return a refusal if they are still unknown, or ""."""
+        await self.records.load()
+        reason = self.records.describe_unread()
+        return reason and f"{reason}: repeat the command later, or on another node"
 
     def _list_foreign(self, name: str | None = None) -> list[OperationRecord]:
         return [record for record in self.records.list_open(name) if record.id != REQUESTER.get()]
@@ -159,3 +174,9 @@ class OperationGate:
         if owner is not None and self._cluster.peer_status(owner) not in {None, PeerStanding.ALIVE}:
             return False  # The operator completes a failover.
         return record.state == "running" or (record.is_pinned and owner == record.node)
+
+
+def _discards_data(command: Command) -> bool:
+    return isinstance(command, TrustReplica) or (
+        isinstance(command, AskKit) and command.verb in _ERASING_VERBS
+    )

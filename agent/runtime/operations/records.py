@@ -27,8 +27,10 @@ from agent.core.protocol_version import OPERATION_VERSION
 from agent.runtime.record_file import DISK_TIMEOUT_S, RecordFile
 from agent.runtime.view import ClusterView
 from agent.system.blocking import DiskRunner
+from agent.system.document_file import Emit
 from agent.system.operation_lock import Holder, find_holders, hold_lock
 from agent.system.operation_record import OperationRecord, move_journal_path
+from agent.system.stores import StoreKind
 
 FILE = "operations.json"  # In the state directory.
 POLL_INTERVAL_S = 1.0
@@ -50,6 +52,7 @@ class OperationRecords:
         rpc: PeerRpc,
         state_dir: Path,
         runtime_dir: Path,
+        emit: Emit | None = None,
     ) -> None:
         self.me = me
         self._cluster = cluster
@@ -58,7 +61,9 @@ class OperationRecords:
         self._state_dir = state_dir
         self._runtime_dir = runtime_dir
         self._disk = DiskRunner(DISK_TIMEOUT_S)
-        self._file = RecordFile(state_dir / FILE, StoredRecords)
+        self._file = RecordFile(
+            state_dir / FILE, StoredRecords, store=StoreKind.OPERATIONS, merge=self._merge_stored, emit=emit
+        )
         self._file_lock = asyncio.Lock()
         self._records = dict[tuple[str, str], OperationRecord]()  # By hierarchy and node.
         self._informed = dict[NodeId, int]()  # The incarnation of each peer that has all records.
@@ -69,9 +74,14 @@ class OperationRecords:
         rpc.register(EXCHANGE, self._handle_exchange)
 
     async def load(self) -> None:
-        """Read the stored records. This must precede the start of any resource."""
-        for records in (await self._file.load()).values():
-            self._merge(records)
+        """Read the stored records. A slow read continues after the timeout; see `describe_unread`."""
+        await self._file.load()
+
+    def describe_unread(self) -> str:
+        """Return the reason why this node may lack records that it has stored, or ""."""
+        if self._file.is_read:
+            return ""
+        return f"{self.me} is still reading {self._state_dir / FILE}, which may list an unfinished operation"
 
     def list_open(self, hierarchy: str | None = None) -> list[OperationRecord]:
         """Return the open records of all hierarchies, or of one."""
@@ -105,6 +115,9 @@ class OperationRecords:
 
     async def put(self, record: OperationRecord) -> str:
         """Begin, update or end a run on this node. Return the reason why it must not continue, or ""."""
+        await self.load()
+        if reason := self.describe_unread():
+            return reason
         own = self.find_own(record.hierarchy)
         if own is None or own.id != record.id:
             return await self._begin(replace(record, node=self.me)) if record.state == "running" else ""
@@ -128,6 +141,8 @@ class OperationRecords:
 
     async def run(self) -> None:
         """Watch this node's commands, and inform the peers that have missed a change, until cancelled."""
+        await self._file.wait_until_read()
+        await self._save()  # Peers may have sent records during the read.
         while True:
             await self._changed.wait()
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -201,6 +216,9 @@ class OperationRecords:
         await self._save()
         return list(self._records.values())
 
+    def _merge_stored(self, stored: StoredRecords) -> None:
+        self._merge(record for records in stored.values() for record in records)
+
     def _merge(self, records: Iterable[OperationRecord]) -> None:
         ordered = sorted([*self._records.values(), *records], key=_version)
         merged = {(record.hierarchy, record.node): record for record in ordered}
@@ -216,6 +234,7 @@ class OperationRecords:
             self._changed.set()
 
     async def _save(self) -> None:
+        await self.load()
         async with self._file_lock:
             stored = StoredRecords()
             for record in self._records.values():

@@ -24,11 +24,11 @@ from agent.config.model import Config
 from agent.core.effects import Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.phrases import message
-from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
 from agent.services.hosts import removal
-from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
+from agent.system.document_file import DocumentFile
+from agent.system.stores import StoreKind
 from recovery_kits.contract import ALWAYS
 from recovery_kits.registry import kits
 from recovery_kits.route import RouteParameters
@@ -55,8 +55,17 @@ class UnusedRoutes:
 
     def __init__(self, context: ServiceContext, aws: AwsSession) -> None:
         self._context, self._aws = context, aws
-        self._path, self._disk = context.state_dir / FILE, DiskRunner(DISK_TIMEOUT_S)
-        self._recorded, self._saved = set[RoutedAddress](), set[RoutedAddress]()
+        self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._recorded = set[RoutedAddress]()
+        self._file = DocumentFile(
+            StoreKind.ROUTED_ADDRESSES,
+            context.state_dir / FILE,
+            list[RoutedAddress],
+            merge=self._merge_stored,
+            snapshot=lambda: sorted(self._recorded),
+            timeout_s=DISK_TIMEOUT_S,
+            emit=context.emit,
+        )
         self._due_s = dict[RoutedAddress, float]()  # The monotonic time for each deleted address.
         self._digest = ""
 
@@ -73,14 +82,14 @@ class UnusedRoutes:
 
     async def load(self) -> None:
         """Read the record of the agent's previous run. Without it, earlier addresses keep their routes."""
+        await self._file.load()
+
+    def _merge_stored(self, stored: list[RoutedAddress]) -> None:
         try:
-            saved = decode_json(await self._disk.run(self._path.read_bytes), type=list[RoutedAddress])
-            self._saved = {entry for entry in saved if str(ip_address(entry.address)) == entry.address}
-        except FileNotFoundError:
-            return
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
-            _log.warning("Cannot read %s, so unused VPC routes may remain: %s", self._path, error)
-        self._recorded |= self._saved
+            self._recorded |= {entry for entry in stored if str(ip_address(entry.address)) == entry.address}
+        except ValueError as error:
+            _log.warning("Cannot read %s, so unused VPC routes may remain: %s", self._file.path, error)
+        self._digest = ""  # The next poll finds the addresses that are no longer configured.
 
     async def poll(self) -> None:
         """Update the record, and delete the routes that are due. Raise OSError if the disk fails."""
@@ -97,10 +106,7 @@ class UnusedRoutes:
             if await self._clean_up(entry):
                 self._recorded.remove(entry)
                 del self._due_s[entry]
-        if self._recorded != self._saved:
-            content = msgspec.json.encode(sorted(self._recorded))
-            await self._disk.run(partial(replace_file, self._path, content))
-            self._saved = set(self._recorded)
+        await self._file.save()
 
     async def _clean_up(self, entry: RoutedAddress) -> bool:
         """Delete the unused routes of an address, and return whether its record is no longer needed."""

@@ -23,7 +23,6 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.config.toml.spelling import trim
-from agent.decoding import decode_json
 from agent.services.hosts import detached, system
 from agent.services.hosts.messages import (
     ConfirmPlan,
@@ -35,8 +34,10 @@ from agent.services.hosts.messages import (
     Unprotect,
 )
 from agent.system.atomic_file import replace_file
+from agent.system.documents import inspect_document, read_document
 from agent.system.pinned_plan import PLAN_VARIABLE, load_plan
 from agent.system.run_record import PHRASE_SUFFIX, RECORD_VARIABLE, Line, RunRecord, load_record
+from agent.system.stores import StoreKind
 from agent.system.text import PROGRESS_VARIABLE
 
 _PLAN, _RUN = "guided-plan", "guided-run"
@@ -134,9 +135,8 @@ def _start(directory: Path, request: StartPlan | ConfirmPlan, command: Protect |
 
 
 def _describe(directory: Path) -> GuidedRun | None:
-    try:
-        run = decode_json((directory / "kage.json").read_bytes(), type=GuidedRun)
-    except (FileNotFoundError, msgspec.DecodeError):  # A later release may have written the file.
+    run = read_document(StoreKind.GUIDED_RUN, directory / "kage.json", GuidedRun).content
+    if run is None:
         return None
     base = directory / "kage"
     state, record = _find_state(directory)
@@ -171,9 +171,10 @@ def _find_state(directory: Path) -> tuple[_State, RunRecord | None]:
 
 
 def _with_progress(run: GuidedRun, path: Path) -> GuidedRun:
-    with suppress(FileNotFoundError, msgspec.DecodeError):  # The command may be rewriting a file.
+    with suppress(FileNotFoundError):  # The command may be rewriting a file.
         run = replace(run, progress=path.read_text(errors="replace"))
-        run = replace(run, progress_line=decode_json(Path(f"{path}{PHRASE_SUFFIX}").read_bytes(), type=Line))
+        if (line := inspect_document(Path(f"{path}{PHRASE_SUFFIX}"), Line).content) is not None:
+            run = replace(run, progress_line=line)
     return run
 
 

@@ -6,22 +6,21 @@ from pathlib import Path
 
 import msgspec
 
-from agent.decoding import decode_json
 from agent.services.hosts.messages import HostError, HostRecord
 from agent.system import leftovers
 from agent.system.atomic_file import replace_file
+from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.operation_record import move_journal_path as move_journal_path  # noqa: PLC0414
+from agent.system.stores import StoreKind
 
 
 def load_record(state_dir: Path, hierarchy: str) -> HostRecord:
     """Return the record of a hierarchy, which is empty if this host was not prepared for it."""
     path = _path(state_dir, hierarchy)
     try:
-        record = decode_json(path.read_bytes(), type=HostRecord)
-    except FileNotFoundError:
-        return HostRecord()
-    except msgspec.DecodeError as error:
-        raise HostError(f"cannot read {path}: {error}", "repair or delete the file") from error
+        record = read_document(StoreKind.HOST_RECORD, path, HostRecord).content or HostRecord()
+    except DamagedDocumentError as error:
+        raise HostError(str(error), "repair or delete the file") from error
     # An original of release 0.4.0 may have been secured since, also by the operator.
     record.originals = {
         directory: original and str(leftovers.current_path(Path(original)))

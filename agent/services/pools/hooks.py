@@ -17,12 +17,13 @@ from typing import Protocol
 
 import msgspec
 
-from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
 from agent.services.pools.messages import HookResult, UpdateHook
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
 from agent.system.clock import boot_id
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 from recovery_kits.contract import CommandFailed
 
 HOOK_TIMEOUT_S = 1_800.0
@@ -77,7 +78,8 @@ class HookRunner:
                 record = HookRecord(roll=hook.roll, boot=boot_id())
                 await self._write(path, record)
         except (OSError, msgspec.MsgspecError) as error:
-            self.results[hook.pool] = HookResult(roll=hook.roll, trouble=f"{path}: {error}"[:MAX_ERROR_CHARS])
+            trouble = f"{path}: {error}" if isinstance(error, OSError) else str(error)
+            self.results[hook.pool] = HookResult(roll=hook.roll, trouble=trouble[:MAX_ERROR_CHARS])
             return
         if is_new:
             record = msgspec.structs.replace(record, trouble=await self._execute(hook))
@@ -101,7 +103,4 @@ class HookRunner:
 
 
 def _read(path: Path) -> HookRecord | None:
-    try:
-        return decode_json(path.read_bytes(), type=HookRecord)
-    except FileNotFoundError:
-        return None
+    return read_document(StoreKind.UPDATE_HOOK, path, HookRecord).content

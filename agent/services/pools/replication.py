@@ -11,19 +11,16 @@ import asyncio
 import logging
 from collections.abc import Iterator, Mapping
 
-import msgspec
-
-from agent.comm.rpc import DECODE_ERRORS, PeerUnavailableError
+from agent.comm.rpc import PeerUnavailableError
 from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import message
-from agent.decoding import decode_json
 from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result
 from agent.services.pools.messages import AGREE, DesiredState, ReplicationResponse
-from agent.system.atomic_file import replace_file
-from agent.system.blocking import DiskRunner
+from agent.system.document_file import DocumentFile
+from agent.system.stores import StoreKind
 
 FILE = "pools.json"  # Relative to the state directory.
 DISK_TIMEOUT_S = 2.0
@@ -37,7 +34,16 @@ class StateReplicator:
 
     def __init__(self, context: ServiceContext) -> None:
         self.state = DesiredState()
-        self._context, self._disk, self._path = context, DiskRunner(DISK_TIMEOUT_S), context.state_dir / FILE
+        self._context = context
+        self._file = DocumentFile(
+            StoreKind.POOLS,
+            context.state_dir / FILE,
+            DesiredState,
+            merge=self._merge_stored,
+            snapshot=lambda: self.state,
+            timeout_s=DISK_TIMEOUT_S,
+            emit=context.emit,
+        )
         self._unsaved = False  # Whether the last attempt to write the state to disk failed.
         # The time and content of each peer's last response.
         self._responses: dict[NodeId, tuple[float, ReplicationResponse]] = {}
@@ -45,16 +51,11 @@ class StateReplicator:
 
     async def load(self) -> None:
         """Load the desired state from disk. If the file is unreadable, the peers supply it later."""
-        try:
-            stored = decode_json(await self._disk.run(self._path.read_bytes), type=DesiredState)
-            if stored.is_newer(self.state):  # After a restart of the coordinator task, memory may be newer.
-                self.state = stored
-        except FileNotFoundError:
-            pass
-        except (OSError, *DECODE_ERRORS) as error:
-            _log.warning(
-                "Cannot read %s, so the pool state will be copied from another node: %s", self._path, error
-            )
+        await self._file.load()
+
+    def _merge_stored(self, stored: DesiredState) -> None:
+        if stored.is_newer(self.state):  # A peer may have sent a newer state during the read.
+            self.state = stored
 
     def planner(self) -> NodeId | None:
         """Return the node that this node regards as the pool planner.
@@ -186,13 +187,13 @@ class StateReplicator:
         is_newer = state.is_newer(self.state)
         if not is_newer and not self._unsaved:
             return
-        state = self.state = state if is_newer else self.state
+        self.state = state if is_newer else self.state
         try:
-            await self._disk.run(lambda: replace_file(self._path, msgspec.json.encode(state)))
+            await self._file.save()
             self._unsaved = False
         except OSError as error:
             if not self._unsaved:
                 _log.warning(
-                    "Cannot write %s, so the pool state is kept only in memory: %s", self._path, error
+                    "Cannot write %s, so the pool state is kept only in memory: %s", self._file.path, error
                 )
             self._unsaved = True

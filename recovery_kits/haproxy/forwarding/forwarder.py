@@ -21,10 +21,11 @@ from socket import IPPROTO_TCP
 
 import msgspec
 
-from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
+from agent.system.documents import read_document
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
+from agent.system.stores import StoreKind
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.haproxy.forwarding import conntrack
 from recovery_kits.haproxy.forwarding.buckets import Target, Targets
@@ -319,7 +320,4 @@ def _record_file(tools: Tools, name: str) -> Path:
 
 
 async def _read_record(file: Path) -> TableRecord | None:
-    try:
-        return decode_json(await asyncio.to_thread(file.read_bytes), type=TableRecord)
-    except (FileNotFoundError, msgspec.DecodeError):
-        return None
+    return (await asyncio.to_thread(read_document, StoreKind.FORWARDING_TABLE, file, TableRecord)).content

@@ -22,8 +22,9 @@ import msgspec
 
 from agent.config.schema.balancer_pools import Pool, PoolMember
 from agent.config.toml.host_port import HostPort
-from agent.decoding import decode_json
 from agent.system.atomic_file import replace_file
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 from agent.system.threads import start_background_thread
 from recovery_kits.contract import Finding
 
@@ -123,10 +124,7 @@ class MemberNames:
         )
 
     def _read(self) -> _Addresses:
-        try:
-            stored = decode_json(self._file.read_bytes(), type=_Addresses)
-        except (FileNotFoundError, msgspec.DecodeError):  # A file in an unknown format counts as empty.
-            return {}
+        stored = read_document(StoreKind.BACKEND_ADDRESSES, self._file, _Addresses).content or {}
         return {host: stored[host] for host in self._hosts if stored.get(host)}
 
 

@@ -307,14 +307,13 @@ def test_hung_cache_read_does_not_block_restore(
     monkeypatch.setattr("recovery_kits.route.cache.DISK_TIMEOUT_S", 0.5)
     db_02.cache_file.parent.mkdir(parents=True)
     os.mkfifo(db_02.cache_file)  # Opening a FIFO blocks until it has a writer.
-    fifo = db_02.cache_file.with_suffix(".fifo")
-    os.link(db_02.cache_file, fifo)  # Keep a link, because the kit replaces the cache file.
     try:
         db_02.restore(route_tables_by=BY_VIP)
         assert targets(aws_server, world) == [db_02.interface] * 2
-        assert any("cannot read the route table cache" in line for line in db_02.log)
+        assert any("the existing file has not been read" in line for line in db_02.log)
+        assert db_02.cache_file.is_fifo()
     finally:
-        os.close(os.open(fifo, os.O_RDWR))  # Unblock the reading thread.
+        os.close(os.open(db_02.cache_file, os.O_RDWR))  # Unblock the reading thread.
 
 
 @pytest.mark.usefixtures("account")

@@ -53,7 +53,7 @@ def write_configuration(state: Path) -> None:
 
 async def write_services(state: Path) -> None:
     """Write the pool state, a drill report and a state.db with every field set."""
-    agent: Any = SimpleNamespace(state_dir=state, rpc=SimpleNamespace(register=lambda *_: None))
+    agent: Any = SimpleNamespace(state_dir=state, emit=None, rpc=SimpleNamespace(register=lambda *_: None))
     await StateReplicator(agent)._adopt(filled(DesiredState))
     picture = state / "drills" / "20261201-120000-node-lost.svg"
     await DrillStore(agent).save(picture, "<svg/>", encode_sample("drills/NAME.json"))

@@ -10,8 +10,8 @@ import pytest
 from agent.core.ids import NodeId
 from agent.pools.model import Mode
 from agent.pools.reports import Order
-from agent.services.pools import replication
 from agent.services.pools.messages import AGREE
+from agent.system import document_file
 from tests.support.messages import english, shows
 from tests.support.virtual_pools import SHOP, PoolSimulation
 
@@ -33,7 +33,7 @@ def test_response_names_node_that_cannot_persist_state(
 
     async def story() -> None:
         await asyncio.sleep(20)
-        monkeypatch.setattr(replication, "replace_file", write)
+        monkeypatch.setattr(document_file, "replace_file", write)
         said = await farm.coordinators[A].execute(Order(pool=SHOP, do="stop"))
         assert said.accepted
         assert shows(said.text, "pools-unsaved", nodes="b")

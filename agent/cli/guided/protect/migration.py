@@ -43,13 +43,14 @@ from agent.cli.guided.protect.tree_copy import (
 from agent.cli.guided.steps import StepError, describe_copy
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
-from agent.decoding import decode_json
 from agent.services.hosts import directories, system
 from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import load_record, move_journal_path, save_record
 from agent.system import leftovers
 from agent.system.atomic_file import replace_file
+from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.leftovers import STRAY_SUFFIX
+from agent.system.stores import StoreKind
 from recovery_kits.systemd import guard
 
 MAX_SHARE_OF_FREE_SPACE = 0.9  # Copying data back must not fill the disk.
@@ -79,12 +80,10 @@ def load_journal(cluster: Cluster, name: str) -> Journal | None:
     """Return the journal of a hierarchy's unfinished move, or None."""
     path = journal_path(cluster, name)
     try:
-        return decode_json(path.read_bytes(), type=Journal)
-    except FileNotFoundError:
-        return None
-    except msgspec.DecodeError as error:
+        return read_document(StoreKind.PROTECT_JOURNAL, path, Journal).content
+    except DamagedDocumentError as error:
         hint = f"repair the file; the newest data may be in {mount_point(name)}"
-        raise StepError(f"cannot read {path}: {error}", hint) from error
+        raise StepError(str(error), hint) from error
 
 
 def describe_originals(cluster: Cluster, application: Application, *, is_copied: bool) -> list[str]:

@@ -33,9 +33,10 @@ from agent.cli.guided.protect.tree_copy import TreeCopy
 from agent.cli.guided.steps import StepError, describe_copy, ignore_signals, interrupt_on_signals
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
-from agent.decoding import decode_json
 from agent.system import procfs
 from agent.system.atomic_file import replace_file
+from agent.system.documents import DamagedDocumentError, read_document
+from agent.system.stores import StoreKind
 from recovery_kits.databases.server import DatabaseServer
 
 RETIRED_SUFFIX = ".moved"
@@ -44,11 +45,9 @@ RETIRED_SUFFIX = ".moved"
 def load_record(path: Path) -> Server | None:
     """Return the server whose move was started on this node, or None."""
     try:
-        return decode_json(path.read_bytes(), type=Server)
-    except FileNotFoundError:
-        return None
-    except msgspec.DecodeError as error:
-        raise StepError(f"cannot read {path}: {error}", "delete the file, and start the database") from error
+        return read_document(StoreKind.MOVED_DATABASE, path, Server).content
+    except DamagedDocumentError as error:
+        raise StepError(str(error), "delete the file, and start the database") from error
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -33,10 +33,11 @@ from agent.cli.guided.restore.layout import Layout
 from agent.cli.guided.restore.plan import CopyProgress
 from agent.cli.guided.restore.staging import CHECKPOINT, StagedCopy, Tree, delete_copy
 from agent.cli.guided.steps import StepError
-from agent.decoding import decode_json
 from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
 from agent.system import file_labels, leftovers
 from agent.system.atomic_file import replace_file
+from agent.system.documents import DamagedDocumentError, read_document
+from agent.system.stores import StoreKind
 from recovery_kits.filesystem.mounts import read_mounts
 
 MIXED = WORK_DIRECTORY / "mixed"  # A backup that contains this file was taken during an exchange.
@@ -94,14 +95,13 @@ class Exchange(ExitStack):
             if os.path.lexists(work := root / WORK_DIRECTORY) and not leftovers.is_private(work):
                 hint = "if only its owner or mode has changed, give it to root with the mode 700"
                 raise StepError(f"{work} is not a private directory of root", hint)
-            if (root / JOURNAL).exists():
-                try:
-                    self.journal = decode_json((root / JOURNAL).read_bytes(), type=Journal)
-                except msgspec.DecodeError as error:
-                    raise StepError(
-                        f"cannot read {root / JOURNAL}: {error}", f"repair the file; {DAMAGE_HINT}"
-                    ) from error
-                self._added = self.journal.added
+            try:
+                journal = read_document(StoreKind.RESTORE_JOURNAL, root / JOURNAL, Journal).content
+            except DamagedDocumentError as error:
+                raise StepError(str(error), f"repair the file; {DAMAGE_HINT}") from error
+            if journal is not None:
+                self.journal = journal
+                self._added = journal.added
         self.is_open = True
 
     def save(self, journal: Journal, **changes: Any) -> Journal:

@@ -29,10 +29,11 @@ from typing import NamedTuple
 import msgspec
 
 from agent.cli.guided.protect.tree_copy import Entry, copy_metadata, scan
-from agent.decoding import decode_json
 from agent.executor.restore_gate import WORK_DIRECTORY
 from agent.system import file_labels
 from agent.system.atomic_file import replace_file
+from agent.system.documents import read_document
+from agent.system.stores import StoreKind
 
 CHECKPOINT = WORK_DIRECTORY / "copied.json"  # In the copy. No restore moves an entry with that first name.
 READERS = 32
@@ -111,11 +112,13 @@ class StagedCopy:
 
     def find_checkpoint(self) -> Checkpoint | None:
         """Return the position from which an earlier copy can be continued, or None."""
+        found = read_document(StoreKind.RESTORE_CHECKPOINT, self._target / CHECKPOINT, Checkpoint).content
+        if found is None:
+            return None
         try:
-            found = decode_json((self._target / CHECKPOINT).read_bytes(), type=Checkpoint)
             copied = self._tree.files[: found.file + 1] if found.source == self._source else []
             is_intact = all((self._target / name).lstat().st_size == size for name, size in copied)
-        except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+        except (FileNotFoundError, NotADirectoryError):
             return None
         return found if copied and is_intact else None
 

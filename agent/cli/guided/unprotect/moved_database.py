@@ -15,12 +15,13 @@ from agent.cli.guided import host
 from agent.cli.guided.protect.engines import ENGINES, find_units
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect.records import Directory
-from agent.decoding import decode_json
 from agent.services.hosts.directories import make_private_parents
 from agent.services.hosts.removal import move_record_path
 from agent.system import file_labels, leftovers
 from agent.system.atomic_file import replace_file
+from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.programs import find_program
+from agent.system.stores import StoreKind
 from recovery_kits.filesystem.mounts import read_mounts
 from recovery_kits.postgresql.installation import CONFIGS
 
@@ -54,8 +55,10 @@ def find_origin(name: str, kit: str, data: Path, state_dir: Path) -> Origin | No
     if data != Path("/mnt", name, "data"):
         return None
     try:
-        origin: Origin | None = decode_json(move_record_path(state_dir, name).read_bytes(), type=Origin)
-    except (FileNotFoundError, msgspec.DecodeError):
+        origin = read_document(StoreKind.MOVED_DATABASE, move_record_path(state_dir, name), Origin).content
+    except DamagedDocumentError:
+        origin = None
+    if origin is None:
         origin = _find_debian_cluster(data) if kit == "postgresql" else _find_packaged_server(kit)
     if origin is not None and host.is_running(origin.unit):
         raise StepError(

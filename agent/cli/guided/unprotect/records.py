@@ -22,10 +22,11 @@ from agent.config.additions import find_additions
 from agent.config.deletion import delete_hierarchy, without_comments
 from agent.config.toml.editor import TomlEditor
 from agent.core.protocol_version import RECORDS_SINCE
-from agent.decoding import decode_json
 from agent.services.hosts.removal import DIRECTORY
 from agent.system.atomic_file import replace_file
+from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.manual import page
+from agent.system.stores import StoreKind
 from recovery_kits.systemd.guard import GUARDABLE
 
 _RECEIPT_KEY = f"{records.RECEIPTS}."
@@ -75,15 +76,13 @@ def load_handover(state_dir: Path, name: str) -> Handover | None:
     """Return the unfinished handover of a hierarchy on this node, or None."""
     path = handover_path(state_dir, name)
     try:
-        return decode_json(path.read_bytes(), type=Handover)
-    except FileNotFoundError:
-        return None
-    except msgspec.DecodeError as error:
+        return read_document(StoreKind.HANDOVER, path, Handover).content
+    except DamagedDocumentError as error:
         hint = (
             f"if `kage status` still lists {name}, delete the file; "
             f"otherwise see {page('docs/how-to/unprotect.md')}"
         )
-        raise StepError(f"cannot read {path}: {error}", hint) from error
+        raise StepError(str(error), hint) from error
 
 
 def save_handover(state_dir: Path, handover: Handover) -> None:
