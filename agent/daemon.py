@@ -222,7 +222,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         backups=BackupSchedule(context, agent.run_program),
         explainer=Explainer(context),
         inspector=Inspector(context, agent.activity, lambda: agent.kits),
-        config_files=ConfigFiles(context, agent.readiness),
+        config_files=ConfigFiles(context, agent.readiness.application_files),
         hosts=HostService(context),
         sign_outs=SignOuts(context),
         topology=TopologyCollector(context, lambda: agent.node.state, agent.machine, lambda: agent.kits),
@@ -256,9 +256,10 @@ def _build_follower(agent: Agent, staging: StagedSets) -> SettingsFollower:
     from agent.services.config_files.follow.proof import Prover
     from agent.services.config_files.follow.standby import SettingsFollower
 
-    prover = Prover(agent.context, agent.readiness.run_command, agent.activity, lambda: agent.kits)
-    SettingsOwner(agent.context, agent.readiness, prover)
-    return SettingsFollower(agent.context, agent.readiness, staging)
+    files = agent.readiness.application_files
+    prover = Prover(agent.context, files.run_command, agent.activity, lambda: agent.kits)
+    SettingsOwner(agent.context, files, prover)
+    return SettingsFollower(agent.context, files, staging)
 
 
 def build_backend(agent: Agent, services: Services, *, catch_up: CatchUp | None = None) -> Backend:
@@ -387,7 +388,8 @@ async def run_agent(
     agent: Agent, reloader: Reloader, changes: asyncio.Queue[bool], socket_path: Path, *jobs: Job
 ) -> None:
     """Run the agent, its services and `jobs` until the agent is stopped or a critical task fails."""
-    staging = StagedSets(agent.context, agent.readiness)  # A start may precede the import of the services.
+    files = agent.readiness.application_files
+    staging = StagedSets(agent.context, files)  # A start may precede the import of the services.
     agent.prepare_start = staging.before_start
     async with asyncio.TaskGroup() as group:
         tasks = agent.supervisor.start(
@@ -485,11 +487,15 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
         jobs.append(restartable("unfinished commands", UnfinishedCommands(agent.context).run))
         jobs.append(restartable("backups", partial(services.backups.run, socket_path)))
         jobs.append(restartable("settings", follower.run))
-        jobs.append(restartable("certificates", CertificateMonitor(agent.context, agent.readiness.scope).run))
+        jobs.append(
+            restartable(
+                "certificates", CertificateMonitor(agent.context, agent.readiness.application_files.scope).run
+            )
+        )
         outdated = OutdatedDataMonitor(
             agent.context,
-            agent.readiness.packages,
-            agent.readiness.storage_roots,
+            agent.readiness.application_files.packages,
+            agent.readiness.application_files.storage_roots,
             agent.readiness.needs.set_notes,
         )
         jobs.append(restartable("outdated data", outdated.run))

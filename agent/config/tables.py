@@ -511,7 +511,8 @@ class HierarchyTable:
         Meta(
             description="Additional files that `kage ready` compares between the nodes of the hierarchy, "
             "such as an application's configuration. `DIRECTORY/**` selects every file below a directory. "
-            "For a certificate that is listed by name, only the expiry date is compared.",
+            "A file that is listed by name, and holds only a server's certificate, chain and key, is "
+            "compared by its expiry date.",
         ),
     ] = ()
     uses: Annotated[

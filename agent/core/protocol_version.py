@@ -80,6 +80,7 @@ START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.
 READINESS_PROBE_VERSION = 7  # the first version whose requested readiness check probes the client paths
 HISTORY_VERSION = 6  # the first version that keeps a history of compared files
 COMPARISON_VERSION = 4  # the first version that compares directories and packages, and copies files
+CERTIFICATE_RULE_VERSION = 7  # the first version that compares only a server's certificate by its expiry
 SELINUX_VERSION = 6  # the first version that compares SELinux
 ESSENTIALS_VERSION = 6  # the first version that has the RPCs of `agent.runtime.essentials`
 SURVEY_VERSION = 5  # the first version that compares all of /etc

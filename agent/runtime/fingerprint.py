@@ -10,33 +10,35 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import errno
 import grp
-import hashlib
+import os
 import pwd
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from agent.executor.data_placement import is_on_system_disk
+from agent.runtime.comparison import file_facts, file_rules
+from agent.runtime.comparison.file_facts import NO_EXCLUSIONS, Detail, FileFacts, FileKind, read_facts
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope
 from agent.system.blocking import BlockingRunner
-from agent.system.pem import parse_certificates
 from recovery_kits.contract import CommandFailed, Run, Same
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
-ABSENT = "absent"
+ABSENT = file_rules.ABSENT
 KINDS = ("file", "program", "user", "group", "link", "listing", "locale")
-MAX_HASHED_BYTES = 64 * 1024 * 1024  # A larger file is compared by its size instead of its digest.
-_MAX_PEM_BYTES = 1024 * 1024
+MAX_HASHED_BYTES = file_facts.MAX_HASHED_BYTES
 _MAX_CHAIN_LENGTH = 5  # A file with more certificates is a trust store.
 _TIMEOUT_S = 3.0
 _MAX_DISK_CALLS = 4
-_NO_EXCLUSIONS = Scope()
 _EMPTY = "an empty directory"
+_READ_FILE_PREFIXES = (file_rules.CONTENTS, file_rules.VALID_UNTIL)
 
 T = TypeVar("T")
 
@@ -49,7 +51,7 @@ class HostFacts:
         self._blocking = BlockingRunner("the disk", timeout_s=_TIMEOUT_S, max_pending=2 * _MAX_DISK_CALLS)
         self.packages = PackageDatabase(run)
 
-    async def fingerprints(self, items: Iterable[Same], scope: Scope = _NO_EXCLUSIONS) -> Mapping[Same, str]:
+    async def fingerprints(self, items: Iterable[Same], scope: Scope = NO_EXCLUSIONS) -> Mapping[Same, str]:
         """Return the fingerprint of each item on this host, omitting items that cannot be read."""
         values = dict[Same, str]()
         for item in dict.fromkeys(items):
@@ -59,13 +61,22 @@ class HostFacts:
                 continue
         return values
 
+    async def to_legacy(self, values: Mapping[Same, str]) -> dict[Same, str]:
+        """Return `fingerprints` as releases up to 0.6.0 compute them, omitting files that cannot be read."""
+        converted = dict(values)
+        for item, value in values.items():
+            if item.kind in {"file", "program"} and value.startswith(_READ_FILE_PREFIXES):
+                try:
+                    converted[item] = await self._in_thread(partial(_legacy_fingerprint, item.name, value))
+                except OSError:
+                    del converted[item]
+        return converted
+
     async def tree_fingerprints(self, entries: Iterable[Path], scope: Scope) -> dict[str, str]:
         """Return the fingerprint of each file and link that `entries` select. May raise OSError."""
         return await self._in_thread(
             lambda: {
-                path: _link_fingerprint(path)
-                if Path(path).is_symlink() or not Path(path).is_file()
-                else _content_fingerprint(path, scope)
+                path: file_rules.tree_fingerprint(_read(path, scope, [Detail.SHARED_DIGEST]))
                 for path in scope.expand(entries)
             }
         )
@@ -114,9 +125,26 @@ def _normalize_locale(name: str) -> str:
     return name.lower().replace("-", "")
 
 
+def _read(
+    path: Path | str,
+    scope: Scope = NO_EXCLUSIONS,
+    details: Collection[Detail] = (),
+    *,
+    follow_links: bool = False,
+) -> FileFacts:
+    """Return the state of a path. A path that can lead to no file, such as a loop of links, is missing."""
+    try:
+        return read_facts(path, scope, details, follow_links=follow_links)
+    except ValueError:  # The path contains a null byte.
+        return FileFacts(FileKind.MISSING)
+    except OSError as error:
+        if error.errno != errno.ELOOP:
+            raise
+        return FileFacts(FileKind.MISSING)
+
+
 def _link_fingerprint(path: str) -> str:
-    link = Path(path)
-    return f"a link to {link.readlink()}" if link.is_symlink() else "no link" if link.exists() else ABSENT
+    return file_rules.link_fingerprint(_read(path))
 
 
 def _listing_fingerprint(pattern: str, scope: Scope) -> str:
@@ -137,61 +165,40 @@ def differing_paths(item: Same, ours: str, theirs: str) -> list[str]:
     return [str(Path(item.name).parent / name) for name in sorted(names)]
 
 
-def _file_fingerprint(path: str, scope: Scope = _NO_EXCLUSIONS) -> str:
-    """Return a file's fingerprint: normally a digest, but a large file's size or a certificate's expiry."""
-    file = Path(path)
-    if not file.is_file():
-        return ABSENT
-    if file.stat().st_size <= MAX_HASHED_BYTES and (expiry := _certificate_expiry(file)) is not None:
-        return f"valid until {expiry:%Y-%m-%d}"  # Each node may have its own certificate.
-    return _content_fingerprint(path, scope)
+def _file_fingerprint(path: str, scope: Scope = NO_EXCLUSIONS) -> str:
+    return file_rules.named_fingerprint(_read(path, scope, [Detail.SHARED_DIGEST], follow_links=True))
 
 
-def _content_fingerprint(path: str, scope: Scope) -> str:
-    file = Path(path)
-    if (size := file.stat().st_size) > MAX_HASHED_BYTES:
-        return f"{size} bytes"
-    if scope.settings(path):
-        return f"contents {hashlib.sha256(scope.shared_part(path, file.read_bytes())).hexdigest()[:12]}"
-    with file.open("rb") as opened:
-        return f"contents {hashlib.file_digest(opened, 'sha256').hexdigest()[:12]}"
+def _legacy_fingerprint(path: str, fingerprint: str) -> str:
+    return file_rules.legacy_fingerprint(_read(path, follow_links=True), fingerprint)
 
 
 def days_left(path: Path) -> int | None:
     """Return the days until the certificate in `path` expires, or None without a readable certificate."""
     try:
-        expiry = _certificate_expiry(path)
+        expiry = file_rules.earliest_expiry(read_facts(path, follow_links=True))
     except OSError:
         return None
     return None if expiry is None else (expiry - datetime.now(UTC)).days
 
 
-def _certificate_expiry(path: Path) -> datetime | None:
-    """Return the earliest expiry of the certificates in a PEM file, or None if none can be parsed."""
-    return min((certificate.not_valid_after_utc for certificate in read_certificates(path)), default=None)
-
-
 def read_certificates(path: Path) -> list[Certificate]:
     """Return the certificates in a PEM file, or none if it cannot be parsed. Performs blocking disk I/O."""
-    with path.open("rb") as opened:
-        text = opened.read(_MAX_PEM_BYTES)
-    if b"-----BEGIN CERTIFICATE-----" not in text:
-        return []
-    try:
-        return parse_certificates(text)
-    except ValueError:
-        return []
+    facts = read_facts(path, follow_links=True)
+    if facts.kind is FileKind.MISSING:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
+    return file_rules.list_certificates(facts)
 
 
 def is_credential(path: Path) -> bool:
     """Return whether a file holds a private key or a certificate chain. This blocks."""
     try:
-        with path.open("rb") as opened:
-            if b"PRIVATE KEY-----" in opened.read(_MAX_PEM_BYTES):
-                return True
-        return 0 < len(read_certificates(path)) <= _MAX_CHAIN_LENGTH
+        facts = read_facts(path, follow_links=True)
     except OSError:
         return False
+    return (
+        b"PRIVATE KEY-----" in facts.head or 0 < len(file_rules.list_certificates(facts)) <= _MAX_CHAIN_LENGTH
+    )
 
 
 def _user_fingerprint(name: str) -> str:

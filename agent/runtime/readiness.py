@@ -41,24 +41,18 @@ from agent.executor.preflight import unavailable_parts, unproved_access, validat
 from agent.executor.probe import Probe
 from agent.executor.takeover import Expectations, TakeoverVerifier
 from agent.i18n import in_english
-from agent.runtime.comparison.differences import DifferenceFinder
-from agent.runtime.comparison.history import FileHistory
+from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.needs import (
     COMPARE,
     GET_FINGERPRINTS,
     GET_NEEDS,
     Kits,
-    NeedsCollector,
     OwnerNeeds,
     doubt,
     extended_lease_ms,
 )
-from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.selinux import SELINUX
-from agent.runtime.comparison.upgrades import Upgrades
-from agent.runtime.essentials.owner import HostEssentials
-from agent.runtime.essentials.standby import EssentialsCheck
-from agent.runtime.fingerprint import HostFacts, days_left
+from agent.runtime.fingerprint import days_left
 from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.readiness_findings import describe_with_remedy, sort_findings, to_shortfall
 from agent.runtime.readiness_records import ReadinessRecords, Shortfall
@@ -68,7 +62,7 @@ from agent.runtime.view import running_owner
 from agent.system.blocking import DiskRunner
 from agent.system.readiness_checks import Alarm, CheckId, effect_of
 from agent.system.service_view import ServiceView
-from recovery_kits.contract import Finding, Part, ProvidesStorage, Run, Same, VerifiesTakeover
+from recovery_kits.contract import Finding, Part, Run, VerifiesTakeover
 
 POLL_INTERVAL_S = 1.0
 REQUEST_INTERVAL_S = 1.0  # the minimum time between the starts of two requested checks
@@ -144,7 +138,7 @@ class Readiness:
         self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
         self._fence_checks, self._aws, self._redact = fence_checks, aws, redact
         self._host_checks = (self._fencing_shortfalls, *host_checks)
-        self._facts, self._lock = HostFacts(run), asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._results, self._checked_at = list[StandbyCheck](), float("-inf")
         self._requested_at = float("-inf")  # when the last check for an operator started
         self._schedules, self._config_digest = (
@@ -153,35 +147,31 @@ class Readiness:
         )
         self._verifier = TakeoverVerifier(run)
         self._disk = DiskRunner(DISK_TIMEOUT_S)
-        self.run_command, self.packages = run, self._facts.packages
-        self.upgrades = Upgrades(self.packages, rpc)
-        self.needs = NeedsCollector(
+        self.application_files = application = ApplicationFiles(
             node,
             kits,
             files,
-            facts=self._facts,
-            verifier=self._verifier,
+            run=run,
             rpc=rpc,
+            state_dir=state_dir,
+            verifier=self._verifier,
             unverified_paths=unverified_paths,
             may_differ=may_differ,
             uses=uses,
+            check_soon=self.check_soon,
         )
-        self.history = FileHistory(node, rpc, self.needs.scope, state_dir)
-        self.differences = DifferenceFinder(
-            node, self.needs, self._facts, self.upgrades, history=self.history
-        )
-        self.host = HostEssentials(
-            node,
-            self.needs,
-            run=run,
-            rpc=rpc,
-            packages=self.packages,
-            uses=uses,
-            storage_roots=self.storage_roots,
-        )
-        self.essentials = EssentialsCheck(
-            node, self.needs, self.host, run=run, rpc=rpc, packages=self.packages, uses=uses
-        )
+        self.needs = application.needs
+        self.differences = application.differences
+        self.essentials = application.essentials
+        # Release 0.6.0 had these members here.
+        self.run_command = application.run_command
+        self.packages = application.packages
+        self.upgrades = application.upgrades
+        self.history = application.history
+        self.host = application.host
+        self.scope = application.scope
+        self.compared_items = application.compared_items
+        self.storage_roots = application.storage_roots
         self.known = KnownShortfalls(node, rpc)
         self.records = ReadinessRecords(node, self.known, state_dir=state_dir, feed=feed, emit=emit)
         self.service = ServiceRecords(
@@ -245,20 +235,6 @@ class Readiness:
         self._schedules = {
             other: entry for other, entry in self._schedules.items() if name not in {None, other}
         }
-
-    def scope(self, name: str) -> Scope:
-        """Return what the comparison of a hierarchy's files excludes."""
-        return self.needs.scope(name)
-
-    async def compared_items(self, name: str) -> list[Same]:
-        """Return, on the owner, the single items that the standbys compare."""
-        return await self.needs.compared_items(name)
-
-    def storage_roots(self, name: str) -> list[Path]:
-        """Return the directories that follow a hierarchy, with the bind mounts first."""
-        kits = self._kits()
-        own = [kits[tag] for tag in reversed(self.needs.tags(name)) if tag in kits]
-        return [kit.storage().root for kit in own if isinstance(kit, ProvidesStorage)]
 
     def _own_hierarchies(self) -> list[HierarchyId]:
         state = self._node.state
@@ -439,7 +415,11 @@ class Readiness:
         found += await self.differences.compare(owner, name, needs, arriving)
         found += await self.needs.compare_links(needs, owner)
         of_selinux = await self.needs.selinux.compare(
-            owner, name, needs.selinux, scope=self.scope(name), has_new_defaults=self._has_new_defaults(name)
+            owner,
+            name,
+            needs.selinux,
+            scope=self.needs.scope(name),
+            has_new_defaults=self._has_new_defaults(name),
         )
         found += [(SELINUX, finding) for finding in of_selinux]
         if self._lacks_verification(owner, name):
@@ -532,7 +512,7 @@ def _full_disks(*paths: Path) -> Iterator[Shortfall]:
 def _expiring_certificates(files: Sequence[Path], needs: OwnerNeeds | None) -> Iterator[Finding]:
     """Yield a finding for each certificate in `files` that has expired or expires soon.
 
-    The owner shares the fault if it has the file in its fingerprints, because those compare the expiry date.
+    The owner shares the fault if it has the file in its fingerprints, because those cover the expiry date.
     """
     compared = {fact.name for fact in needs.fingerprints} if needs else set(map(str, files))
     for path in files:

@@ -33,8 +33,11 @@ def parse_certificates(content: bytes) -> list[Certificate]:
 
     # Several public root certificates have the serial number 0, which the user cannot change. The filter is
     # permanent, because `catch_warnings` is not thread-safe.
-    warnings.filterwarnings("ignore", "Parsed a (negative )?serial number", module=__name__)
-    return x509.load_pem_x509_certificates(content)
+    warnings.filterwarnings("ignore", "Parsed a (negative )?serial number", module=r"agent\.")
+    try:
+        return x509.load_pem_x509_certificates(content)
+    except x509.InvalidVersion as error:
+        raise ValueError(str(error)) from error
 
 
 def converted_pem(path: Path | str) -> bytes | None:

@@ -206,7 +206,7 @@ async def test_mismatch_and_its_resolution_are_each_reported_once(
 
         async def other_contents(self: HostFacts, things: object, _scope: object) -> dict[Same, str]:
             found = dict(await facts(self, things))  # type: ignore[arg-type]
-            mine = self is standby.readiness._facts
+            mine = self is standby.readiness.application_files.facts
             return dict.fromkeys(found, "contents 0123") if mine else found
 
         with monkeypatch.context() as patch:
@@ -246,7 +246,7 @@ async def test_missing_dependency_is_tolerated_only_on_protected_filesystem(
     monkeypatch.setattr(GenericKit, "relies_on", relies_on)
     monkeypatch.setattr(module, "unavailable_parts", lambda *_: {"files"})
     async with pair(tmp_path) as (_, standby):
-        monkeypatch.setattr(standby.readiness._facts, "fingerprints", nothing_here)
+        monkeypatch.setattr(standby.readiness.application_files.facts, "fingerprints", nothing_here)
         found = await check_now(standby)
     assert found.compared_with == ME
     said = [each.problem.partition(" (")[0] for each in found.shortfalls]
@@ -337,7 +337,7 @@ async def test_unreadable_item_leaves_readiness_unknown(
         return {}
 
     async with pair(tmp_path) as agents:
-        monkeypatch.setattr(agents[side].readiness._facts, "fingerprints", unreadable)
+        monkeypatch.setattr(agents[side].readiness.application_files.facts, "fingerprints", unreadable)
         found = await check_now(agents[1])
     assert not found.compared_with
     assert found.why_not == f"db: cannot read the file /bin/true on {(ME, 'this standby')[side]}"
@@ -480,6 +480,6 @@ async def test_missing_script_is_reported_once(tmp_path: Path, monkeypatch: pyte
         for agent in (owner, standby):
             (kit,) = agent.kits.values()
             monkeypatch.setattr(kit, "parameters", replace(kit.parameters, restore=script))
-        monkeypatch.setattr(owner.readiness._facts, "fingerprints", on_owner)
+        monkeypatch.setattr(owner.readiness.application_files.facts, "fingerprints", on_owner)
         (shortfall,) = (await check_now(standby)).shortfalls
         assert shortfall.problem == f"{script}: No such file or directory"

@@ -85,7 +85,7 @@ class Owner:
             **{f"{query}.return_value": {} for query in ("owners", "installed", "conffiles", "files")}
         )
         prover = proof.Prover(self.context, self.run, SimpleNamespace(checks=self.checks), dict)
-        SettingsOwner(self.context, self.readiness, prover)
+        self.service = SettingsOwner(self.context, self.readiness, prover)
 
     def configure(self, resource=SERVICE, *, compare=(), follow=True):
         text = cluster_tables() + CONFIG.format(
@@ -322,3 +322,13 @@ def test_address_of_another_program_does_not_bind_the_application(monkeypatch):
     monkeypatch.setattr(bindings, "tcp_listeners", lambda: listeners)
     monkeypatch.setattr(bindings, "socket_inodes", lambda _pids: {"1"})
     assert bindings.find_addresses([7], ()) == ["192.0.2.1"]
+
+
+@on_loop
+async def test_path_that_settings_name_beside_an_inline_certificate_is_a_prerequisite(owner):
+    (script,) = owner.paths("extra.conf")
+    certificate = "-----BEGIN CERTIFICATE-----\n/bin/sh\n-----END CERTIFICATE-----\n"  # This is valid Base64.
+    (owner.home / "web.conf").write_text(f"up {script}\n{certificate}")
+    owner.configure(compare=["web.conf"])
+    await owner.call(GET_LISTING)
+    assert owner.service._cache["app"].coverage.mentions[str(owner.home / "web.conf")] == {script}

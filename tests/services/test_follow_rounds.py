@@ -14,6 +14,7 @@ import pytest
 
 from agent.core.effects import Kind
 from agent.runtime import readiness_schedule
+from agent.runtime.comparison import needs
 from agent.runtime.comparison.versions import Change
 from agent.services.config_files.follow import bindings, loads, proof
 from agent.services.config_files.follow.coverage import Reader
@@ -25,7 +26,8 @@ from agent.services.config_files.messages import FileRequest
 from agent.services.config_files.service import ConfigFiles
 from tests.runtime.test_readiness import check_now, only_requested_checks, pair  # noqa: F401 (a fixture)
 from tests.support import in_process_agent
-from tests.support.in_process_agent import NAME, PEER, notices_of_kind
+from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind
+from tests.support.pem_files import authority, issue
 from tests.support.waiting import on_loop, until
 
 pytestmark = pytest.mark.slow
@@ -39,8 +41,9 @@ class Nodes:
         self.shown = None
         self.standby = standby
         self.started_at = time.time()
-        prover = proof.Prover(owner.context, owner.readiness.run_command, owner.activity, lambda: owner.kits)
-        service = SettingsOwner(owner.context, owner.readiness, prover)
+        files = owner.readiness.application_files
+        prover = proof.Prover(owner.context, files.run_command, owner.activity, lambda: owner.kits)
+        service = SettingsOwner(owner.context, files, prover)
         find_sources = service._find_sources
 
         async def with_reader(name, scope):
@@ -49,10 +52,10 @@ class Nodes:
             )
 
         service._find_sources = with_reader
-        ConfigFiles(owner.context, owner.readiness)
-        self.files = ConfigFiles(standby.context, standby.readiness)
-        staging = StagedSets(standby.context, standby.readiness)
-        self.follower = SettingsFollower(standby.context, standby.readiness, staging)
+        ConfigFiles(owner.context, files)
+        self.files = ConfigFiles(standby.context, standby.readiness.application_files)
+        staging = StagedSets(standby.context, standby.readiness.application_files)
+        self.follower = SettingsFollower(standby.context, standby.readiness.application_files, staging)
 
     def show(self, node):
         if self.shown:
@@ -200,3 +203,51 @@ async def test_conflict_is_resolved_only_in_a_chosen_direction(start_nodes, acti
         assert nodes.read("b")["main"] == "standby's"
         assert not (await nodes.files.submit(PEER, FileRequest(action, NAME, difference))).error
         assert (nodes.read("a")["main"], nodes.read("b")["main"], await nodes.findings()) == (kept, kept, {})
+
+
+OLD_CA = authority("Shop Root").pem.decode()
+NEW_CA = authority("Shop Root 2", days=3_000).pem.decode()
+
+
+@pytest.mark.parametrize("repair", ["copy", "follow"])
+@on_loop
+async def test_appended_ca_is_reported_until_it_is_copied_or_has_followed(start_nodes, repair):
+    async with start_nodes() as nodes:
+        for node in "ab":
+            nodes.write(node, main=OLD_CA)
+        assert await nodes.findings() == {}
+        nodes.write("a", main=OLD_CA + NEW_CA)
+        (finding,) = (await nodes.findings()).values()
+        assert f"run `kage ready {NAME} --copy {nodes.home}/app/main`" in finding.remedy
+        if repair == "copy":
+            (difference,) = (await nodes.files.submit(PEER, FileRequest("compare", NAME))).differences
+            assert not (await nodes.files.submit(PEER, FileRequest("copy", NAME, difference))).error
+        else:
+            nodes.started_at = time.time()
+            await nodes.poll()
+        assert nodes.read("b")["main"] == OLD_CA + NEW_CA
+        assert await nodes.findings() == {}
+
+
+@on_loop
+async def test_rule_for_certificates_causes_no_false_difference_in_a_mixed_cluster(start_nodes, monkeypatch):
+    async with start_nodes() as nodes:
+        for node in "ab":
+            own = issue(node)
+            nodes.write(node, main=OLD_CA + NEW_CA, old=(own.pem + own.key).decode())
+        current = needs.CERTIFICATE_RULE_VERSION
+        replies = []
+        for version in (current + 1, current, current + 1):  # A higher one makes the peer an older agent.
+            monkeypatch.setattr(needs, "CERTIFICATE_RULE_VERSION", version)
+            assert await nodes.findings() == {}
+            replies.append(await nodes.standby.rpc.call(ME, needs.GET_NEEDS, NAME))
+        earlier, corrected, _ = replies
+        assert b"corrections" not in needs.GET_NEEDS.response.encode(earlier)
+        assert corrected.fingerprints == earlier.fingerprints, "an older standby reads only these"
+        assert [fact.value for fact in earlier.fingerprints[:2]] == [
+            "valid until 2092-06-19",
+            "valid until 2090-04-01",
+        ]
+        monkeypatch.setattr(needs, "CERTIFICATE_RULE_VERSION", current)
+        nodes.write("b", main=OLD_CA)
+        assert list(await nodes.findings()) == ["file-differs"]

@@ -199,7 +199,8 @@ def _choose(
     # A certificate without its key would keep the application from starting.
     withheld = [file for file in selected if _is_pem(file) and file.difference.path not in options.copy]
     return [file for file in selected if file not in withheld], errors + [
-        f"{file.difference.path} was not copied to {file.node}: name a certificate and its key after --copy"
+        f"{file.difference.path} was not copied to {file.node}, because it contains a certificate or a key; "
+        "name it after --copy, and name a server's certificate together with its key"
         for file in withheld
     ]
 

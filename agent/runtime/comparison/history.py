@@ -11,17 +11,12 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import grp
-import hashlib
 import logging
 import math
-import os
-import pwd
-import stat
 import time
 from collections.abc import Callable, Collection, Hashable, Mapping
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,9 +28,10 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.protocol_version import HISTORY_VERSION
 from agent.decoding import decode_json
+from agent.runtime.comparison.file_facts import Detail, FileKind, read_facts
+from agent.runtime.comparison.file_rules import version_digest
 from agent.runtime.comparison.scope import MAX_FILES, Scope, is_distributed
 from agent.runtime.comparison.versions import MISSING, Change, Side, Version, advance, agree, find_change
-from agent.runtime.fingerprint import MAX_HASHED_BYTES
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
 
@@ -311,41 +307,14 @@ def _read_histories(directory: Path) -> dict[HierarchyId, History]:
 def read_files(paths: Collection[str], scope: Scope) -> dict[str, Reading]:
     """Return the state of each path that can be read. This blocks."""
     readings = dict[str, Reading]()
-    describe_ownership = cache(_describe_ownership)
     for path in paths:
         with suppress(OSError):  # The comparison reports an unreadable file.
-            readings[path] = _read_file(Path(path), scope, describe_ownership)
+            readings[path] = _read_file(Path(path), scope)
     return readings
 
 
-def _read_file(path: Path, scope: Scope, describe_ownership: Callable[[int, int], str]) -> Reading:
-    try:
-        status = path.lstat()
-    except (FileNotFoundError, NotADirectoryError):
+def _read_file(path: Path, scope: Scope) -> Reading:
+    facts = read_facts(path, scope, [Detail.OWNED_DIGEST])
+    if facts.kind is FileKind.MISSING:
         return Reading(MISSING, next(parent for parent in path.parents if parent.exists()).stat().st_ctime)
-    if stat.S_ISLNK(status.st_mode):
-        return Reading(hashlib.sha256(os.fsencode(path.readlink())).hexdigest()[:32], status.st_ctime)
-    if not stat.S_ISREG(status.st_mode):
-        return Reading(MISSING, status.st_ctime)
-    settings = scope.settings(str(path))
-    header = f"{describe_ownership(status.st_uid, status.st_gid)} {status.st_mode}\0"
-    digest = hashlib.sha256(header.encode(errors="replace"))
-    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-        if status.st_size > MAX_HASHED_BYTES:
-            digest.update(str(status.st_size).encode())
-        elif settings:
-            digest.update(scope.shared_part(str(path), file.read()))
-        else:
-            hashlib.file_digest(file, lambda: digest)
-        changed_at = os.fstat(file.fileno()).st_ctime
-    return Reading(":".join([*sorted(settings), digest.hexdigest()[:32]]), changed_at)
-
-
-def _describe_ownership(uid: int, gid: int) -> str:
-    user = str(uid)
-    group = str(gid)
-    with suppress(KeyError):
-        user = pwd.getpwuid(uid).pw_name
-    with suppress(KeyError):
-        group = grp.getgrgid(gid).gr_name
-    return f"{user}:{group}"
+    return Reading(version_digest(facts), facts.changed_at)

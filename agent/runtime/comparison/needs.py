@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerRpc, json_of
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.node import Node
+from agent.core.protocol_version import CERTIFICATE_RULE_VERSION
 from agent.decoding import convert
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.runtime.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
@@ -59,6 +61,14 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     superseded: list[str] = msgspec.field(default_factory=list)
     links: list[DeployedLink] = msgspec.field(default_factory=list)
     selinux: str = ""  # the digest of the SELinux settings
+    # `fingerprints` follow the rule of release 0.6.0 for certificates, and these replace those that the
+    # current rule changes. None means that the standby must also use the earlier rule.
+    corrections: list[Fingerprint] | None = None
+
+    def current_fingerprints(self) -> list[Fingerprint]:
+        """Return `fingerprints` with the corrections applied."""
+        corrected = {(fact.about, fact.kind, fact.name): fact for fact in self.corrections or ()}
+        return [corrected.get((fact.about, fact.kind, fact.name), fact) for fact in self.fingerprints]
 
 
 # The request is the name of a hierarchy. Only agents of earlier releases are sent `GET_FINGERPRINTS`.
@@ -166,7 +176,8 @@ class NeedsCollector:
         self._deployments[name] = deployment
         known = {item.name for _, item in items} | set(tree_files or ())
         links = [link for link in deployment.links if link.path not in known]
-        values = await self._facts.fingerprints((item for _, item in items), scope)
+        current = await self._facts.fingerprints((item for _, item in items), scope)
+        values = await self._facts.to_legacy(current)
         for about, item in items:
             if item in values:
                 # The items of a kit that verifies its takeover are known not to move with the service.
@@ -182,7 +193,24 @@ class NeedsCollector:
         lease_ms = extended_lease_ms(self._node, hierarchy)
         superseded = list(map(str, deployment.successors))
         selinux = await self.selinux.compute_digest()
-        return OwnerNeeds(fingerprints, expectations, lease_ms, tree_files, superseded, links, selinux)
+        corrections = self._find_corrections(fingerprints, current)
+        return OwnerNeeds(
+            fingerprints, expectations, lease_ms, tree_files, superseded, links, selinux, corrections
+        )
+
+    def _find_corrections(
+        self, legacy: Sequence[Fingerprint], current: Mapping[Same, str]
+    ) -> list[Fingerprint] | None:
+        """Return the fingerprints that the current rule changes, or None if no peer knows that rule.
+
+        A request does not name its sender, so the reply serves both kinds of standby. An older one ignores
+        the corrections. The reply alone selects the rule, so no change of a version can mix the two.
+        """
+        if all(peer.vocabulary < CERTIFICATE_RULE_VERSION for peer in self._node.state.peers.values()):
+            return None
+        return [
+            replace(fact, value=current[fact.item()]) for fact in legacy if current[fact.item()] != fact.value
+        ]
 
     async def _find_deployment(self, name: HierarchyId, settings: Sequence[str], scope: Scope) -> Deployment:
         """Resolve the links that a hierarchy's units and settings name. May raise OSError."""

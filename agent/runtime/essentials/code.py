@@ -16,9 +16,10 @@ from pathlib import Path
 
 import msgspec
 
+from agent.runtime.comparison.file_facts import MAX_HASHED_BYTES, Detail, read_facts
+from agent.runtime.comparison.file_rules import code_digest
 from agent.runtime.comparison.links import read_settings
 from agent.runtime.comparison.scope import Scope, is_leftover
-from agent.runtime.fingerprint import MAX_HASHED_BYTES
 from agent.system.text import is_nameable
 
 MAX_ENTRIES = 50_000
@@ -150,13 +151,5 @@ def _is_generated(directory: Path, root: str) -> bool:
 def _hash_files(files: Collection[tuple[str, os.stat_result]]) -> dict[str, str]:
     if sum(status.st_size for _, status in files if status.st_size <= MAX_HASHED_BYTES) > MAX_TOTAL_BYTES:
         raise OSError(errno.E2BIG, f"it has more than {MAX_TOTAL_BYTES >> 30} GiB of code")
-    digests = dict[str, str]()
-    for path, status in files:
-        with suppress(FileNotFoundError):
-            if status.st_size > MAX_HASHED_BYTES:
-                digests[path] = f"{status.st_size} bytes"
-            else:
-                # An application may replace its own file with a link or a pipe in the meantime.
-                with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-                    digests[path] = hashlib.file_digest(file, "sha256").hexdigest()[:16]
-    return digests
+    digests = {path: code_digest(read_facts(path, details=[Detail.SHARED_DIGEST])) for path, _ in files}
+    return {path: digest for path, digest in digests.items() if digest is not None}

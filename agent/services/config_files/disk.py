@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 import grp
-import hashlib
 import os
 import pwd
 import re
@@ -20,11 +19,11 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import lru_cache
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from agent.runtime.comparison.file_facts import Detail, FileFacts, FileKind, find_owner_names, read_facts
 from agent.runtime.comparison.scope import Scope
 from agent.services.config_files.messages import MAX_FILE_BYTES, FileContent, FileState
 from agent.system import file_labels
@@ -39,25 +38,33 @@ _write_lock = threading.Lock()  # Every write uses the same temporary name.
 
 def read_file(path: Path, scope: Scope) -> tuple[FileState | None, bytes]:
     """Return the state of a file or None, and up to one byte more than `MAX_FILE_BYTES` of its contents."""
+    details = [Detail.USER, Detail.GROUP, Detail.WHOLE_DIGEST]
+    if scope.settings(str(path)):
+        details.append(Detail.SHARED_DIGEST)
     try:
         with _open_directory(path.parent) as directory:
-            status = os.lstat(path.name, dir_fd=directory)
-            if stat.S_ISLNK(status.st_mode):
-                return replace(_ownership(status), link=os.readlink(path.name, dir_fd=directory), mode=0), b""
-            if not stat.S_ISREG(status.st_mode):
-                return None, b""
-            descriptor = os.open(path.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
+            facts = read_facts(path, scope, details, directory=directory)
     except (FileNotFoundError, NotADirectoryError):
         return None, b""
-    with os.fdopen(descriptor, "rb") as file:
-        content, state = file.read(MAX_FILE_BYTES + 1), _ownership(os.fstat(descriptor))
-        hashed = hashlib.sha256(content)
-        if len(content) > MAX_FILE_BYTES:
-            hashlib.file_digest(file, lambda: hashed)
-    shared = digest = hashed.hexdigest()
-    if len(content) <= MAX_FILE_BYTES and scope.settings(str(path)):
-        shared = hashlib.sha256(scope.shared_part(str(path), content)).hexdigest()
-    return replace(state, digest=digest, shared_digest=shared, is_pem=bool(_PEM.search(content))), content
+    return describe_file(facts), facts.head[: MAX_FILE_BYTES + 1]
+
+
+def describe_file(facts: FileFacts) -> FileState | None:
+    """Return the state that a copy compares and transfers, or None unless the path is a file or a link."""
+    if facts.kind not in {FileKind.REGULAR, FileKind.LINK}:
+        return None
+    state = FileState(user=facts.details[Detail.USER], group=facts.details[Detail.GROUP], link=facts.link)
+    if facts.kind is FileKind.LINK:
+        return state
+    digest = facts.details[Detail.WHOLE_DIGEST]
+    can_merge = facts.settings and len(facts.head) <= MAX_FILE_BYTES
+    return replace(
+        state,
+        digest=digest,
+        shared_digest=facts.details[Detail.SHARED_DIGEST] if can_merge else digest,
+        mode=stat.S_IMODE(facts.mode),
+        is_pem=bool(_PEM.search(facts.head, 0, MAX_FILE_BYTES + 1)),
+    )
 
 
 def read_content(path: Path, scope: Scope) -> FileContent:
@@ -202,19 +209,8 @@ def _open_directory(path: Path) -> Iterator[int]:
 
 
 def _ownership(status: os.stat_result) -> FileState:
-    user, group = _names(status.st_uid, status.st_gid, int(time.monotonic()))
+    user, group = find_owner_names(status)
     return FileState(user=user, group=group, mode=stat.S_IMODE(status.st_mode))
-
-
-@lru_cache(maxsize=32)
-def _names(uid: int, gid: int, _second: int) -> tuple[str, str]:
-    """Return the names of a user and a group. The last argument limits the age of a cached result."""
-    user, group = str(uid), str(gid)
-    with suppress(KeyError):
-        user = pwd.getpwuid(uid).pw_name
-    with suppress(KeyError):
-        group = grp.getgrgid(gid).gr_name
-    return user, group
 
 
 def _numeric_ids(state: FileState) -> tuple[int, int]:

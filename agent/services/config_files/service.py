@@ -22,13 +22,13 @@ from agent.core.phrases import message
 from agent.core.protocol_version import COMPARISON_VERSION, HISTORY_VERSION, SURVEY_VERSION
 from agent.executor.data_placement import resolve
 from agent.i18n import in_english
+from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.directions import describe_cause, describe_commands
 from agent.runtime.comparison.discovery import discover
 from agent.runtime.comparison.scope import TREE, Scope, is_distributed, selects
 from agent.runtime.comparison.versions import Change
 from agent.runtime.context import ServiceContext
 from agent.runtime.fingerprint import HostFacts
-from agent.runtime.readiness import Readiness
 from agent.services.config_files import disk, images, survey
 from agent.services.config_files.descriptions import describe_error
 from agent.services.config_files.messages import (
@@ -65,8 +65,8 @@ PUT_CONTENT = Method("file-return", json_of(ReturnedFile), json_of(FileReport), 
 class ConfigFiles:
     """The owner's and the standby's parts in comparing and copying files."""
 
-    def __init__(self, context: ServiceContext, readiness: Readiness) -> None:
-        self._context, self._readiness, self._disk = context, readiness, DiskRunner(DISK_TIMEOUT_S)
+    def __init__(self, context: ServiceContext, readiness: ApplicationFiles) -> None:
+        self._context, self._files, self._disk = context, readiness, DiskRunner(DISK_TIMEOUT_S)
         self._facts = HostFacts(readiness.run_command)
         self._offered = dict[str, set[str]]()  # the files of the latest manifest, by hierarchy
         self.surveyor = Surveyor(context, readiness)
@@ -143,11 +143,11 @@ class ConfigFiles:
     async def _compare(self, name: HierarchyId) -> FileReport:
         owner, _ = basis = self._basis(name)
         manifest = await self.search.fetch_manifest(owner, name, GET_MANIFEST)
-        scope = self._readiness.scope(name)
+        scope = self._files.scope(name)
         if manifest.error:
             return FileReport(error=f"{owner}: {manifest.error}")
         found = await self._disk.run(lambda: _find_differences(manifest, scope))
-        upgraded = await self._readiness.upgrades.explain(owner, [difference.path for difference in found])
+        upgraded = await self._files.upgrades.explain(owner, [difference.path for difference in found])
         differences = [difference for difference in found if difference.path not in upgraded]
         surveyed, omissions = await self.surveyor.compare(name, owner, manifest, found)
         self._compared[name] = basis, [*differences, *surveyed]
@@ -159,7 +159,7 @@ class ConfigFiles:
             for item, value in (await self._facts.fingerprints(theirs)).items()
             if value != theirs[item]
         ]
-        notes += await images.describe_differences(self._readiness.run_command, manifest.images)
+        notes += await images.describe_differences(self._files.run_command, manifest.images)
         return FileReport(
             differences=differences,
             notes=[*notes, *omissions, *manifest.notes],
@@ -174,7 +174,7 @@ class ConfigFiles:
         paths = [*(difference.path for difference in found), *manifest.files]
         states = None if found else frozenset(manifest.files.items())
         try:
-            verdicts = await self._readiness.history.compare_if_new(
+            verdicts = await self._files.history.compare_if_new(
                 owner, name, paths, caller="manifest", states=states
             )
         except (OSError, PeerUnavailableError):
@@ -189,7 +189,7 @@ class ConfigFiles:
         return current[0]
 
     async def _pull(self, name: HierarchyId, difference: Difference, action: str) -> FileReport:
-        context, path, scope = self._context, difference.path, self._readiness.scope(name)
+        context, path, scope = self._context, difference.path, self._files.scope(name)
         owner = self._require_compared(name, difference)
         _require_whole_file(difference)
         source = await context.rpc.call(owner, GET_CONTENT, (name, path))
@@ -210,7 +210,7 @@ class ConfigFiles:
 
     async def _require_unchanged(self, owner: NodeId, name: HierarchyId, path: str) -> None:
         """Raise ValueError if a copy would discard a change that the operator may want to keep."""
-        verdict = (await self._readiness.history.compare(owner, name, [path], is_complete=False)).get(path)
+        verdict = (await self._files.history.compare(owner, name, [path], is_complete=False)).get(path)
         if verdict is not None and verdict.change.needs_override:
             standby = self._context.me
             cause = in_english(describe_cause(verdict.change, owner, standby) or "")
@@ -226,13 +226,13 @@ class ConfigFiles:
         text = message("file-copied", item=difference.path, owner=node, backup=backup or "-")
         context.emit(Kind.COMMAND, Severity.INFO, text)
         if "/systemd/system/" in difference.path:
-            await self._readiness.run_command("systemctl", "daemon-reload")
+            await self._files.run_command("systemctl", "daemon-reload")
         return FileReport(backup=backup)
 
     async def _record_copy(self, owner: NodeId, name: HierarchyId, path: str) -> None:
         with suppress(OSError, PeerUnavailableError):  # The next check also records the agreement.
-            await self._readiness.history.compare(owner, name, [path], is_complete=False)
-        self._readiness.check_soon(name)
+            await self._files.history.compare(owner, name, [path], is_complete=False)
+        self._files.check_soon(name)
 
     async def _push(self, name: HierarchyId, difference: Difference) -> FileReport:
         """Have the owner replace its file with this standby's."""
@@ -258,15 +258,15 @@ class ConfigFiles:
             if reverse.on_standby is not None and path not in self._offered.get(name, ()):
                 return FileReport(error=_CHANGED)
             await self._require_copyable(path, returned.source.package)
-            return await self._replace(reverse, returned.source, self._readiness.scope(name), returned.node)
+            return await self._replace(reverse, returned.source, self._files.scope(name), returned.node)
         except _ERRORS as error:
             return FileReport(error=describe_error(error))
 
     async def _require_copyable(self, path: str, package: str) -> None:
         if package and is_distributed(path):
             raise ValueError(f"install the owner's version of the package {package} instead")
-        await self._readiness.packages.refresh()
-        if package and package not in await self._readiness.packages.installed():
+        await self._files.packages.refresh()
+        if package and package not in await self._files.packages.installed():
             raise ValueError(f"install the package {package} first")
 
     async def _handle_manifest_request(self, name: str) -> Manifest:
@@ -290,14 +290,15 @@ class ConfigFiles:
 
     async def _build_manifest(self, name: HierarchyId) -> Manifest:
         self._require_ownership(name)
-        readiness, config, scope = self._readiness, self._context.config, self._readiness.scope(name)
+        config = self._context.config
+        scope = self._files.scope(name)
         resources = [
             item for spec in config.cluster.hierarchies if spec.name == name for item in spec.resources
         ]
         managed = [thing.name.partition(" ") for resource in resources for thing in resource.touches]
         units = [unit for kind, _, unit in managed if kind == "unit"]
-        application = await discover(readiness.run_command, readiness.packages, units, scope)
-        items = await readiness.compared_items(name)
+        application = await discover(self._files.run_command, self._files.packages, units, scope)
+        items = await self._files.compared_items(name)
         accounts = await self._facts.fingerprints(item for item in application.accounts if item not in items)
         listed = config.compare.get(name, ())
         # The readiness check ignores a directory without the wildcard, and a drop-in that the owner lacks.
@@ -312,9 +313,9 @@ class ConfigFiles:
             ],
         )
         files = await self._disk.run(lambda: _read_states(manifest, scope))
-        used = [*map(str, readiness.needs.current_uses(name)), *application.in_use]
-        used += map(str, await readiness.host.code_entries(name) if units else ())
-        named_images, notes = await images.find_images(readiness.run_command, application.commands)
+        used = [*map(str, self._files.needs.current_uses(name)), *application.in_use]
+        used += map(str, await self._files.host.code_entries(name) if units else ())
+        named_images, notes = await images.find_images(self._files.run_command, application.commands)
         notes += await self.surveyor.find_host_named_data(name, scope)
         taken = await self.surveyor.take(used, scope)
         return replace(manifest, files=files, survey=taken, notes=notes, images=named_images)
@@ -330,7 +331,7 @@ class ConfigFiles:
             return FileContent(error=describe_error(error))
 
     async def _read_with_package(self, name: str, path: str) -> FileContent:
-        scope, owners = self._readiness.scope(name), await self._readiness.packages.owners([path])
+        scope, owners = self._files.scope(name), await self._files.packages.owners([path])
         content = await self._disk.run(lambda: disk.read_content(Path(path), scope))
         return replace(content, package=owners.get(path, ""))
 

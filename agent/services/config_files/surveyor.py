@@ -12,11 +12,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.core.ids import HierarchyId, NodeId
+from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.host_names import HostNamedData
 from agent.runtime.comparison.scope import Scope, selects
 from agent.runtime.comparison.usage import is_required
 from agent.runtime.context import ServiceContext
-from agent.runtime.readiness import Readiness
 from agent.services.config_files import survey
 from agent.services.config_files.descriptions import describe_error
 from agent.services.config_files.messages import (
@@ -37,9 +37,9 @@ _walks: ContextVar[survey.Walks | None] = ContextVar("walks", default=None)
 class Surveyor:
     """The owner's and the standby's parts in the survey."""
 
-    def __init__(self, context: ServiceContext, readiness: Readiness) -> None:
+    def __init__(self, context: ServiceContext, readiness: ApplicationFiles) -> None:
         self._context = context
-        self._readiness = readiness
+        self._files = readiness
         self._disk = DiskRunner(DISK_TIMEOUT_S)
         self._shared = dict[str, survey.Walks]()  # by the ID of a search
 
@@ -72,7 +72,7 @@ class Surveyor:
         """Return the differences beyond the manifest's own files, and notes on what was not compared."""
         if (theirs := manifest.survey) is None:
             return [], [describe_earlier_release(owner)]
-        ours = await self.take(theirs.entries, self._readiness.scope(name))
+        ours = await self.take(theirs.entries, self._files.scope(name))
         known = {*manifest.files, *(difference.path for difference in found)}
         required = list(filter(is_required, self._context.config.uses.get(name, ())))
 
@@ -82,7 +82,7 @@ class Surveyor:
             return sorted(marked, key=lambda item: not item.is_checked)
 
         surveyed = await asyncio.to_thread(compare)
-        upgraded = await self._readiness.upgrades.explain(
+        upgraded = await self._files.upgrades.explain(
             owner, [item.path for item in surveyed[: survey.MAX_DIFFERENCES]]
         )
         surveyed = [item for item in surveyed if item.path not in upgraded]
@@ -97,7 +97,7 @@ class Surveyor:
 
     async def find_host_named_data(self, name: HierarchyId, scope: Scope) -> list[str]:
         """Return a note if the top of a hierarchy's storage has data that is named after this host."""
-        roots = self._readiness.storage_roots(name)
+        roots = self._files.storage_roots(name)
         try:
             return await self._disk.run(
                 lambda: HostNamedData(roots, MAX_SEARCHED_ENTRIES, scope.accepts).describe()

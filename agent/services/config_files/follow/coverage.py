@@ -21,6 +21,7 @@ from typing import NamedTuple
 from agent.core.ids import Tag
 from agent.executor.data_placement import links_of
 from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide, selects
+from agent.runtime.comparison.server_certificates import without_pem_blocks
 from agent.runtime.fingerprint import is_credential
 from agent.services.config_files import disk
 from agent.services.config_files.messages import MAX_FILE_BYTES
@@ -114,7 +115,8 @@ def survey(sources: Sources, scope: Scope) -> Coverage:
         is_copyable = state and len(content) <= MAX_FILE_BYTES and (path in named or not state.is_pem)
         is_compiled = any(os.path.lexists(path + suffix) for suffix in _COMPILED)
         if state and is_copyable and not is_compiled and _is_own(path, sources, is_pem=state.is_pem):
-            mentions[path] = set() if state.is_pem or b"\0" in content else find_paths(content)
+            settings = without_pem_blocks(content) if state.is_pem else content
+            mentions[path] = set() if b"\0" in content else find_paths(settings)
     referenced = _find_referenced({path for paths in mentions.values() for path in paths})
     needed = {*candidates, *scope.expand([*sources.used, *referenced])}
     needed.update(

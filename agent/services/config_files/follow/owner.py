@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.core.ids import HierarchyId, Tag
+from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.discovery import discover
 from agent.runtime.comparison.history import read_files
 from agent.runtime.comparison.scope import TREE, Scope
 from agent.runtime.comparison.usage import is_required
 from agent.runtime.context import ServiceContext
-from agent.runtime.readiness import Readiness
 from agent.services.config_files import disk
 from agent.services.config_files.descriptions import describe_error
 from agent.services.config_files.follow import bindings, coverage
@@ -54,9 +54,9 @@ class _Cached(NamedTuple):
 class SettingsOwner:
     """Answers the standbys of the hierarchies that this node owns."""
 
-    def __init__(self, context: ServiceContext, readiness: Readiness, prover: Prover) -> None:
+    def __init__(self, context: ServiceContext, readiness: ApplicationFiles, prover: Prover) -> None:
         self._context = context
-        self._readiness = readiness
+        self._files = readiness
         self._prover = prover
         self._disk = DiskRunner(DISK_TIMEOUT_S)
         self._cache = dict[HierarchyId, _Cached]()
@@ -85,8 +85,8 @@ class SettingsOwner:
                 current = await self._survey(name)
                 if current.token == query.token:
                     return Listing(token=current.token)
-                scope = self._readiness.scope(name)
-                recorded = await self._readiness.history.versions(name)
+                scope = self._files.scope(name)
+                recorded = await self._files.history.versions(name)
                 deleted = await self._disk.run(lambda: current.select_deleted(recorded, scope))
         except QUERY_ERRORS as error:
             return Listing(error=describe_error(error))
@@ -102,7 +102,7 @@ class SettingsOwner:
         )
         if cached is not None and is_valid and await self._disk.run(cached.coverage.is_current):
             return cached.coverage
-        scope = self._readiness.scope(name)
+        scope = self._files.scope(name)
         sources = await self._find_sources(name, scope)
         current = await self._disk.run(lambda: coverage.survey(sources, scope))
         await self._disk.run(lambda: self._find_placements(current.covered))  # An early bound is a close one.
@@ -127,8 +127,8 @@ class SettingsOwner:
                 readers += await self._find_readers(resource.tag, units[0], scope)
             elif config.resources[resource.tag].kit in _DATABASE_KITS:
                 readers.append(Reader(resource.tag, "", (), is_daemon=True))
-        items = await self._readiness.compared_items(name)
-        used = list(filter(is_required, self._readiness.needs.current_uses(name)))
+        items = await self._files.compared_items(name)
+        used = list(filter(is_required, self._files.needs.current_uses(name)))
         files = [Path(item.name) for item in items if item.kind == "file"]
         settings = [file for file in files if file.is_relative_to(coverage.ETC)]  # The others may be code.
         named = config.compare.get(name, ())
@@ -142,12 +142,12 @@ class SettingsOwner:
 
     async def _find_readers(self, tag: Tag, unit: str, scope: Scope) -> list[Reader]:
         """Return a unit and the services that it groups or triggers, each with its own files."""
-        run = self._readiness.run_command
+        run = self._files.run_command
         status = await query_unit(run, unit)
         readers = list[Reader]()
         for name in (*status.members, *status.activates, unit):
             own = status if name == unit else await query_unit(run, name)
-            entries = (await discover(run, self._readiness.packages, [name], scope)).entries
+            entries = (await discover(run, self._files.packages, [name], scope)).entries
             if name == unit:
                 entries = [entry for entry in entries if not any(entry in other.entries for other in readers)]
             is_daemon = name.endswith(".service") and own.active == "active" and not own.is_wrapper
@@ -170,10 +170,10 @@ class SettingsOwner:
             return Proof(error=describe_error(error))
 
     async def _prove(self, query: Query, current: Coverage) -> Proof:
-        scope = self._readiness.scope(query.hierarchy)
+        scope = self._files.scope(query.hierarchy)
         readings = await self._disk.run(lambda: read_files(query.paths, scope))
         # The directory of a deleted file may have changed again since the deletion was recorded.
-        recorded = await self._readiness.history.versions(query.hierarchy)
+        recorded = await self._files.history.versions(query.hierarchy)
         deletions = {path: version.changed_at for path, version in recorded.items() if not version.digest}
         changed_at = {
             path: reading.changed_at if reading.digest else deletions.get(path) or reading.changed_at
@@ -191,7 +191,7 @@ class SettingsOwner:
             addresses=await self._disk.run(lambda: bindings.find_addresses(pids, managed)),
             host_name=socket.gethostname().partition(".")[0],
             users=await self._disk.run(lambda: bindings.find_users(pids)),
-            packages=await self._prover.find_versions(self._readiness.packages, current),
+            packages=await self._prover.find_versions(self._files.packages, current),
             prerequisites=await self._disk.run(lambda: coverage.find_prerequisites(named, scope)),
         )
 
@@ -200,7 +200,7 @@ class SettingsOwner:
         cached = self._cache.get(query.hierarchy)
         if cached is None or len(query.paths) != 1 or query.paths[0] not in cached.coverage.covered:
             return FileContent(error="the file is not covered")
-        scope = self._readiness.scope(query.hierarchy)
+        scope = self._files.scope(query.hierarchy)
         try:
             return await self._disk.run(lambda: disk.read_content(Path(query.paths[0]), scope))
         except OSError as error:

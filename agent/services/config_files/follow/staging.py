@@ -29,11 +29,11 @@ from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.phrases import message
 from agent.decoding import decode_json
 from agent.executor.data_placement import resolve
+from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.history import Verdict, read_files
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.versions import Version
 from agent.runtime.context import ServiceContext
-from agent.runtime.readiness import Readiness
 from agent.services.config_files import disk
 from agent.services.config_files.messages import FileContent, FileState, copy_rank
 from agent.system.atomic_file import replace_file
@@ -199,9 +199,9 @@ def _require_installable(path: Path, source: FileContent, sources: Mapping[str, 
 class StagedSets:
     """Installs the sets of all hierarchies on this node."""
 
-    def __init__(self, context: ServiceContext, readiness: Readiness) -> None:
+    def __init__(self, context: ServiceContext, readiness: ApplicationFiles) -> None:
         self._context = context
-        self._readiness = readiness
+        self._files = readiness
         self._preparer = DiskRunner(PREPARE_TIMEOUT_S)
         self._installer = DiskRunner(COMPLETE_TIMEOUT_S)  # A start never waits behind a preparation.
         self._lock = asyncio.Lock()
@@ -262,8 +262,8 @@ class StagedSets:
             if (staged := await self._installer.run(journal.complete)) is not None:
                 paths = [file.path for file in staged.files]
                 if any("/systemd/system/" in path for path in paths):
-                    await self._readiness.run_command("systemctl", "daemon-reload")
-                await self._readiness.history.adopt(name, {file.path: file.version for file in staged.files})
+                    await self._files.run_command("systemctl", "daemon-reload")
+                await self._files.history.adopt(name, {file.path: file.version for file in staged.files})
                 text = message(
                     "settings-copied",
                     hierarchy=name,
@@ -273,12 +273,12 @@ class StagedSets:
                 )
                 self._context.emit(Kind.SETTINGS_COPIED, Severity.INFO, text)
                 await self._installer.run(journal.finish)
-                self._readiness.check_soon(name)
+                self._files.check_soon(name)
             self._complete.add(name)
             self._waived.discard(name)
 
     def _journal(self, name: HierarchyId) -> Journal:
-        return Journal(self._context.state_dir, name, self._readiness.scope(name))
+        return Journal(self._context.state_dir, name, self._files.scope(name))
 
 
 def list_paths(paths: Sequence[str]) -> str:

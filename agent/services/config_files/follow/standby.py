@@ -23,12 +23,12 @@ from agent.core.effects import Kind
 from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import Phrase, message
+from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.differences import Held
 from agent.runtime.comparison.history import Verdict
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.versions import MISSING, Change
 from agent.runtime.context import ServiceContext
-from agent.runtime.readiness import Readiness
 from agent.services.config_files import disk
 from agent.services.config_files.descriptions import describe_error
 from agent.services.config_files.follow import bindings, plan
@@ -84,9 +84,9 @@ class _OutdatedError(Exception):
 class SettingsFollower:
     """Keeps this standby's settings like the owner's, for each hierarchy with `follow`."""
 
-    def __init__(self, context: ServiceContext, readiness: Readiness, staging: StagedSets) -> None:
+    def __init__(self, context: ServiceContext, readiness: ApplicationFiles, staging: StagedSets) -> None:
         self._context = context
-        self._readiness = readiness
+        self._files = readiness
         self._staging = staging
         self._disk = DiskRunner(DISK_TIMEOUT_S)
         self._rounds = dict[HierarchyId, _Round]()
@@ -197,7 +197,7 @@ class SettingsFollower:
     ) -> tuple[_Obstacle | None, list[str]]:
         """Copy the owner's changes. Return the obstacle that has prevented it, and the files concerned."""
         paths = [*listing.covered, *listing.needed]
-        verdicts = await self._readiness.history.compare(owner, name, paths)
+        verdicts = await self._files.history.compare(owner, name, paths)
         changes = {path: verdict.change for path, verdict in verdicts.items()}
         copies, conflicts, uncovered = plan.choose(changes, set(listing.covered), set(listing.needed))
         changed = sorted(path for path in {*paths} if changes.get(path) is Change.OWNER)
@@ -219,7 +219,7 @@ class SettingsFollower:
         if obstacle := await self._find_obstacle(owner, query, proof):
             return obstacle
         sources = await self._fetch(owner, query, verdicts)
-        scope = self._readiness.scope(name)
+        scope = self._files.scope(name)
         if bound := await self._disk.run(
             lambda: bindings.find_bound_file(sources, proof.addresses, proof.host_name, scope)
         ):
@@ -264,7 +264,7 @@ class SettingsFollower:
             if proof.lacks["id"] == "follow-unchecked":
                 self._awaiting_check.add(query.hierarchy)
             return _Obstacle(proof.lacks, UNPROVED_GRACE_S)
-        packages = self._readiness.packages
+        packages = self._files.packages
         await packages.refresh()
         installed = await packages.installed() if proof.packages else {}
         for package, version in proof.packages.items():
@@ -272,10 +272,10 @@ class SettingsFollower:
                 return _Obstacle(
                     message("follow-package", package=package, version=version), UNPROVED_GRACE_S
                 )
-        code = await self._readiness.essentials.find_differing_code(owner, query.hierarchy)
+        code = await self._files.essentials.find_differing_code(owner, query.hierarchy)
         if uncovered := sorted(set(code).difference(query.paths)):  # The settings were proved with that code.
             return _Obstacle(message("follow-uncovered", items=list_paths(uncovered)))
-        scope = self._readiness.scope(query.hierarchy)
+        scope = self._files.scope(query.hierarchy)
         missing = await self._disk.run(lambda: _find_missing(proof, query.paths, scope))
         if users := await self._disk.run(lambda: bindings.find_missing_users(proof.users)):
             return _Obstacle(message("follow-user", items=list_paths(users)))
@@ -284,19 +284,19 @@ class SettingsFollower:
     def _report(self, name: HierarchyId, obstacle: _Obstacle | None, paths: Sequence[str] = ()) -> None:
         """Publish the result of a round as a readiness finding, and as a condition after the grace period."""
         context = self._context
-        held = self._readiness.differences.held
+        held = self._files.differences.held
         if obstacle is None:
             self._held_since.pop(name, None)
             context.conditions.clear(Kind.SETTINGS_HELD, name)
             if held.pop(name, None):
-                self._readiness.check_soon(name)
+                self._files.check_soon(name)
             return
         text = message("settings-held", hierarchy=name, node=context.me, why=obstacle.reason)
         held[name] = Held(text, paths, obstacle.remedy)
         now_s = time.monotonic()
         if now_s - self._held_since.setdefault(name, now_s) >= obstacle.grace_s:
             if context.conditions.get(Kind.SETTINGS_HELD, name) is None:
-                self._readiness.check_soon(name)
+                self._files.check_soon(name)
             context.conditions.set(Kind.SETTINGS_HELD, name, text, hierarchy=name)
 
 
