@@ -27,6 +27,7 @@ from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, Run, Same
+from recovery_kits.sdk.output import read_output
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
@@ -98,7 +99,8 @@ class HostFacts:
         if item.kind == "program":
             return await self._program_fingerprint(item.name)
         if item.kind == "locale":
-            installed = map(_normalize_locale, (await self._run("locale", "--all-locales")).split())
+            locales = await read_output(self._run, "locale", "--all-locales")
+            installed = map(_normalize_locale, locales.split())
             return "it installed" if _normalize_locale(item.name) in installed else ABSENT
         if item.kind == "file":
             return await self._in_thread(lambda: _file_fingerprint(item.name, scope))
