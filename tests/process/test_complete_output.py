@@ -19,7 +19,7 @@ from tests.released.checkout import ROOT
 from tests.support.waiting import until
 
 LARGE_BYTES = spool.FILE_BYTES + 100_000
-RUNNER = re.compile(r"(self\.|kit\.)?(_?tools\.)?_?(run|start)(_program)?|[\w.]*\.run_command")
+RUNNER = re.compile(r"(self\.)?_?run(_program)?|[\w.]*(tools\.(run|start)|group\.run|\.run_command)")
 # The modules that use the result of a runner without parsing it.
 UNPARSED = {
     "agent/executor/labelled_processes.py",  # It wraps the runner.
