@@ -57,8 +57,8 @@ from recovery_kits.linux.sockets import port_holders
 
 if TYPE_CHECKING:
     from agent.api.routes.backend import Backend
-    from agent.api.routes.core_commands import CatchUp
     from agent.api.views.services import Services
+    from agent.runtime.planned_moves import CatchUp
     from agent.services.config_files.follow.standby import SettingsFollower
     from agent.services.policy_sampler import PolicySampler
     from agent.services.pools.coordinator import Coordinator

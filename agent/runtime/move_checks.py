@@ -70,7 +70,7 @@ class Row(NamedTuple):
 
 MOVE_CHECKS: dict[MoveCause, Row] = {
     MoveCause.SWITCHOVER: Row(
-        (Check.CATCH_UP, Check.READINESS, Check.OPERATION, Check.OPERATION_AND_STOP, Check.ACCESS_AND_START)
+        (Check.CATCH_UP, Check.READINESS, Check.OPERATION, Check.OPERATION_AND_STOP, Check.OLDER_TARGET)
     ),
     MoveCause.NAMED_SWITCHOVER: Row(
         (Check.OPERATION, Check.CATCH_UP, Check.OPERATION_AND_STOP, Check.ACCESS_AND_START), forced=()

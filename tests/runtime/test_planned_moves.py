@@ -18,6 +18,8 @@ from agent.aws.scheduled_events import Announcement
 from agent.config.toml.host_port import HostPort
 from agent.core.messages import BringInService, Maintain, Maintenance
 from agent.core.policy import reachability
+from agent.core.protocol_version import CURRENT_VERSION
+from agent.runtime import planned_moves, readiness_schedule
 from agent.runtime.client_paths import monitor
 from agent.runtime.client_paths.targets import Target
 from agent.runtime.move_targets import MoveTargets
@@ -26,7 +28,7 @@ from agent.runtime.stop_obstacles import StopObstacles
 from agent.services.config_files.follow.standby import SettingsFollower
 from agent.system.operation_lock import Holder, hold_lock
 from agent.system.operation_record import OperationRecord
-from recovery_kits.contract import Check
+from recovery_kits.contract import Check, Finding
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 
@@ -104,7 +106,7 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "switchover": Case(kage("switchover"), "catch-up readiness stop operation stop access start"),
+    "switchover": Case(kage("switchover"), "catch-up readiness stop operation stop"),
     "named switchover": Case(kage("switchover --node b"), "operation catch-up stop access start"),
     "switchover to owner": Case(kage("switchover --node a"), "operation catch-up", stops=False),
     "forced switchover": Case(kage("switchover --force"), ""),
@@ -257,3 +259,33 @@ def test_return_after_lost_clients_checks_former_owner(calls, monkeypatch) -> No
     monkeypatch.setattr(monitor, "build_probe", lambda _, tools: lambda: probe(tools.node))
     simulate(scenario, seed=1)
     assert checks_between_stops(calls) == "readiness stop stop access start"
+
+
+@pytest.mark.parametrize("command", ["switchover", "switchover --node b"])
+def test_switchover_validates_kits_of_target_once(command, monkeypatch) -> None:
+    validated = list[str]()
+
+    async def validate(kit: VirtualKit) -> list[Finding]:
+        validated.append(kit.tools.node)
+        return []
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml())
+        await asyncio.sleep(1)
+        monkeypatch.setattr(VirtualKit, "validate", validate)
+        assert (await cluster["a"].kage(*command.split())).code == 0
+
+    monkeypatch.setattr(readiness_schedule, "SETTLE_S", 600.0)  # No scheduled check interferes.
+    simulate(scenario, seed=1)
+    assert validated == ["b"]
+
+
+def test_switchover_checks_older_target_after_its_readiness(calls, monkeypatch) -> None:
+    case = CASES["switchover"]
+
+    async def scenario(cluster: VirtualCluster) -> tuple[str, bool]:
+        await prepare(cluster, case, calls)
+        return await observe(cluster, case, calls, monkeypatch)
+
+    monkeypatch.setattr(planned_moves, "READINESS_PROBE_VERSION", CURRENT_VERSION + 1)
+    assert simulate(scenario, seed=1) == (f"{case.checks} access start", True)

@@ -17,17 +17,14 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text, message
 from agent.core.protocol_version import SEQUENCE_VERSION
-from agent.runtime import planned_moves
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import Check, MoveCause
 from agent.runtime.operations.records import OperationRecords
-from agent.runtime.planned_moves import Clearance, PlannedMove
+from agent.runtime.planned_moves import CatchUp, Clearance, PlannedMove
 from agent.runtime.result import Result
 
 # The request is whether the caller starts everything, and the response whether the opposite was cancelled.
 BEGIN_SEQUENCE = Method("begin-sequence", json_of(bool), json_of(bool), 10.0)
-
-CatchUp = planned_moves.CatchUp
 
 
 class CoreCommands:
