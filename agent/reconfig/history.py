@@ -30,7 +30,7 @@ from agent.reconfig.protocol import Lineage, has_same_text, merge_ancestors, ver
 from agent.runtime.result import Rejection
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
-from agent.system.documents import FileState, read_document, set_aside
+from agent.system.documents import DocumentState, read_document, set_aside
 from agent.system.stores import StoreKind
 
 HISTORY_FILE = "configurations.json"  # the version history, in the state directory
@@ -78,7 +78,7 @@ class Versions:
     def load(self) -> None:
         """Read the version history from disk. If the file is unusable, rename it and start empty."""
         document = read_document(StoreKind.CONFIG_HISTORY, self.path, list[Version])
-        if document.state is FileState.UNKNOWN_FORMAT:  # The first save would follow immediately.
+        if document.state is DocumentState.UNKNOWN_FORMAT:  # The first save would follow immediately.
             set_aside(document)
         document.require_replaceable()
         self._all = document.content or []

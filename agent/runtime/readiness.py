@@ -178,7 +178,7 @@ class Readiness:
         self.known = KnownShortfalls(node, rpc)
         self.records = ReadinessRecords(node, self.known, state_dir=state_dir, feed=feed, emit=emit)
         self.service = ServiceRecords(
-            node, rpc, state_dir=state_dir, config_digest=config_digest, on_cleared=self.check_soon
+            node, rpc, state_dir=state_dir, config_digest=config_digest, on_cleared=self.check_soon, emit=emit
         )
         rpc.register(CHECK_READINESS, self._handle_check_request)
 

@@ -25,7 +25,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.phrases import Text, message
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
-from agent.system.documents import Document, FileState, read_document
+from agent.system.documents import Document, DocumentState, read_document
 from agent.system.stores import StoreKind
 
 READ_TIMEOUT_S = 3_600.0  # A read is repeated after this time, but only once its thread has returned.
@@ -137,7 +137,7 @@ class DocumentFile(Generic[T]):
             self._stored = content
 
     def _report(self, document: Document[T]) -> None:
-        if self._emit is None or document.state not in {FileState.DAMAGED, FileState.UNREADABLE}:
+        if self._emit is None or document.state not in {DocumentState.DAMAGED, DocumentState.UNREADABLE}:
             return
         path = str(self.path)
         if document.set_aside_as is None:

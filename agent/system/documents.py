@@ -30,7 +30,7 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
-class FileState(Enum):
+class DocumentState(Enum):
     """The result of an attempt to read a document."""
 
     VALID = auto()
@@ -49,7 +49,7 @@ class Document(Generic[T]):
     """What is known about a stored file. It has a content only if it is valid."""
 
     path: Path
-    state: FileState
+    state: DocumentState
     content: T | None = None
     error: OSError | ValueError | msgspec.DecodeError | None = None
     set_aside_as: Path | None = None
@@ -64,7 +64,7 @@ class Document(Generic[T]):
     @property
     def is_replaceable(self) -> bool:
         """Return whether a write to the path would destroy nothing that is unread."""
-        return self.state is not FileState.UNREADABLE or self.set_aside_as is not None
+        return self.state is not DocumentState.UNREADABLE or self.set_aside_as is not None
 
     def require_replaceable(self) -> None:
         """Raise the OSError of the read if the unread file is still in place."""
@@ -76,19 +76,19 @@ def inspect_document(path: Path, schema: type[T], *, max_bytes: int | None = Non
     """Read a document on behalf of a program that does not own it. Nothing is raised, logged or renamed."""
     try:
         data = _read_with_retries(path, max_bytes)
-    except (FileNotFoundError, NotADirectoryError):
-        return Document(path, FileState.MISSING)
+    except FileNotFoundError:
+        return Document(path, DocumentState.MISSING)
     except OSError as error:
-        return Document(path, FileState.UNREADABLE, error=error)
+        return Document(path, DocumentState.UNREADABLE, error=error)
     try:
         text = data.decode()  # msgspec does not validate the parts that it skips.
         try:
-            return Document(path, FileState.VALID, decode_json(text, type=schema))
+            return Document(path, DocumentState.VALID, decode_json(text, type=schema))
         except msgspec.ValidationError as error:
             decode_json(text, type=msgspec.Raw)  # A syntax error may follow the unexpected value.
-            return Document(path, FileState.UNKNOWN_FORMAT, error=error)
+            return Document(path, DocumentState.UNKNOWN_FORMAT, error=error)
     except (UnicodeDecodeError, msgspec.DecodeError) as error:
-        return Document(path, FileState.DAMAGED, error=error)
+        return Document(path, DocumentState.DAMAGED, error=error)
 
 
 def read_document(
@@ -109,7 +109,7 @@ def read_document(
             raise error
     elif store.rule is Rule.REFUSE:
         raise DamagedDocumentError(f"cannot read {path}: {error}") from error
-    if store.rule is Rule.IGNORE or document.state is FileState.UNKNOWN_FORMAT:
+    if store.rule is Rule.IGNORE or document.state is DocumentState.UNKNOWN_FORMAT:
         _warn_once(f"Cannot read {path}, so it counts as empty: {document.cause}")
         return document
     return set_aside(document)

@@ -281,6 +281,17 @@ async def test_start_completes_only_the_committed_set_of_its_own_hierarchy(node,
 
 
 @on_loop
+async def test_damaged_journal_is_set_aside_and_the_set_is_installed_again(node):
+    await node.commit()
+    (journal,) = node.context.state_dir.glob("staged-files/*.committed")
+    journal.write_bytes(b'{"owner": "\xff')
+    await node.staging.before_start("web")
+    assert await node.staging.find_interrupted() == set()
+    await node.poll()
+    assert node.files() == NEW
+
+
+@on_loop
 async def test_catch_up_installs_a_change_and_calls_only_the_available_peers(node):
     node.context.peers = ["a", "c"]
     node.context.rpc.unavailable_reason = {"a": "", "c": "the node is down"}.get

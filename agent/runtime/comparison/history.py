@@ -27,13 +27,14 @@ from agent.comm.rpc import Method, PeerRpc, compressed, json_of
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.protocol_version import HISTORY_VERSION
-from agent.decoding import decode_json
 from agent.runtime.comparison.file_facts import Detail, FileKind, read_facts
 from agent.runtime.comparison.file_rules import version_digest
 from agent.runtime.comparison.scope import MAX_FILES, Scope, is_distributed
 from agent.runtime.comparison.versions import MISSING, Change, Side, Version, advance, agree, find_change
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
+from agent.system.documents import Document, read_document
+from agent.system.stores import StoreKind
 
 DIRECTORY = "file-history"  # in the state directory
 MAX_RECORDS = 2 * MAX_FILES
@@ -84,6 +85,7 @@ class FileHistory:
         self._disk = DiskRunner(DISK_TIMEOUT_S)
         self._lock = asyncio.Lock()
         self._histories: dict[HierarchyId, History] | None = None
+        self._unreadable = set[HierarchyId]()  # those whose file could be neither read nor set aside
         # Each role is whether this node is the owner, and since when.
         self._roles = dict[HierarchyId, tuple[bool, float]]()
         # The start of each period of ownership that has ended since the files were last read.
@@ -245,13 +247,19 @@ class FileHistory:
 
     async def _load(self) -> dict[HierarchyId, History]:
         if self._histories is None:
-            self._histories = await self._disk.run(lambda: _read_histories(self._directory))
+            documents = await self._disk.run(lambda: _read_histories(self._directory))
+            self._unreadable = {name for name, found in documents.items() if not found.is_replaceable}
+            self._histories = {
+                name: found.content for name, found in documents.items() if found.content is not None
+            }
         return self._histories
 
     async def _store(self, name: HierarchyId, history: History) -> None:
         histories = await self._load()
         if histories.get(name) != history:
             histories[name] = history
+            if name in self._unreadable:
+                return
             try:
                 await self._disk.run(lambda: replace_file(self._path(name), msgspec.json.encode(history)))
             except OSError as error:
@@ -294,14 +302,11 @@ def _find_agreements(owner: str, theirs: Mapping[str, Side], ours: Mapping[str, 
     }
 
 
-def _read_histories(directory: Path) -> dict[HierarchyId, History]:
-    histories = dict[HierarchyId, History]()
-    for path in directory.glob("[!.]*.json"):
-        try:
-            histories[HierarchyId(path.stem)] = decode_json(path.read_bytes(), type=History)
-        except (OSError, ValueError, msgspec.DecodeError) as error:
-            _log.warning("Cannot read %s, so the history of these files starts again: %s", path, error)
-    return histories
+def _read_histories(directory: Path) -> dict[HierarchyId, Document[History]]:
+    return {
+        HierarchyId(path.stem): read_document(StoreKind.FILE_HISTORY, path, History)
+        for path in list(directory.glob("[!.]*.json"))
+    }
 
 
 def read_files(paths: Collection[str], scope: Scope) -> dict[str, Reading]:

@@ -19,7 +19,9 @@ from agent.notify import notifier
 from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage
 from agent.runtime.service_records import ServiceRecords
+from agent.system.stores import StoreKind
 from recovery_kits.contract import Unanswered
+from tests.stores.slow_reads import SlowReads
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 
@@ -195,6 +197,26 @@ def test_open_incident_survives_power_cut_that_damages_a_file(pager: Pager, lost
     run(scenario)
     assert set(pager.states) == {"outage/1 open", "outage/1 resolved"}
     assert not pager.open
+
+
+def test_ledger_that_is_read_late_reopens_no_incident(pager: Pager, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await break_everywhere(cluster, pager)
+        hosts = (cluster["a"], cluster["b"])
+        reads = [SlowReads(monkeypatch, host, [StoreKind.INCIDENTS]) for host in hosts]
+        for host in hosts:
+            host.power_off()
+            host.broken.clear()
+            host.boot()
+        await cluster.until(lambda: not pager.open)
+        await asyncio.sleep(QUIET_S)
+        states = pager.states
+        for read in reads:
+            read.release()
+        await asyncio.sleep(2 * QUIET_S)
+        assert pager.states == states
+
+    run(scenario)
 
 
 @pytest.mark.parametrize("returns", [False, True])

@@ -27,7 +27,6 @@ import msgspec
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.phrases import message
-from agent.decoding import decode_json
 from agent.executor.data_placement import resolve
 from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.history import Verdict, read_files
@@ -38,6 +37,8 @@ from agent.services.config_files import disk
 from agent.services.config_files.messages import FileContent, FileState, copy_rank
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner, shielded
+from agent.system.documents import DocumentState, read_document
+from agent.system.stores import StoreKind
 from recovery_kits.contract import CommandFailed
 
 DIRECTORY = "staged-files"  # in the state directory
@@ -47,6 +48,7 @@ MAX_LISTED_PATHS = 10
 START_TIMEOUT_S = 3.0
 PREPARE_TIMEOUT_S = 60.0
 COMPLETE_TIMEOUT_S = 10.0
+_JOURNAL_SUFFIXES = (".prepared", ".committed", ".discarded")
 
 _log = logging.getLogger(__name__)
 
@@ -117,7 +119,9 @@ class Journal:
 
     def commit(self) -> None:
         """Commit the prepared set. Raise ValueError if one of its files has changed."""
-        for file in _read(self._prepared).files:
+        if (staged := _read(self._prepared)) is None:
+            raise FileNotFoundError(errno.ENOENT, "the journal is missing or damaged", str(self._prepared))
+        for file in staged.files:
             if self._state_of(file) != file.before:
                 raise ValueError(f"{file.path} has just been changed on this node")
         disk.rename_file(self._prepared, self._committed.name)
@@ -126,8 +130,9 @@ class Journal:
         """Remove the traces of a set that was not committed."""
         with suppress(FileNotFoundError):  # A commit that has timed out may still run, and must then fail.
             self._prepared.replace(self._discarded)
+        if (staged := _read(self._discarded)) is None:
+            return
         with suppress(FileNotFoundError):
-            staged = _read(self._discarded)
             for file in staged.files:
                 self._remove_staged(file)
             shutil.rmtree(self._backups / Path(staged.backup).name, ignore_errors=True)
@@ -135,9 +140,7 @@ class Journal:
 
     def complete(self) -> StagedSet | None:
         """Install the rest of the committed set, and return the files that now have their new version."""
-        try:
-            staged = _read(self._committed)
-        except FileNotFoundError:
+        if (staged := _read(self._committed)) is None:
             return None
         for file in staged.files:
             path = Path(file.path)
@@ -169,11 +172,13 @@ class Journal:
             disk.remove_file(Path(file.path).with_name(self._staged_name(file)))
 
 
-def _read(path: Path) -> StagedSet:
-    try:
-        return decode_json(path.read_bytes(), type=StagedSet)
-    except (ValueError, msgspec.DecodeError) as error:
-        raise OSError(errno.EINVAL, "the file is damaged; delete it", str(path)) from error
+def _read(path: Path) -> StagedSet | None:
+    """Return a journal, or None if it is missing or lost. A comparison finds the rest of a lost set."""
+    document = read_document(StoreKind.STAGED_SET, path, StagedSet)
+    document.require_replaceable()
+    if document.state is DocumentState.UNKNOWN_FORMAT:
+        raise OSError(errno.EINVAL, "the file has an unknown format; delete it", str(path))
+    return document.content
 
 
 def _is_same(first: FileState | None, second: FileState | None) -> bool:
@@ -226,7 +231,8 @@ class StagedSets:
     async def find_interrupted(self) -> set[HierarchyId]:
         """Return the hierarchies for which an earlier run of the agent has left a journal."""
         directory = self._context.state_dir / DIRECTORY
-        return await self._preparer.run(lambda: {HierarchyId(path.stem) for path in directory.glob("[!.]*")})
+        paths = await self._preparer.run(lambda: list(directory.glob("[!.]*")))
+        return {HierarchyId(path.stem) for path in paths if path.suffix in _JOURNAL_SUFFIXES}
 
     async def discard(self, name: HierarchyId) -> None:
         """Remove the traces of a set that was not committed. May raise OSError."""
