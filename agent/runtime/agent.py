@@ -369,7 +369,6 @@ class Agent:
             fence_checks=lambda: ec2_checks(self.config.fencing_levels, self.me, self._kits.aws.ec2),
             aws=lambda: self.config.aws,
             host_checks=[self.store_check.check],
-            probe_clients=lambda name: self.client_paths.probe_before_move(name),  # noqa: PLW0108 (created later)
             has_new_defaults=lambda name: name in self.config.with_new_defaults,
         )
 

@@ -27,8 +27,7 @@ class Check(Enum):
     ACCESS = auto()  # The target proves its access to AWS.
     START = auto()  # The target's kits find no certain failure.
     ACCESS_AND_START = auto()
-    # This is ACCESS_AND_START, but only for a target whose release does not include it in READINESS.
-    OLDER_TARGET = auto()
+    PROBE = auto()  # The target repeats its client probes, as in START. READINESS has checked the rest.
     OUTAGE = auto()  # AWS neither throttles the target nor fails to respond to it.
     FINDINGS = auto()  # The target has no finding that is marked `Move.NO_SWITCHBACK`.
 
@@ -70,7 +69,7 @@ class Row(NamedTuple):
 
 MOVE_CHECKS: dict[MoveCause, Row] = {
     MoveCause.SWITCHOVER: Row(
-        (Check.CATCH_UP, Check.READINESS, Check.OPERATION, Check.OPERATION_AND_STOP, Check.OLDER_TARGET)
+        (Check.CATCH_UP, Check.READINESS, Check.OPERATION, Check.OPERATION_AND_STOP, Check.PROBE)
     ),
     MoveCause.NAMED_SWITCHOVER: Row(
         (Check.OPERATION, Check.CATCH_UP, Check.OPERATION_AND_STOP, Check.ACCESS_AND_START), forced=()

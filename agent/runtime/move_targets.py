@@ -18,12 +18,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
+from agent.comm.rpc import EMPTY, Method, PeerRpc, PeerUnavailableError, json_of
 from agent.config.model import AwsSetup
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.enums import Phase
@@ -41,6 +42,7 @@ from agent.core.protocol_version import (
     OUTAGE_CHECK_VERSION,
     START_CHECK_VERSION,
     TARGET_CHECK_VERSION,
+    TARGET_PROBE_VERSION,
 )
 from agent.core.state import Activity, PlannedArrival
 from agent.executor.check_runner import CHECK_TIMEOUT_S, MAX_CHECK_S
@@ -73,6 +75,7 @@ class _FailureRequest(msgspec.Struct, frozen=True):
 
 
 CHECK_FAILURES = Method("check-failures", json_of(_FailureRequest), json_of(list[str]), CHECK_TIMEOUT_S + 1.0)
+PROBE_CLIENTS = Method("probe-clients", json_of(HierarchyId), EMPTY, CHECK_FAILURES.timeout_s)
 
 _CAUSES = {
     Cause.MAINTENANCE: MoveCause.MAINTENANCE,
@@ -116,6 +119,7 @@ class MoveTargets:
         rpc.register(CHECK_ACCESS, self._find_problems)
         rpc.register(CHECK_OUTAGE, partial(self._find_problems, only_transient=True))
         rpc.register(CHECK_FAILURES, self._find_failures)
+        rpc.register(PROBE_CLIENTS, probe_clients)
         rpc.register(CHECK_START, self._find_start_problems)
 
     async def rejection(
@@ -132,6 +136,11 @@ class MoveTargets:
         ranked = ranked_nodes(context, name, Cause.OPERATOR, boottime_ms())
         if not (nodes := [node for node in ranked if target in {None, node}]):
             return ""
+        if checks is TargetChecks.PROBE:
+            if self._supports(nodes[0], TARGET_PROBE_VERSION):
+                await self._request_probe(nodes[0], name)
+                return ""
+            checks = TargetChecks.ALL  # An older target probes only as a part of these checks.
         checks_access = TargetChecks.ACCESS in checks
         is_checked = checks_access and self._may_call_aws(context.machines[name].spec)
         is_checked = is_checked and self._supports(nodes[0], TARGET_CHECK_VERSION)
@@ -188,6 +197,14 @@ class MoveTargets:
     def _supports(self, node: NodeId, version: int) -> bool:
         state = self._node.state
         return node == state.me or state.peers[node].vocabulary >= version
+
+    async def _request_probe(self, node: NodeId, name: HierarchyId) -> None:
+        """Let `node` repeat its client probes of a hierarchy. A missing response prevents no move."""
+        if node == self._node.state.me:
+            await self._probe_clients(name)
+        else:
+            with suppress(PeerUnavailableError):
+                await self._rpc.call(node, PROBE_CLIENTS, name)
 
     async def _failures_of(self, node: NodeId, request: _FailureRequest) -> list[str]:
         """Return the reasons why a start on `node` would certainly fail, as far as they are known in time."""

@@ -14,7 +14,6 @@ from typing import NamedTuple, Protocol
 from agent.core.enums import OnShutdown
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
-from agent.core.protocol_version import READINESS_PROBE_VERSION
 from agent.runtime.move_checks import MOVE_CHECKS, Check, MoveCause, Row, checks_for
 from agent.runtime.operations.gate import OperationGate
 from agent.runtime.stop_obstacles import Obstacle, describe_certain
@@ -29,6 +28,7 @@ class TargetChecks(Flag):
 
     ACCESS = auto()  # The target does not prove its access to AWS, for whatever reason.
     FAILURES = auto()  # The start would certainly fail.
+    PROBE = auto()  # The target only repeats its client probes, which FAILURES includes.
     ALL = ACCESS | FAILURES
 
 
@@ -109,7 +109,7 @@ class PlannedMoves:
             Check.ACCESS: lambda: self._ask_targets(row, move, TargetChecks.ACCESS),
             Check.START: lambda: self._ask_targets(row, move, TargetChecks.FAILURES),
             Check.ACCESS_AND_START: lambda: self._ask_targets(row, move, TargetChecks.ALL),
-            Check.OLDER_TARGET: lambda: self._ask_older_target(row, move),
+            Check.PROBE: lambda: self._ask_targets(row, move, TargetChecks.PROBE),
             Check.OUTAGE: lambda: _ask_peer(self.check_outage, move),
             Check.FINDINGS: lambda: _ask_peer(self.check_findings, move),
         }
@@ -129,13 +129,6 @@ class PlannedMoves:
     async def _check_stop(self, move: PlannedMove, *, counts_operations: bool) -> str:
         obstacles = await self._search(move)
         return describe_certain(found for found in obstacles if counts_operations or not found.is_operation)
-
-    async def _ask_older_target(self, row: Row, move: PlannedMove) -> str:
-        """Check a target whose readiness result may be cached, or was not accompanied by a client probe."""
-        node = move.target
-        if node == self.me or (node and self.cluster.protocol_version(node) >= READINESS_PROBE_VERSION):
-            return ""
-        return await self._ask_targets(row, move, TargetChecks.ALL)
 
     def _affected(self, move: PlannedMove) -> list[HierarchyId]:
         """Return the hierarchy of a move, or all hierarchies of its node."""

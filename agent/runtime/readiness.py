@@ -6,7 +6,6 @@ compares it with what it has. Differences are reported before a failover would e
 Invariants:
 - A check changes nothing. Its result only orders the standbys (`agent.core.policy.move_rules`).
 - A check runs on a schedule, and on request. Both find the same problems.
-- A requested check includes all that the target does before a planned move, so a switchover repeats nothing.
 - A standby is never reported as ready if any part of the check was inconclusive.
 - A standby that gets no response from AWS is reported as not ready.
 """
@@ -133,9 +132,7 @@ class Readiness:
         config_digest: Callable[[], str] = str,
         host_checks: Sequence[Callable[[], Awaitable[list[Shortfall]]]] = (),  # apply to all hierarchies
         has_new_defaults: Callable[[HierarchyId], bool] = lambda _name: False,
-        probe_clients: Callable[[HierarchyId], Awaitable[None]] = lambda _name: asyncio.sleep(0),
     ) -> None:
-        self._probe_clients = probe_clients  # See `ClientPathMonitor.probe_before_move`.
         self._has_new_defaults = has_new_defaults
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
         self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
@@ -266,7 +263,7 @@ class Readiness:
         if not specs:
             return []
         with omitting_dry_runs(enabled=not is_requested and self._may_omit_dry_runs(specs)) as omitted:
-            of_host, results, _ = await asyncio.gather(
+            of_host, results = await asyncio.gather(
                 asyncio.gather(*(check() for check in self._host_checks)),
                 asyncio.gather(
                     *(
@@ -274,7 +271,6 @@ class Readiness:
                         for spec in specs
                     )
                 ),
-                asyncio.gather(*(self._probe_clients(spec.name) for spec in specs if is_requested)),
             )
         current = self._update_schedules()
         for spec, (result, reached_owner) in zip(specs, results, strict=True):

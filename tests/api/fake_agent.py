@@ -258,7 +258,7 @@ class FakeAgent:
             target, reason = await move.find_ready()
             if reason:
                 return Clearance(target, Check.READINESS, reason)
-        if self.unready_target and {Check.ACCESS_AND_START, Check.OLDER_TARGET} & set(checks):
+        if self.unready_target and {Check.ACCESS_AND_START, Check.PROBE} & set(checks):
             return Clearance(target, Check.ACCESS_AND_START, self.unready_target)
         return Clearance(target)
 

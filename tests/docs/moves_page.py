@@ -39,7 +39,7 @@ TERMS = {
     Check.ACCESS: ("AWS",),
     Check.START: ("start",),
     Check.ACCESS_AND_START: ("AWS", "start"),
-    Check.OLDER_TARGET: (),  # For a user, this is a part of the readiness check.
+    Check.PROBE: (),  # For a user, this is a part of the readiness check.
     Check.OUTAGE: ("outage",),
     Check.FINDINGS: ("findings",),
 }

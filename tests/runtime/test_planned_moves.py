@@ -19,7 +19,7 @@ from agent.config.toml.host_port import HostPort
 from agent.core.messages import BringInService, Maintain, Maintenance
 from agent.core.policy import reachability
 from agent.core.protocol_version import CURRENT_VERSION
-from agent.runtime import planned_moves, readiness_schedule
+from agent.runtime import move_targets, readiness_schedule
 from agent.runtime.client_paths import monitor
 from agent.runtime.client_paths.targets import Target
 from agent.runtime.move_targets import MoveTargets
@@ -287,5 +287,25 @@ def test_switchover_checks_older_target_after_its_readiness(calls, monkeypatch) 
         await prepare(cluster, case, calls)
         return await observe(cluster, case, calls, monkeypatch)
 
-    monkeypatch.setattr(planned_moves, "READINESS_PROBE_VERSION", CURRENT_VERSION + 1)
+    monkeypatch.setattr(move_targets, "TARGET_PROBE_VERSION", CURRENT_VERSION + 1)
     assert simulate(scenario, seed=1) == (f"{case.checks} access start", True)
+
+
+@pytest.mark.parametrize(
+    ("node", "command", "expected"),
+    [("a", "switchover", ["b"]), ("b", "switchover", ["b"]), ("a", "ready", [])],
+)
+def test_target_repeats_its_client_probes_only_before_a_move(node, command, expected, monkeypatch) -> None:
+    probed = list[str]()
+
+    async def probe_before_move(paths, _name) -> None:
+        probed.append(paths._context.me)
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml())
+        await asyncio.sleep(1)
+        assert (await cluster[node].kage(command)).code == 0
+
+    monkeypatch.setattr(monitor.ClientPathMonitor, "probe_before_move", probe_before_move)
+    simulate(scenario, seed=1)
+    assert probed == expected

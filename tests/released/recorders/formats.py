@@ -153,6 +153,7 @@ FORMATS: dict[str, Any] = {
     "check-outage response": list[str],
     "check-failures request": move_targets._FailureRequest,
     "check-failures response": list[str],
+    "probe-clients request": str,
     "check-start request": str,
     "check-start response": list[str],
     "begin-sequence request": bool,
