@@ -424,3 +424,86 @@ def test_agent_starts_threads_and_processes_only_off_the_event_loop() -> None:
         "agent/services/hosts/system.py",  # This module and the next one spawn in worker threads.
         "recovery_kits/mirror/fine/wrappers.py",
     }
+
+
+@dataclass(frozen=True)
+class Home:
+    """A rule that has one implementation, and the pattern by which a second one is recognized."""
+
+    pattern: str
+    module: str  # The file that implements the rule.
+    others: tuple[str, ...] = ()  # The files in which the pattern serves another purpose.
+
+
+PROCFS = "agent/system/procfs.py"
+UNIT_PROPERTIES = "agent/system/unit_properties.py"
+HOMES = {
+    "hash of a compared file": Home(
+        r"hashlib\.file_digest\(|\.shared_part\(",
+        "agent/runtime/comparison/file_facts.py",
+        others=(
+            "agent/runtime/comparison/packages.py",  # It verifies a package's own checksums.
+            "agent/services/config_files/follow/bindings.py",
+            "agent/cli/common/config_files.py",
+        ),
+    ),
+    "expiry of a compared file": Home(
+        r"\bparse_certificates\(",
+        "agent/runtime/comparison/file_rules.py",
+        others=("agent/system/pem.py", "recovery_kits/haproxy/certificates/pem.py"),
+    ),
+    "checks before a move": Home(
+        r"\bTargetChecks\.|(context|_core)\.(catch_up|check_"
+        r"(target|stop|move|departure|evacuation|successors|operation|outage|findings))\b",
+        "agent/runtime/planned_moves.py",
+        others=("agent/runtime/move_targets.py",),  # It implements the checks of the target.
+    ),
+    "/proc/PID/stat": Home(r"""rpartition\(b?"\) ?"\)|/proc/[^"\n]*/stat\"""", PROCFS),
+    "/proc/PID/comm": Home(
+        r"""[/"]comm"\)|/comm"\)\.read|, "comm\"""",
+        PROCFS,
+        others=("recovery_kits/lb_health/responder.py",),  # It writes its own name.
+    ),
+    "/proc/PID/maps": Home(
+        r'[/"]maps"',
+        PROCFS,
+        others=("recovery_kits/systemd/packages.py",),  # It lets grep read them, because a read can hang.
+    ),
+    "/proc/PID/cmdline": Home(r'[/"]cmdline"', PROCFS),
+    "/proc/locks": Home(r'[/"]locks"', PROCFS),
+    "systemctl show": Home(r'"show",\s+f?"--property', UNIT_PROPERTIES),
+    "commands of a unit": Home(r"path=[(\\[]|path=\)|\{ path=", UNIT_PROPERTIES),
+    "protocol versions": Home(
+        r"(?m)^\w*(_VERSION|SINCE)(: \w+)? = \d",
+        "agent/core/protocol_version.py",
+        # These are the versions of other formats.
+        others=("agent/storage/journal_codec.py", "recovery_kits/mirror/md/bitmap.py"),
+    ),
+    "formats of durations": Home(
+        r"def _?format_(seconds|length|\w+_ms|time_left)\(|:\.0f\} min|divmod\(.*, 60\)",
+        "agent/core/durations.py",
+    ),
+    "command that runs kage": Home(
+        r'def _?kage_command\(|"-m",\s+"agent\.|sys\.flags\.isolated', "agent/system/programs.py"
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def sources() -> dict[str, str]:
+    return {str(path.relative_to(ROOT)): path.read_text() for path in modules(ROOT).values()}
+
+
+@pytest.mark.parametrize("rule", HOMES)
+def test_rule_is_implemented_in_one_module(rule: str, sources: dict[str, str]) -> None:
+    """The readers of stored documents have their own test in tests/stores."""
+    home = HOMES[rule]
+    pattern = re.compile(home.pattern)
+    found = {path for path, source in sources.items() if pattern.search(source)}
+    assert found == {home.module, *home.others}, f"Use {home.module} instead of a second implementation."
+
+
+def test_copying_of_files_does_not_import_the_readiness_check(imports_with_types: list[Import]) -> None:
+    importers = {edge.importer for edge in imports_with_types if edge.target == "agent.runtime.readiness"}
+    assert importers
+    assert [name for name in importers if is_within(name, "agent.services.config_files")] == []

@@ -9,7 +9,7 @@ from agent.runtime.move_checks import MOVE_CHECKS, Check, MoveCause
 HEADER = "| Cause | Checks, in order | If forced |\n|---|---|---|\n"
 CAUSES = {
     MoveCause.SWITCHOVER: "`kage switchover`",
-    MoveCause.NAMED_SWITCHOVER: "`kage switchover` with `--node` or `--force`, and `kage start --node`",
+    MoveCause.NAMED_SWITCHOVER: "`kage switchover` with `--node` or `--force`; `kage start` with `--node`",
     MoveCause.LEAVE: "`kage leave`",
     MoveCause.MAINTENANCE_COMMAND: "`kage maintenance on --move`",
     MoveCause.RESTART: "`kage restart` of a whole hierarchy, and `kage unprotect`",
