@@ -270,6 +270,7 @@ def test_hung_device_does_not_block_feed_calls(machine: WatchdogModel, node_on: 
     for _ in range(1_000):  # This loop would hang if `feed` waited for the device.
         node.watchdog.feed(None)
     assert node.watchdog.feed_error == ""
+    assert not node.watchdog._feeding.done()  # The query for the error has not waited for the device either.
     machine.responsive.set()
     node.watchdog._thread.shutdown()
     assert machine.fed <= 6  # The open, three timeout probes and one write each count as a feed.

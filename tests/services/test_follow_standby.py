@@ -359,3 +359,11 @@ async def test_readiness_check_is_requested_once_when_a_set_is_held_and_once_whe
         await node.poll()
         await node.poll()
         assert (bool(node.held), node.readiness.check_soon.call_count) == (bool(changes), checks)
+
+
+@on_loop
+async def test_start_needs_no_disk_once_the_last_set_is_complete(node, monkeypatch):
+    await node.poll()
+    monkeypatch.setattr(node.staging, "_installer", installer := Mock())
+    await node.staging.complete("app")
+    assert installer.mock_calls == []
