@@ -243,8 +243,8 @@ class Agent:
             machine=platform.machine_id(),
         )
         self.store_check = StoreCheck(me, state_dir, self.conditions)
-        self.readiness = self._make_readiness()
         self.operations = self._make_operations(runtime_dir)
+        self.readiness = self._make_readiness()
         self._obstacles = StopObstacles(
             self.node,
             lambda: self._kits.kits,
@@ -265,6 +265,7 @@ class Agent:
             recorded=self.readiness.records.shortfalls,
             probe_clients=lambda name: self.client_paths.probe_before_move(name),  # noqa: PLW0108 (created later)
             get_moves=lambda: self.context.moves,
+            describe_unread=self.operations.records.describe_unread,
         )
         self.context = self._make_context()
         self._kits.share_timer = TimerStamps(self.context).share
@@ -368,7 +369,7 @@ class Agent:
             check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),
             fence_checks=lambda: ec2_checks(self.config.fencing_levels, self.me, self._kits.aws.ec2),
             aws=lambda: self.config.aws,
-            host_checks=[self.store_check.check],
+            host_checks=[self.store_check.check, self.operations.check_unread],
             has_new_defaults=lambda name: name in self.config.with_new_defaults,
         )
 

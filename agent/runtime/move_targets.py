@@ -106,7 +106,9 @@ class MoveTargets:
         recorded: Callable[[HierarchyId], Sequence[Shortfall]] = lambda _name: (),
         probe_clients: Callable[[HierarchyId], Awaitable[None]] = lambda _name: asyncio.sleep(0),
         get_moves: Callable[[], PlannedMoves] | None = None,
+        describe_unread: Callable[[], str] = lambda: "",
     ) -> None:
+        self._describe_unread = describe_unread  # See `OperationRecords.describe_unread`.
         self._get_moves = get_moves or self._make_moves
         self._failed_trials = failed_trials
         self._recorded = recorded
@@ -228,6 +230,8 @@ class MoveTargets:
         context, cluster, kits = self._node.context, self._node.state.cluster, self._kits()
         if (machine := context.machines.get(name)) is None:
             return []
+        if reason := self._describe_unread():  # Every start would wait.
+            return [reason]
         skipped = () if calls_aws else self._aws_tags(machine.spec)
         specs = (spec for spec in machine.spec.resources if not only_fatal or machine.is_essential(spec))
         tags = [spec.tag for spec in specs if spec.tag not in skipped]

@@ -136,7 +136,7 @@ CHECKS: dict[CheckId, Row] = {
     CheckId.AWS_ACCESS: Row("AWS denies a call of a takeover, or does not respond.", _CERTAIN),
     CheckId.CANNOT_START: Row(
         "A unit is masked, or a unit, `restore` script or OCF agent is missing. No move is refused if a "
-        "dependency may repair that.",
+        "dependency may repair that. The check also fails while the agent is reading `operations.json`.",
         _CERTAIN,
     ),
     CheckId.RESOURCE: Row("`kage check` finds another problem with a resource on the standby.", _FATAL),

@@ -94,6 +94,25 @@ def test_slow_operations_affect_neither_a_running_service_nor_its_stop(monkeypat
     simulate(scenario)
 
 
+def test_planned_move_to_a_node_that_is_still_reading_operations_is_refused(monkeypatch):
+    async def scenario(cluster):
+        await cluster.start(cluster_toml())
+        reads = SlowReads(monkeypatch, cluster["b"], [StoreKind.OPERATIONS])
+        await cluster["b"].restart_agent()
+        await cluster.settle()
+        for command in (("ready",), ("switchover", "app"), ("in-service", "app", "--node", "b")):
+            result = await cluster["a"].kage(*command)
+            assert result.code != 0
+            assert "b is still reading" in result.stdout + result.stderr
+            assert not cluster.happened("stopped")
+        reads.release()
+        await asyncio.sleep(5)
+        assert (await cluster["a"].kage("switchover", "app")).code == 0
+        assert cluster.hosts_running("app-db") == ["b"]
+
+    simulate(scenario)
+
+
 def test_records_of_a_peer_are_merged_with_a_file_that_is_read_late(monkeypatch):
     async def scenario(cluster):
         paths = {name: locate(StoreKind.OPERATIONS, cluster[name].state_dir) for name in "ab"}

@@ -30,9 +30,11 @@ from agent.core.messages import (
 )
 from agent.core.resources.manual_stop import START, STOP
 from agent.runtime.operations.records import OperationRecords
+from agent.runtime.readiness_records import Shortfall
 from agent.runtime.stop_obstacles import Obstacle
 from agent.runtime.view import ClusterView
 from agent.system.operation_record import ADD_DIRECTORY, REQUESTER, UNPROTECT, OperationRecord
+from agent.system.readiness_checks import CheckId
 
 RECHECK_TIMEOUT_S = 2.0
 _ERASING_VERBS = frozenset({"create", "convert"})  # The subcommands that replace the content of a mirror.
@@ -101,6 +103,13 @@ class OperationGate:
             if tag in record.confined and record.is_confining and record.node != self.records.me:
                 return f"only {record.node} has all of its data, because {record.refusal}"
         return ""
+
+    async def check_unread(self) -> list[Shortfall]:
+        """Wait briefly for the stored records, and return a problem if every start would still wait."""
+        await self.records.load()
+        if reason := self.records.describe_unread():
+            return [Shortfall("operations", reason, "check that disk", check=CheckId.CANNOT_START.value)]
+        return []
 
     async def check_change(self, config: Config) -> str:
         """Return the reason why `config` must not be proposed now, or ""."""
