@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from agent.runtime.comparison import file_facts, file_rules
+from agent.runtime.comparison import differences, file_facts, file_rules
 from agent.runtime.comparison.file_facts import Detail, FileFacts, FileKind, read_facts
 from agent.runtime.comparison.history import read_files
+from agent.runtime.comparison.needs import Fingerprint
 from agent.runtime.comparison.scope import TREE, Scope
 from agent.runtime.essentials.code import CodeDigests, CodeTree
 from agent.runtime.fingerprint import ABSENT, HostFacts
@@ -215,3 +216,15 @@ def test_pipe_directory_and_loop_are_not_read(tmp_path):
     (tmp_path / "loop").symlink_to("loop")
     assert read_facts(tmp_path / "pipe", details=list(Detail)).kind is FileKind.OTHER
     assert {fingerprint_item("file", tmp_path / name, Scope()) for name in ("pipe", "loop", ".")} == {ABSENT}
+
+
+@pytest.mark.parametrize(
+    ("owners", "expected"),
+    [
+        ("valid until 2030-01-01 with its key", "something other than a server's certificate"),
+        ("a link to /etc/other.pem", "a regular file"),
+    ],
+)
+def test_difference_says_why_a_file_is_not_compared_by_expiry(owners, expected):
+    fact = Fingerprint(about="web", kind="file", name="/etc/site.pem", value=owners)
+    assert f"differs: {expected}" in differences._mismatch(fact, "contents 0123456789ab", "a").problem

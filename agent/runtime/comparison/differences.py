@@ -25,6 +25,7 @@ from agent.runtime.comparison.directions import (
     describe_commands,
     describe_copy,
 )
+from agent.runtime.comparison.file_rules import CONTENTS, VALID_UNTIL
 from agent.runtime.comparison.history import FileHistory
 from agent.runtime.comparison.needs import (
     COMPARE,
@@ -244,10 +245,10 @@ def _mismatch(fact: Fingerprint, local_value: str, owner: NodeId, hierarchy: str
     remedy = _remedy(fact, local_value, owner)
     if hierarchy and fact.kind in {"file", "listing"} and not is_distributed(fact.name):
         remedy = f"see `kage ready {hierarchy} --diff`, then use --copy or --accept"
-    ours, theirs = (
-        message("compared-contents") if value.startswith("contents ") else value
-        for value in (local_value, fact.value)
-    )
+    values = (local_value, fact.value)
+    is_certificate = any(value.startswith(VALID_UNTIL) for value in values)
+    contents = message("compared-other-pem") if is_certificate else message("compared-contents")
+    ours, theirs = (contents if value.startswith(CONTENTS) else value for value in values)
     if ours == theirs:
         problem = message("shortfall-contents", item=item, owner=owner)
     elif local_value == ABSENT:
