@@ -50,7 +50,8 @@ def test_generated_kit_matches_page_passes_contract_tests_and_runs_actions(tmp_p
     code, said = kage("new", "symlink")
     assert code == 0
     assert said.endswith(f"pip --python /opt/kagemusha/bin/python install --no-deps {made}\n")
-    assert re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL) == [
+    introduction = PAGE.read_text().partition("## Implement the actions")[0]
+    assert re.findall(r"```python\n(.*?)```", introduction, re.DOTALL) == [
         (made / "symlink_kit/__init__.py").read_text()
     ]
     tested = subprocess.run(
