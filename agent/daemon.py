@@ -189,6 +189,8 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.services.pools.coordinator import Coordinator
     from agent.services.scheduled_events import ScheduledEventMonitor
     from agent.services.sign_outs import SignOuts
+    from agent.services.space.gauge import Gauge
+    from agent.services.space.monitor import SpaceMonitor
     from agent.services.topology import TopologyCollector
     from agent.services.what_if import IncidentSimulator
 
@@ -225,6 +227,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         config_files=ConfigFiles(context, agent.readiness.application_files),
         hosts=HostService(context),
         sign_outs=SignOuts(context),
+        space=SpaceMonitor(context, Gauge(agent.run_program, agent.state_dir), lambda: agent.kits),
         topology=TopologyCollector(context, lambda: agent.node.state, agent.machine, lambda: agent.kits),
         planner=IncidentSimulator(context, agent.history.notices_by_node, agent.comm.incarnation),
         drills=Drills(context, DrillRunner(context, faults), DrillStore(context), agent.notices.add),
@@ -456,6 +459,8 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
         restartable("pools", services.pools.run),
         restartable("drills", services.drills.run),
     ]
+    if services.space is not None:
+        jobs.append(restartable("free space", services.space.run))
     if is_worker(agent.me, agent.config) and services.health.sampler is not None:
         jobs.append(restartable("health", services.health.sampler.run))
     # A worker's instances are monitored by the pool coordinator instead, and never move to another node.

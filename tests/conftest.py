@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from tests.released.checkout import ReleaseNotFoundError
-from tests.support import aws_guard, capabilities, ports, reset_guard, suites
+from tests.support import aws_guard, capabilities, host_disks, ports, reset_guard, suites
 from tests.support.logs import LOGS, failure_summary, host_pressure
 
 PR_SET_DUMPABLE = 4  # linux/prctl.h
@@ -36,6 +36,7 @@ os.environ["PATH"] = capabilities.search_path()
 reset_guard.cover()  # Runs before any test, so that even a faulty test cannot reset the host.
 ports.enable_loopback()
 aws_guard.install()
+os.environ.update(host_disks.variables())
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -59,6 +59,8 @@ def _public_texts(report: Any) -> set[str]:
 def _filter(value: Any, field: str, public: AbstractSet[str]) -> Any:
     if field in ("why_phrase", "why_not_phrase", "shortfall_phrases"):
         return _filter_phrase(value, "")
+    if field == "filesystems" and isinstance(value, list):  # A guest is not shown the hosts' mount points.
+        return []
     if isinstance(value, str) and field == "command":
         return _CHECK_URL.sub(HIDDEN, value)
     if isinstance(value, str):

@@ -345,6 +345,8 @@ class Kind(DeclaredEnum):
     CERTIFICATE_EXPIRING = "certificate-expiring", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
     CERTIFICATE_NOTE = "certificate-note", 5, Lasting(Severity.WARNING, health="healthy", on_change=True)
     DATA_OUTDATED = "data-outdated", 6, Lasting(Severity.WARNING, on_owner=True, daily=True)
+    SPACE_LOW = "space-low", 7, Lasting(Severity.WARNING, health="healthy", ends_with="space-ok")
+    SPACE_OK = "space-ok", 7, MOMENTARY
     POOL_CHANGED = "pool-changed", 2, Derived("roll-halted")
     POOL_SHORT = "pool-short", 2, Derived("pool-short")
     WORKER_LOST = "worker-lost", 2, Derived("worker-lost")

@@ -13,7 +13,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -60,6 +59,7 @@ from agent.runtime.readiness_schedule import CheckSchedule
 from agent.runtime.service_records import ServiceRecords
 from agent.runtime.view import running_owner
 from agent.system.blocking import DiskRunner
+from agent.system.free_space import NEARLY_FULL_BYTES, NEARLY_FULL_FRACTION, measure_space
 from agent.system.readiness_checks import Alarm, CheckId, effect_of
 from agent.system.service_view import ServiceView
 from recovery_kits.contract import Finding, Part, Run, VerifiesTakeover
@@ -69,8 +69,9 @@ REQUEST_INTERVAL_S = 1.0  # the minimum time between the starts of two requested
 CERTIFICATE_WARNING_DAYS = 14  # A certificate that expires within this many days is reported.
 PEER_CHECK_TIMEOUT_S = MAX_CHECK_S + 4.0  # the time for a peer to run its checks at an operator's request
 DISK_TIMEOUT_S = 3.0
-MIN_FREE_FRACTION = 0.05  # A disk is nearly full if less than this fraction and less than 1 GiB are free.
-SUFFICIENT_FREE_BYTES = 1 << 30
+# Release 0.6.0 had these limits here.
+MIN_FREE_FRACTION = NEARLY_FULL_FRACTION
+SUFFICIENT_FREE_BYTES = NEARLY_FULL_BYTES
 
 NO_ARBITER = Shortfall(
     "arbiter",
@@ -496,10 +497,11 @@ def _full_disks(*paths: Path) -> Iterator[Shortfall]:
     seen = set[int]()
     for path in sorted(paths):
         try:
-            device, usage = path.stat().st_dev, shutil.disk_usage(path)
+            device = path.stat().st_dev
+            space = measure_space(path)
         except OSError:
             continue
-        if device not in seen and usage.free < min(SUFFICIENT_FREE_BYTES, MIN_FREE_FRACTION * usage.total):
+        if device not in seen and space.is_nearly_full:
             yield _own_shortfall(
                 CheckId.DISK,
                 "disk",

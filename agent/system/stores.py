@@ -47,6 +47,7 @@ class StoreKind(Enum):
     ROUTED_ADDRESSES = Place.STATE, "routed-addresses.json", Rule.SET_ASIDE, "The addresses with VPC routes"
     SIGN_OUTS = Place.STATE, "sign-outs.json", Rule.SET_ASIDE, "The revoked tokens of the console"
     INCIDENTS = Place.STATE, "incidents.json", Rule.SET_ASIDE, "The announced incidents"
+    LOW_SPACE = Place.STATE, "low-space.json", Rule.SET_ASIDE, "The filesystems that are low on space"
     ANNOUNCEMENTS = Place.STATE, "announcements.json", Rule.SET_ASIDE, "The decisions on scheduled events"
     POOLS = Place.STATE, "pools.json", Rule.SET_ASIDE, "The desired state of the pools"
     UPDATE_HOOK = Place.STATE, "errand-*.json", Rule.REFUSE, "The last run of a pool's update program"

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from tests.support import host_disks
 from tests.support.forked import ForkedProcess
 from tests.support.reset_guard import COVER
 
@@ -319,7 +320,7 @@ class Machine:
 
 
 def _environment(extra: Mapping[str, str]) -> dict[str, str]:
-    return {"PATH": PATH, "LANG": "C.UTF-8", "HOME": "/nonexistent", **extra}
+    return {"PATH": PATH, "LANG": "C.UTF-8", "HOME": "/nonexistent", **host_disks.variables(), **extra}
 
 
 def processes(namespace: Path) -> list[int]:

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from agent.i18n import texts
-from agent.runtime import readiness
 from agent.runtime.readiness_records import FILE_NAME
 from agent.runtime.readiness_schedule import REPAIR_INTERVAL_S
+from agent.system import free_space
 from recovery_kits.contract import Finding
 from tests.support.in_process_agent import notices_of_kind
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
@@ -189,8 +189,8 @@ def test_unusable_file_of_results_does_not_affect_agent(content: bytes | None) -
 
 
 def test_reasons_of_a_peer_can_be_shown_in_japanese(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(readiness, "SUFFICIENT_FREE_BYTES", 1 << 62)
-    monkeypatch.setattr(readiness, "MIN_FREE_FRACTION", 2)
+    monkeypatch.setattr(free_space, "NEARLY_FULL_BYTES", 1 << 62)
+    monkeypatch.setattr(free_space, "NEARLY_FULL_FRACTION", 2)
 
     async def scenario(cluster: VirtualCluster) -> None:
         await start(cluster, cluster_toml())

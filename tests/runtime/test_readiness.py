@@ -34,6 +34,7 @@ from agent.runtime.agent import Agent
 from agent.runtime.comparison import needs
 from agent.runtime.fingerprint import ABSENT, HostFacts
 from agent.runtime.readiness import StandbyCheck
+from agent.system.free_space import Space
 from recovery_kits.aws.dry_run import denied_changes
 from recovery_kits.contract import Finding, Same, Tools
 from recovery_kits.filesystem import FilesystemKit
@@ -426,11 +427,11 @@ def test_operator_outwaits_the_slowest_owner_and_standby() -> None:
 
 
 def test_nearly_full_disk_is_reported_as_shortfall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    usage = type("usage", (), {"free": 5_000_000, "total": 10**11})
-    monkeypatch.setattr(module.shutil, "disk_usage", lambda _path: usage)
+    space = Space(size_bytes=10**11, used_bytes=9 * 10**10, free_bytes=5_000_000)
+    monkeypatch.setattr(module, "measure_space", lambda _path: space)
     (found,) = module._full_disks(tmp_path, tmp_path)
     assert found.problem == f"{tmp_path} is nearly full"
-    usage.free = 2 * 10**9
+    space = Space(size_bytes=10**11, used_bytes=9 * 10**10, free_bytes=2 * 10**9)
     assert list(module._full_disks(tmp_path)) == []
 
 

@@ -37,6 +37,7 @@ from agent.services.pools import hooks
 from agent.services.pools.replication import StateReplicator
 from agent.services.scheduled_events import ScheduledEventMonitor
 from agent.services.sign_outs import SignOuts
+from agent.services.space.monitor import SpaceMonitor
 from agent.system.pinned_plan import load_plan
 from agent.system.run_record import load_record
 from agent.system.stores import StoreKind
@@ -142,6 +143,12 @@ OWNERS = {
         encode_sample("incidents.json"),
         lambda context: IncidentReporter(context, Mock(all=list), Mock(), Mock(), same_boot=True),
         lambda owner: owner._ledger.incidents,
+        lambda owner: owner._file.load(),
+    ),
+    StoreKind.LOW_SPACE: Owner(
+        encode_sample("low-space.json"),
+        lambda context: SpaceMonitor(context, Mock(), dict),
+        lambda owner: owner._records,
         lambda owner: owner._file.load(),
     ),
     StoreKind.ANNOUNCEMENTS: Owner(

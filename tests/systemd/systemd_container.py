@@ -14,11 +14,13 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tests.machines.machine import PROJECT, Machine, Process, wait_until
+from tests.support import host_disks
 from tests.support.capabilities import cgroup_root
 from tests.support.reset_guard import COVER
 from tests.systemd.generators import mask_generators
 
 TIMEOUT_S = 240.0  # Generous, because steps that take seconds are much slower on a busy host.
+_ENVIRONMENT = " ".join(f'\\"{name}={value}\\"' for name, value in host_disks.variables().items())
 # Arguments: $1 is the name of the control group, $2 the directory to overlay on the root filesystem, and $3 a
 # directory that must stay visible even if it is under /tmp, which is replaced. $4 is the root disk, or "".
 _BOOT = f"""
@@ -42,6 +44,8 @@ mkdir dev/shm dev/pts; ln -s /proc/self/fd dev/fd; ln -s pts/ptmx dev/ptmx
 mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts # units with PrivateDevices= need it
 for each in run mnt tmp var/tmp; do mount -t tmpfs tmpfs $each; done
 {mask_generators("run")}
+mkdir -p run/systemd/system.conf.d
+printf "%s\\n" "[Manager]" "DefaultEnvironment={_ENVIRONMENT}" >run/systemd/system.conf.d/disks.conf
 test -e ".$1" || {{ mkdir -p ".$1"; mount --bind "$1" ".$1"; }}
 test -e /mnt/box/booted || rm -rf etc/systemd/system/*.wants
 cat proc/sys/kernel/random/uuid >/mnt/box/booted

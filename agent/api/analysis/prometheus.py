@@ -20,6 +20,7 @@ from agent.api.reports.mirrors import LEG_STATES, LegDetails, MirrorReport
 from agent.pools.model import InstanceState
 from agent.pools.reports import MonitoringStatus, PoolShown
 from agent.system.backup_view import Backup
+from agent.system.filesystem_view import FilesystemView
 
 PREFIX = "kagemusha_"
 PEER_STATUSES = ("alive", "lost", "left", "never-heard")
@@ -103,6 +104,12 @@ METRICS = {
     "backup_timestamp_seconds": Metric(
         "gauge", "Time of the newest complete scheduled backup of the hierarchy in the region."
     ),
+    "filesystem_size_bytes": Metric("gauge", "Size of the filesystem, including the reserved blocks."),
+    "filesystem_used_bytes": Metric("gauge", "Used space of the filesystem."),
+    "filesystem_free_bytes": Metric("gauge", "Space that an unprivileged user can still write."),
+    "filesystem_inodes": Metric("gauge", "Inodes of the filesystem, if their number is fixed."),
+    "filesystem_free_inodes": Metric("gauge", "Free inodes of the filesystem, if their number is fixed."),
+    "filesystem_low": Metric("gauge", "1 if the filesystem was low on space or inodes when last measured."),
     "mirror_in_sync": Metric("gauge", "1 if the node's replica holds every acknowledged write."),
     "mirror_size_bytes": Metric("gauge", "Size of the mirror. Exported by the source node."),
     "mirror_leg_state": Metric(
@@ -200,6 +207,22 @@ def samples(status: StatusReport, mirrors: Iterable[MirrorReport]) -> Iterator[S
         yield from _hierarchy_samples(hierarchy)
     for mirror in mirrors:
         yield from _mirror_samples(mirror, status.node)
+    yield from chain.from_iterable(map(_filesystem_samples, status.filesystems))
+
+
+def _filesystem_samples(view: FilesystemView) -> Iterator[Sample]:
+    labels = {"node": view.node, "hierarchy": view.hierarchy, "path": view.path}
+    yield Sample("filesystem_low", labels, bool(view.text))
+    values = {
+        "filesystem_size_bytes": view.size_bytes,
+        "filesystem_used_bytes": view.used_bytes,
+        "filesystem_free_bytes": view.free_bytes,
+        "filesystem_inodes": view.inodes,
+        "filesystem_free_inodes": view.free_inodes,
+    }
+    for name, value in values.items():
+        if value is not None and view.is_current:
+            yield Sample(name, labels, value)
 
 
 def _health_samples(health: HealthReport) -> Iterator[Sample]:

@@ -9,6 +9,7 @@ import msgspec
 from agent.api.reports.commands import TaskView
 from agent.pools.reports import PolicyStatus, PoolShown
 from agent.system.condition_view import ConditionView
+from agent.system.filesystem_view import FilesystemView
 from agent.system.operation_record import OperationRecord
 from agent.system.service_view import ServiceView
 
@@ -346,6 +347,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     # The lowest protocol version of any node, including those that are down. 0 before 0.5.0.
     protocol_version: int = 0
     operations: list[OperationRecord] = []  # The guided operations that are running or were interrupted.
+    filesystems: list[FilesystemView] = []  # The protected filesystems and the system disks, since 0.7.0.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 

@@ -120,6 +120,7 @@ class Facade:
             notes=list(agent.config.notes),
             breaches=[policy for policy in self.watched().policies if policy.breached],
             closing_rules=_closing_rules(agent.config),
+            filesystems=self._services.space.views() if self._services.space is not None else [],
         )
 
     def changes(self) -> object:

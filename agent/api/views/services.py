@@ -21,6 +21,7 @@ from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.worker import PoolWorker
 from agent.services.scheduled_events import ScheduledEventMonitor
 from agent.services.sign_outs import SignOuts
+from agent.services.space.monitor import SpaceMonitor
 from agent.services.topology import TopologyCollector
 from agent.services.what_if import IncidentSimulator
 
@@ -47,3 +48,4 @@ class Services:
     planner: IncidentSimulator
     drills: Drills
     sign_outs: SignOuts
+    space: SpaceMonitor | None = None  # Every agent has one.

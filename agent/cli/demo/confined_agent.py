@@ -18,6 +18,7 @@ from agent.fencing.guardian_supervisor import GuardianSupervisor
 from agent.fencing.self_fence import fence_self
 from agent.fencing.watchdog import Watchdog
 from agent.runtime.platform import Platform
+from agent.services.space.gauge import BORROWED_DEVICES
 
 
 def confined_platform(directory: Path, boot_id: str) -> Platform:
@@ -36,6 +37,7 @@ def confined_platform(directory: Path, boot_id: str) -> Platform:
 
 def main(directory: Path, boot_id: str) -> int:
     """Run the agent of the node that `directory` is named after, and return its exit code."""
+    os.environ.setdefault(BORROWED_DEVICES, "")  # A full disk of the host is no part of the demo.
     platform = confined_platform(directory, boot_id)
     config, node = directory / "cluster.toml", directory.name
     return daemon.run(config, node, directory / "state", directory / "run", platform=platform)

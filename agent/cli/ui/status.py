@@ -26,6 +26,7 @@ from agent.api.reports.mirrors import MirrorReport
 from agent.cli.ui.health import health_rows, state_style
 from agent.cli.ui.language import language
 from agent.cli.ui.screen import Cell, Grid, Page, Row
+from agent.cli.ui.space import space_table, space_warnings
 from agent.cli.ui.units import format_resync_progress
 from agent.i18n import texts
 from agent.pools.reports import PoolShown
@@ -53,7 +54,8 @@ def status_page(
     summary += health_rows(report.health, omit=SHOWN_ELSEWHERE) if report.health is not None else []
     if summary:
         page += [*summary, Row()]
-    page += [_header(report), *_warnings(report), Row(), _comm_table(report, terminal=terminal)]
+    page += [_header(report), *space_warnings(report), *_warnings(report)]
+    page += [Row(), _comm_table(report, terminal=terminal), *space_table(report)]
     for hierarchy in report.hierarchies:
         page += [Row(), _headline(report, hierarchy), _tree(hierarchy, terminal=terminal)]
         page += [Row((cell,), indent=2) for cell in resource_remarks(hierarchy, mirrors)]

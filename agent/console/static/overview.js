@@ -9,6 +9,7 @@ import { legViews } from "./mirror-model.js";
 import { Switchover, Stop } from "./plan.js";
 import { ResourceButton } from "./resource.js";
 import { PATH_SHAPES, STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
+import { spaceFacts } from "./space.js";
 import { Strip, recentHistory } from "./strip.js";
 import { clock, duration, moment, t, verdictText } from "./words.js";
 
@@ -69,6 +70,7 @@ function serviceFacts(model, hierarchy, history) {
     ["fact-address", hierarchy.addresses?.join(t("comma"))],
     ...clientPathTexts(hierarchy).map((text) => ["fact-client-path", text]),
     ...Object.entries(hierarchy.nodes).map(([node, { service }]) => ["fact-standby", service && servedText(node, service, history.end)]),
+    ...spaceFacts(model.status, hierarchy),
   ];
 }
 
@@ -142,7 +144,7 @@ function ResourceMatrix({ model, hierarchy }) {
 export function Overview({ model }) {
   const { hierarchies } = model.status;
   const hierarchy = hierarchies.find((candidate) => candidate.name === model.service) ?? hierarchies[0];
-  if (!hierarchy) return html`<div class="pair"><section class="verdict"><h1 id="headline">${t(model.stale ? "silent" : "no-hierarchies")}</h1>${!model.stale && html`<${Facts} status=${model.status} />`}
+  if (!hierarchy) return html`<div class="pair"><section class="verdict"><h1 id="headline">${t(model.stale ? "silent" : "no-hierarchies")}</h1>${!model.stale && html`<${Facts} status=${model.status} rows=${spaceFacts(model.status)} />`}
     ${model.isAdmin && html`<p class="actions"><a href="#/applications">${t("protect")}</a> <a href="#/configuration">${t("start-building")}</a></p>`}</section><${Advice} model=${model} /></div>`;
   const history = recentHistory(model, hierarchy);
   const { period } = history;

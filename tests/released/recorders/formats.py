@@ -57,6 +57,7 @@ from agent.services.config_files.messages import FileContent, FileReport, FileRe
 from agent.services.hosts.messages import GuidedRun, HostRecord, HostReport, HostRequest
 from agent.services.pools import messages, override_sync
 from agent.services.pools.hooks import HookRecord
+from agent.services.space.records import SpaceRecord
 from agent.storage.notice_log import LoggedNotice
 from agent.system.condition_view import ConditionView
 from agent.system.operation_lock import Holder
@@ -154,6 +155,9 @@ FORMATS: dict[str, Any] = {
     "check-failures request": move_targets._FailureRequest,
     "check-failures response": list[str],
     "probe-clients request": str,
+    "free-space request": list[SpaceRecord],
+    "free-space response": list[SpaceRecord],
+    "low-space.json": list[SpaceRecord],
     "check-start request": str,
     "check-start response": list[str],
     "begin-sequence request": bool,

@@ -30,6 +30,7 @@ from agent.api.transport.caller import caller_headers
 from agent.cli.operate import leave
 from agent.cli.setup import check
 from agent.reconfig import file_watcher
+from agent.services.space.gauge import BORROWED_DEVICES
 from agent.system.blocking import BlockingRunner
 from recovery_kits.registry import GROUP, kits
 from tests.support.virtual_cluster.devices import VirtualKit
@@ -102,6 +103,7 @@ def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
         stack.enter_context(patch.dict(kits()._entry_points, {kit.name: kit}))
         stack.enter_context(patch.dict(kits()._loaded, {kit.name: VirtualKit}))
         stack.enter_context(patch.dict(os.environ, NOTIFY_SOCKET="/virtual/systemd"))
+        os.environ.setdefault(BORROWED_DEVICES, "")  # A simulation may run without pytest.
         for variable in ("KAGE_APPS_CGROUP", "WATCHDOG_USEC"):
             os.environ.pop(variable, None)
         yield
