@@ -9,6 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import EventView, ResourceOnNode, StatusReport
+from agent.core.phrases import message
+from agent.i18n import in_english
+from agent.system.filesystem_view import FilesystemView
 from agent.system.service_view import ServiceView
 from tests.api.example_reports import event, hierarchy, resources, status
 from tests.api.verdict_cases import with_batch_resource
@@ -30,6 +33,41 @@ def history(*entries: tuple[float, str, str, dict[str, Any]]) -> list[EventView]
         replace(blank, id=number, time=NOW - ago_s, node=node, kind=kind, **fields)
         for number, (ago_s, node, kind, fields) in enumerate(entries, 1)
     ]
+
+
+def filesystems() -> list[FilesystemView]:
+    """Return two protected filesystems, of which one is low, and a current and an outdated system disk."""
+    system = FilesystemView(
+        path="/",
+        node="db-01",
+        measured_time=NOW,
+        size_bytes=20 << 30,
+        used_bytes=5 << 30,
+        free_bytes=15 << 30,
+        used_percent=25,
+    )
+    warning = message("space-low", path="/mnt/DIR1", node="db-01", free="1.2 GiB", percent=94)
+    return [
+        replace(system, path="/mnt/DIR1", hierarchy="groupware", text=in_english(warning), phrase=warning),
+        replace(system, path="/mnt/other", hierarchy="other"),
+        system,
+        replace(system, node="db-02", measured_time=NOW - 600, is_current=False),
+    ]
+
+
+def test_overview_shows_free_space_except_to_a_guest(node: Node, browser: Any) -> None:
+    node.agent.statuses = [replace(status(), filesystems=filesystems())]
+    window = ConsolePage(browser, node, locale="en-GB")
+    window.wait_for("/mnt/DIR1 on db-01 is low on space: 1.2 GiB free (94 % used)")
+    facts = window.page.locator(".verdict dl").inner_text()
+    assert "/ on db-02: 15.0 GiB free (25 % used) (as of " in facts
+    assert "/mnt/other" not in facts
+    assert "du -xh --max-depth=2 /mnt/DIR1" in window.page.locator(".todo").inner_text()
+    assert not [*page_problems(window, "free space", check_accessibility=True), *window.errors]
+    window.page.close()
+    guest = ConsolePage(browser, node, "guest", locale="en-GB")
+    assert "GiB" not in guest.page.locator(".verdict").inner_text()
+    guest.page.close()
 
 
 def test_events_lead_with_facts_collapse_and_follow_the_zoom(node: Node, browser: Any) -> None:

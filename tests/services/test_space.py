@@ -12,15 +12,18 @@ from typing import Any
 import pytest
 
 from agent.core.effects import Kind
+from agent.process.runner import Runner
 from agent.runtime.agent import Agent
 from agent.services.space import gauge, monitor
 from agent.services.space.records import QUIET_ROUNDS
-from agent.system.free_space import parse_stat
+from agent.system.free_space import measure_space, parse_stat
 from recovery_kits.contract import Storage
 from recovery_kits.filesystem.mounts import Mount
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 from tests.support.virtual_cluster.kernel import current_process
+
+pytestmark = pytest.mark.slow
 
 ROUND_S = 2.0
 DATA = "/mnt/app-db"
@@ -170,6 +173,22 @@ def test_moves_and_restarts_repeat_no_event(disks: Disks) -> None:
     simulate(scenario)
 
 
+def test_episode_that_begins_in_a_partition_after_a_restart_has_one_event(disks: Disks) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml())
+        await wait_rounds(10)
+        cluster["b"].power_off()
+        cluster.network.isolate("b")
+        disks.system["b"] = figures(20)
+        cluster["b"].boot()
+        await wait_rounds()
+        cluster.network.heal()
+        await wait_rounds(4)
+        assert await list_events(cluster) == ["space-low"]
+
+    simulate(scenario)
+
+
 def test_last_measurement_stays_while_the_service_is_down(disks: Disks) -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         disks.data = figures(20)
@@ -229,6 +248,20 @@ def test_older_owner_gets_no_records_and_ends_the_stale_warning(
         assert [view["path"] for view in await list_filesystems(cluster)] == ["/"]
 
     simulate(scenario)
+
+
+def test_gauge_runs_the_real_stat_and_backs_off_after_a_failure(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        real = gauge.Gauge(Runner(tmp_path / "output"), tmp_path)
+        point = tmp_path / "data"
+        assert await real.measure_protected(str(point), lambda: True) is None
+        point.mkdir()
+        assert await real.measure_protected(str(point), lambda: True) is None
+        space = await real.measure_protected(str(point), lambda: True)
+        assert space is not None
+        assert space.size_bytes == pytest.approx(measure_space(point).size_bytes, rel=0.01)
+
+    asyncio.run(scenario())
 
 
 def test_borrowed_disks_are_not_measured(disks: Disks, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -104,12 +104,6 @@ METRICS = {
     "backup_timestamp_seconds": Metric(
         "gauge", "Time of the newest complete scheduled backup of the hierarchy in the region."
     ),
-    "filesystem_size_bytes": Metric("gauge", "Size of the filesystem, including the reserved blocks."),
-    "filesystem_used_bytes": Metric("gauge", "Used space of the filesystem."),
-    "filesystem_free_bytes": Metric("gauge", "Space that an unprivileged user can still write."),
-    "filesystem_inodes": Metric("gauge", "Inodes of the filesystem, if their number is fixed."),
-    "filesystem_free_inodes": Metric("gauge", "Free inodes of the filesystem, if their number is fixed."),
-    "filesystem_low": Metric("gauge", "1 if the filesystem was low on space or inodes when last measured."),
     "mirror_in_sync": Metric("gauge", "1 if the node's replica holds every acknowledged write."),
     "mirror_size_bytes": Metric("gauge", "Size of the mirror. Exported by the source node."),
     "mirror_leg_state": Metric(
@@ -138,6 +132,12 @@ METRICS = {
     "mirror_leg_answer_seconds": Metric(
         "gauge", "Average response time of the target over the last few seconds. Exported by the source node."
     ),
+    "filesystem_size_bytes": Metric("gauge", "Size of the filesystem, including the reserved blocks."),
+    "filesystem_used_bytes": Metric("gauge", "Used space of the filesystem."),
+    "filesystem_free_bytes": Metric("gauge", "Space that an unprivileged user can still write."),
+    "filesystem_inodes": Metric("gauge", "Inodes of the filesystem, if their number is fixed."),
+    "filesystem_free_inodes": Metric("gauge", "Free inodes of the filesystem, if their number is fixed."),
+    "filesystem_low": Metric("gauge", "1 if the filesystem was low on space or inodes when last measured."),
 }
 
 

@@ -3,6 +3,7 @@ import { html } from "./vendor/htm-preact-3.1.1.js";
 import { Command, noBreak } from "./dialog.js";
 import { alarms, problems } from "./health.js";
 import { TONE_SHAPES, shape } from "./shapes.js";
+import { spaceAdvice } from "./space.js";
 import { Tasks, pendingTasks } from "./tasks.js";
 import { moment, t, verdictText } from "./words.js";
 
@@ -27,7 +28,7 @@ function adviceActions(hierarchy, advice) {
 function steps(status, hierarchy) {
   const ofProblems = (isDown) => problems(status).filter(({ state, advice }) => advice && (state === "down") === isDown).map(({ advice }) => advice);
   const byKey = new Map();
-  for (const advice of [...ofProblems(true), ...(hierarchy?.verdict.advice ?? []), ...ofProblems(false)]) {
+  for (const advice of [...ofProblems(true), ...(hierarchy?.verdict.advice ?? []), ...ofProblems(false), ...spaceAdvice(status)]) {
     const text = verdictText("advice", advice);
     const key = advice.command ? `${advice.node}$ ${advice.command}` : text;
     if (!byKey.has(key)) byKey.set(key, { key, advice, texts: new Set() });

@@ -1,6 +1,7 @@
 // The free space of a hierarchy's filesystems and of the system disks, as rows of the Overview's facts.
 import { html } from "./vendor/htm-preact-3.1.1.js";
 import { TONE_SHAPES, shape } from "./shapes.js";
+import { sh } from "./shell.js";
 import { bytes, eventText, moment, t } from "./words.js";
 
 function Filesystem({ view, now }) {
@@ -9,6 +10,12 @@ function Filesystem({ view, now }) {
     : t(view.hierarchy ? "space-free" : "space-free-on", { path, node, free: bytes(free), percent });
   return html`<div>${text}${!view.is_current && html` <span class="soft nb">${t("space-as-of", { time: moment(view.measured_time, now) })}</span>`}</div>`;
 }
+
+/** Return the advice for each filesystem that is low. The command is left out unless the filesystem is known to be mounted. */
+export const spaceAdvice = ({ filesystems = [] }) => filesystems.filter(({ text }) => text).map(({ path, node, phrase, is_current: isCurrent }) => ({
+  id: "free-space", values: { path, node }, node,
+  command: isCurrent && (phrase?.id === "inodes-low" ? sh`du -x --inodes --max-depth=2 ${path}` : sh`du -xh --max-depth=2 ${path}`),
+}));
 
 /** Return the rows as [catalogue id, value]. Without `hierarchy`, there are only the system disks. An older agent reports nothing. */
 export function spaceFacts({ filesystems = [], time }, hierarchy) {

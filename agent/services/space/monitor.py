@@ -208,7 +208,14 @@ class SpaceMonitor:
         now = self._context.clock.monotonic()
         for record in records:
             known = self._records.get(record.key)
-            if known is None or (record.revision, record.time) > (known.revision, known.time):
+            if (
+                known is not None
+                and record.node == known.node == self._context.me
+                and record.time < known.time
+            ):
+                # An earlier run of this agent has counted further, but its measurement is the older one.
+                self._records[record.key] = replace(known, revision=max(known.revision, record.revision))
+            elif known is None or (record.revision, record.time) > (known.revision, known.time):
                 self._records[record.key] = record
                 # A record that is seen for the first time may be of any age.
                 is_recent = known is not None or self._context.clock.time() - record.time < MAX_AGE_S

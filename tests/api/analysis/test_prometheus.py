@@ -20,6 +20,7 @@ from agent.api.routes import evidence
 from agent.pools.reports import InstanceView, MonitoringStatus, PolicyStatus, PoolShown
 from agent.system.backup_view import Backup
 from agent.system.condition_view import ConditionView
+from agent.system.filesystem_view import FilesystemView
 from tests.api import pool_reports
 from tests.api.example_reports import path, peer
 from tests.api.exposition import Family, parse_exposition
@@ -105,7 +106,18 @@ def test_every_metric_is_exported_and_documented_with_type_and_labels(
     agent: FakeAgent, client: AgentClient
 ) -> None:
     condition = ConditionView(node="db-01", kind="unguarded", subject="watchdog", text="no watchdog")
-    agent.statuses = [structs.replace(agent.status(), conditions=[condition])]
+    filesystem = FilesystemView(
+        path="/",
+        node="db-01",
+        measured_time=1,
+        size_bytes=4,
+        used_bytes=1,
+        free_bytes=3,
+        used_percent=25,
+        inodes=9,
+        free_inodes=8,
+    )
+    agent.statuses = [structs.replace(agent.status(), conditions=[condition], filesystems=[filesystem])]
     told = families(client)
     assert list(told) == list(METRICS)
     assert {name: (each.type, each.help) for name, each in told.items()} == METRICS
